@@ -1,9 +1,11 @@
 //! Reads one shard: recent batches from memory, others from `state/`; whole batches as the producer encoded them, or
 //! cut to the requested part. Waiting for new messages means waiting for the next apply, without polling.
 
+mod cut;
 mod delivery;
 mod fill;
 mod history;
+mod scan;
 mod source;
 mod waiting;
 mod whole;
@@ -14,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use fill::Coming;
+use scan::Scan;
 use source::Source;
 
 pub use delivery::{Delivery, OwnedRecord};
@@ -24,13 +26,10 @@ use super::lookup::{Consistency, left};
 use super::remote::AsOf;
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::ShardPlace;
-use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
-use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
-use crate::model::schedule::waits;
 use crate::model::subject::FilterSet;
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch};
 use crate::raft::Positions;
-use crate::storage::{NextMatch, StorageError};
+use crate::storage::{NextMatch, Selected, StorageError};
 use crate::wire::internal as pb;
 
 /// Approximate size of one read from memory or disk …
@@ -45,10 +44,6 @@ const SCAN_TIME: Duration = Duration::from_millis(5);
 const DRY_BATCHES: usize = 8;
 /// … unless that requires looking at more subjects than this.
 const SUBJECTS_MAX: usize = 512;
-
-/// Bytes that a frame needs for the place of a record: a number below [`BATCH_RECORDS_MAX`].
-const PLACE_BYTES: usize = 3;
-const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * PLACE_BYTES));
 
 /// The result of a step.
 #[derive(Debug)]
@@ -78,6 +73,8 @@ pub(super) fn storage(e: StorageError) -> ReadError {
 /// A batch that was read ahead.
 struct Ahead {
     batch: StoredBatch,
+    /// See [`Selected::offsets`].
+    offsets: Option<Vec<u32>>,
     /// For a batch from another node: offsets of the records that were deleted when it was fetched. For a local batch
     /// they are looked up on delivery.
     holes: Option<Vec<u32>>,
@@ -95,7 +92,17 @@ enum Found {
 
 impl From<StoredBatch> for Ahead {
     fn from(batch: StoredBatch) -> Self {
-        Self { batch, holes: None }
+        let (offsets, holes) = (None, None);
+        Self { batch, offsets, holes }
+    }
+}
+
+impl From<Selected> for Ahead {
+    fn from(selected: Selected) -> Self {
+        Self {
+            offsets: selected.offsets,
+            ..selected.batch.into()
+        }
     }
 }
 
@@ -122,7 +129,7 @@ pub struct ShardReader {
     ahead: VecDeque<Ahead>,
     /// The end of what was read last.
     read_to: Sequence,
-    coming: Option<Coming>,
+    scan: Scan,
     /// For batches from another node: which deletions they take into account.
     ahead_as_of: AsOf,
     fill_bytes: usize,
@@ -152,7 +159,7 @@ impl ShardReader {
             ask_after: DRY_BATCHES,
             ahead: VecDeque::new(),
             read_to: next,
-            coming: None,
+            scan: Scan::default(),
             ahead_as_of: AsOf::default(),
             fill_bytes: FILL_BYTES,
             frugal: false,
@@ -225,13 +232,13 @@ impl ShardReader {
     /// Bytes of the batches read ahead.
     pub fn ahead_bytes(&self) -> usize {
         let ahead: usize = self.ahead.iter().map(|a| a.batch.batch.len()).sum();
-        ahead + self.coming.as_ref().map_or(0, |_| self.fill_bytes)
+        ahead + self.scan.bytes(self.fill_bytes)
     }
 
     /// Drops the batches read ahead; they are read again when needed.
     pub fn forget_ahead(&mut self) {
         self.ahead = VecDeque::new();
-        self.coming = None;
+        self.scan = Scan::default();
     }
 
     /// Turns reading ahead off or on: a reader that cannot keep what it reads ahead would read it again and again.
@@ -406,7 +413,7 @@ impl ShardReader {
         let Some(holes) = self.holes(ahead)? else {
             return Ok(Found::Gone(self.kept_from().max(batch.end())));
         };
-        Ok(match self.cut(batch, &holes, messages, bytes)? {
+        Ok(match self.cut(ahead, &holes, messages, bytes)? {
             Some((delivery, next)) => Found::Delivery(delivery, next),
             None => Found::Nothing(batch.end().min(self.until)),
         })
@@ -472,98 +479,6 @@ impl ShardReader {
             }
             (Source::There(_), None) => Ok(Some(Vec::new())),
         }
-    }
-
-    /// The part of a batch to deliver, and the position behind it. `None` if there is none.
-    fn cut(
-        &self,
-        batch: &StoredBatch,
-        holes: &[u32],
-        messages: u64,
-        bytes: u64,
-    ) -> Result<Option<(Delivery, Sequence)>, ReadError> {
-        let from = self.next;
-        let end = batch.end().min(self.until);
-        let wanted = end.since(from);
-        let size = match self.decoding {
-            true => BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize,
-            false => batch.batch.len() + PLACE_BYTES * batch.rejected.len(),
-        };
-        let may_pass = self.may_pass();
-        let is_whole =
-            !may_pass && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
-        let whole = is_whole && wanted <= messages && size as u64 <= bytes;
-        let delivery = Delivery {
-            base: batch.base,
-            append_time: batch.append_time,
-            term: batch.term,
-            batch: batch.batch.clone(),
-            absent: batch.rejected.clone(),
-            offsets: Vec::new(),
-            skip_below: (from > batch.base).then_some(from),
-            messages: wanted,
-        };
-        if whole {
-            return Ok(Some((delivery, batch.end())));
-        }
-        let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;
-        let mut rejected = batch.rejected.iter().copied().peekable();
-        let mut offset = 0u32;
-        let mut chosen = Vec::new();
-        let mut offsets = Vec::new();
-        // The selected records of a compressed batch may not fit an uncompressed one.
-        let mut room = bytes.min((BATCH_BYTES_MAX - HEADER_BYTES) as u64);
-        let mut next = end;
-        for record in view.records() {
-            let record = record.map_err(damaged)?;
-            if rejected.next_if_eq(&record.position).is_some() {
-                continue;
-            }
-            let sequence = batch.base.plus(u64::from(offset));
-            offset += 1;
-            if sequence >= end {
-                break;
-            }
-            if sequence < from
-                || holes.binary_search(&(offset - 1)).is_ok()
-                || !self.is_meant(sequence)
-                || (may_pass && waits(record.headers))
-                || self.filters.as_ref().is_some_and(|f| !f.matches(record.subject))
-            {
-                continue;
-            }
-            let size = (record.raw.len() + PLACE_BYTES) as u64;
-            if !chosen.is_empty() && (chosen.len() as u64 >= messages || size > room) {
-                next = sequence;
-                break;
-            }
-            room = room.saturating_sub(size);
-            chosen.push(record.position);
-            offsets.push(offset - 1);
-        }
-        if chosen.is_empty() {
-            return Ok(None);
-        }
-        // All records were selected after all: the producer's own bytes are sent.
-        if chosen.len() == view.len() as usize {
-            return Ok(Some((delivery, batch.end())));
-        }
-        let messages = chosen.len() as u64;
-        let cut = view
-            .select(chosen, Codec::None)
-            .map_err(damaged)?
-            .ok_or_else(|| ReadError::Damaged("a batch of chosen records is empty".into()))?;
-        Ok(Some((
-            Delivery {
-                batch: cut,
-                absent: Vec::new(),
-                offsets,
-                skip_below: None,
-                messages,
-                ..delivery
-            },
-            next,
-        )))
     }
 }
 

@@ -45,6 +45,15 @@ pub fn encode_into(out: &mut Vec<u8>, key: &[u8], batch: &StoredBatch) {
 
 /// Checks and decodes a value. The only copy is out of the engine's buffer; the batch is a slice of it.
 pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
+    let (head, batch) = decode_head(key, value)?;
+    Ok(StoredBatch {
+        batch: Bytes::copy_from_slice(batch),
+        ..head
+    })
+}
+
+/// Checks a value. Returns all that is stored with the batch, and the batch's own bytes apart from that.
+pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v [u8]), StorageError> {
     let payload = unframe(Area::State, key, value)?;
     let bad = |detail: &str| corrupt(Area::State, key, detail);
     let mut rest = payload;
@@ -73,15 +82,16 @@ pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
         Some(Key::Batch(_, at)) if at.get() == base => {}
         _ => return Err(bad("its base is not that of its key")),
     }
-    Ok(StoredBatch {
+    let head = StoredBatch {
         base: Sequence::new(base),
         append_time: TimeUs::new(append_time),
         term: Term::new(term),
         record_count,
         rejected,
-        batch: Bytes::copy_from_slice(batch),
+        batch: Bytes::new(),
         producer,
-    })
+    };
+    Ok((head, batch))
 }
 
 fn take_number(bytes: &mut &[u8]) -> Option<ProducerNumber> {

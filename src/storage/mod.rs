@@ -14,6 +14,7 @@
 //! | `manifest_check.rs` | a damaged manifest that RocksDB would read for ever |
 //! | `log.rs` | Raft entries, votes, purge markers |
 //! | `state_open.rs`, `state.rs`, `state_batch.rs`, `state_read.rs` | applied state: opening, writing, flushing, reading |
+//! | `state_match.rs`, `state_select.rs` | reading with filters: where the next match is, and only the records that match |
 //! | `state_export.rs`, `state_pieces.rs` | the state of one group, for another node |
 //! | `state_stage.rs`, `staged_file.rs`, `state_compare.rs`, `state_install.rs` | the same from another node: receiving
 //! it, finding what need not be transferred, the switch |
@@ -63,6 +64,7 @@ mod state_match;
 mod state_open;
 mod state_pieces;
 mod state_read;
+mod state_select;
 mod state_stage;
 mod store;
 mod upkeep;
@@ -88,5 +90,6 @@ pub use state_export::{Exported, ExportedShards, GroupView};
 pub use state_match::NextMatch;
 pub use state_pieces::{Digest, ExportPosition, PIECE_BYTES, Piece, Stretch, united};
 pub use state_read::BatchScan;
+pub use state_select::Selected;
 pub use state_stage::{Finish, Received, StageError, StagedGroup, Staging};
 pub use store::Store;

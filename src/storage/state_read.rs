@@ -29,7 +29,11 @@ impl StateDb {
 
     /// `bytes`: so much is read from the disk at a time.
     fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
-        let (_, end) = keys::batches_of(shard);
+        self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
+    }
+
+    /// The same for the batches whose keys are below `end`.
+    pub(super) fn batch_iter_to(&self, shard: ShardId, end: Vec<u8>, bytes: usize) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
         // Readers do not see data below the floor, whether or not it was removed yet.
         options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));

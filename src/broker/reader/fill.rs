@@ -1,25 +1,8 @@
-//! Reads batches for a reader: recent ones from memory, others from `state/` or another node. While a reader looks for some subjects
-//! in what it has, the next part is read.
+//! Reads batches for a reader: recent ones from memory, others from `state/` or another node.
 
-use tokio::task::JoinHandle;
-
-use super::{Ahead, FILL_BYTES_MIN, ShardReader, Source, storage};
+use super::{Ahead, FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
 use crate::broker::error::ReadError;
-use crate::model::{Sequence, StoredBatch};
-use crate::storage::StorageError;
-
-type Reading = JoinHandle<Result<Vec<StoredBatch>, StorageError>>;
-
-/// Batches that are being read.
-pub(super) struct Coming {
-    from: Sequence,
-    reading: Reading,
-}
-
-async fn done(reading: Reading) -> Result<Vec<StoredBatch>, ReadError> {
-    let read = reading.await.map_err(|e| ReadError::Storage(e.to_string()))?;
-    read.map_err(storage)
-}
+use crate::model::Sequence;
 
 impl ShardReader {
     pub(super) fn drop_passed(&mut self) {
@@ -46,40 +29,45 @@ impl ShardReader {
         };
         match &self.source {
             Source::Here { shared, groups } => {
-                if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
-                    self.ahead = recent.into_iter().map(Ahead::from).collect();
-                } else {
-                    let read = |from| {
-                        let (state, shard) = (groups.state().clone(), shared.shard);
-                        tokio::task::spawn_blocking(move || state.read_batches(shard, from, fill_bytes))
-                    };
-                    let mut batches = match self.coming.take().filter(|coming| coming.from == self.next) {
-                        Some(coming) => done(coming.reading).await?,
-                        None => Vec::new(),
-                    };
-                    // What was not there may be by now.
-                    if batches.is_empty() {
-                        batches = done(read(self.next)).await?;
+                if has_leapt {
+                    self.scan = Scan::default();
+                }
+                self.ahead = self.scan.take(self.next).await.into();
+                if self.ahead.is_empty() {
+                    if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
+                        self.ahead = recent.into_iter().map(Ahead::from).collect();
+                        self.read_to = self.end_of_ahead();
+                        return Ok(());
                     }
-                    let looks_on = self.filters.is_some() && !self.frugal && !has_leapt;
-                    self.coming = batches.last().filter(|_| looks_on).map(|last| Coming {
-                        from: last.end(),
-                        reading: read(last.end()),
-                    });
+                    let (state, shard, from) = (groups.state().clone(), shared.shard, self.next);
+                    let read = tokio::task::spawn_blocking(move || state.read_batches(shard, from, fill_bytes)).await;
+                    let batches = read.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
+                    let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
+                    self.scan.note_sizes(sizes);
                     self.ahead = batches.into_iter().map(Ahead::from).collect();
+                }
+                let goes_on = !self.frugal && !has_leapt && !self.ahead.is_empty();
+                if let Some(filters) = self.filters.as_ref().filter(|_| goes_on) {
+                    let rest = (self.end_of_ahead(), self.positions().tail);
+                    self.scan.go_on((groups.state(), shared.shard), filters, rest, fill_bytes);
                 }
             }
             Source::There(remote) => {
                 let fetched = remote.fetch(self.next, fill_bytes).await?;
                 let ahead = fetched.batches.into_iter().map(|(batch, holes)| Ahead {
                     batch,
+                    offsets: None,
                     holes: Some(holes),
                 });
                 self.ahead = ahead.collect();
                 self.ahead_as_of = fetched.as_of;
             }
         }
-        self.read_to = self.ahead.back().map_or(self.next, |last| last.batch.end());
+        self.read_to = self.end_of_ahead();
         Ok(())
+    }
+
+    fn end_of_ahead(&self) -> Sequence {
+        self.ahead.back().map_or(self.next, |last| last.batch.end())
     }
 }

@@ -11,7 +11,7 @@ use super::*;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
 use crate::control::view::View;
 use crate::machine::{FEATURE_LEVEL, GroupOutcome};
-use crate::model::batch::{BatchBuilder, RecordFields};
+use crate::model::batch::{BatchBuilder, Codec, RecordFields};
 use crate::model::{GroupId, ReplicaId, ShardMap};
 use crate::raft::{Applied, Group, Groups, MetaChange, MetaObserver};
 use crate::storage::{Store, StoreOptions};

@@ -210,14 +210,19 @@ impl Filter {
 
     /// Whether a (valid) subject matches.
     pub fn matches(&self, subject: &str) -> bool {
+        self.matches_bytes(subject.as_bytes())
+    }
+
+    #[inline]
+    fn matches_bytes(&self, subject: &[u8]) -> bool {
+        let text = self.text.as_bytes();
         match self.shape {
-            Shape::Literal => *self.text == *subject,
+            // Subjects of a stream tend to differ at their ends.
+            Shape::Literal => text.last() == subject.last() && text == subject,
             Shape::All => true,
             // A valid subject does not end in a dot, so something follows the prefix.
-            Shape::Prefix(length) => {
-                subject.len() > length && subject.as_bytes()[..length] == self.text.as_bytes()[..length]
-            }
-            Shape::General => matches_general(self.text.as_bytes(), subject.as_bytes()),
+            Shape::Prefix(length) => subject.len() > length && subject[..length] == text[..length],
+            Shape::General => matches_general(text, subject),
         }
     }
 
@@ -352,7 +357,13 @@ impl FilterSet {
 
     /// Whether a (valid) subject matches.
     pub fn matches(&self, subject: &str) -> bool {
-        self.all || self.filters.iter().any(|filter| filter.matches(subject))
+        self.matches_bytes(subject.as_bytes())
+    }
+
+    /// The same for a subject as it stands in a batch.
+    #[inline]
+    pub fn matches_bytes(&self, subject: &[u8]) -> bool {
+        self.all || self.filters.iter().any(|filter| filter.matches_bytes(subject))
     }
 
     /// Whether every subject matches.

@@ -16,7 +16,7 @@ use super::subject::SubjectError;
 
 pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes};
 pub use record::{Headers, RecordBrief, RecordView};
-pub use view::{BatchView, Briefs, Records};
+pub use view::{BatchView, Briefs, Records, select_few};
 
 /// Bytes of the header.
 pub const HEADER_BYTES: usize = 24;

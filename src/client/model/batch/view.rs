@@ -42,11 +42,7 @@ impl BatchView {
     }
 
     fn open(encoded: Bytes, header: BatchHeader) -> Result<Self, BatchError> {
-        let body = match header.codec {
-            Codec::None => encoded.slice(HEADER_BYTES..),
-            Codec::Lz4 => decompress_lz4(&encoded[HEADER_BYTES..], header.body_bytes)?,
-            Codec::Zstd => decompress_zstd(&encoded[HEADER_BYTES..], header.body_bytes)?,
-        };
+        let body = decompress(&encoded, &header)?.unwrap_or_else(|| encoded.slice(HEADER_BYTES..));
         Ok(Self { encoded, body, header })
     }
 
@@ -241,6 +237,31 @@ impl BatchView {
     }
 }
 
+/// A batch of the records that are `wanted`, by position and subject; no bytes at all if there is none. `None`: they are more
+/// than half of it. Nothing else is copied. For bytes that were validated before, like [`BatchView::trusted`].
+pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) -> Result<Option<Bytes>, BatchError> {
+    let header = BatchHeader::peek(encoded)?;
+    let decompressed = decompress(encoded, &header)?;
+    let raws = Raws {
+        rest: decompressed.as_deref().unwrap_or(&encoded[HEADER_BYTES..]),
+        position: 0,
+        count: header.count,
+    };
+    let mut chosen = BatchBuilder::new();
+    for raw in raws {
+        let (position, raw) = raw?;
+        let brief = record::decode_brief(&raw[RECORD_PREFIX_BYTES..]);
+        let (subject, _) = brief.map_err(|error| BatchError::Record { position, error })?;
+        if wanted(position, subject) {
+            if chosen.bytes() + raw.len() > encoded.len() / 2 {
+                return Ok(None);
+            }
+            chosen.push_raw(raw);
+        }
+    }
+    Ok(Some(chosen.build(Codec::None).unwrap_or_default()))
+}
+
 /// Walks the records' raw bytes: length, CRC and content. Checks lengths and the count, nothing else.
 #[derive(Debug, Clone)]
 struct Raws<'a> {
@@ -356,6 +377,15 @@ impl<'a> Iterator for Briefs<'a> {
                 Some(Err(BatchError::Record { position, error }))
             }
         }
+    }
+}
+
+/// The body of a batch; `None` if it is not compressed.
+fn decompress(encoded: &[u8], header: &BatchHeader) -> Result<Option<Bytes>, BatchError> {
+    match header.codec {
+        Codec::None => Ok(None),
+        Codec::Lz4 => decompress_lz4(&encoded[HEADER_BYTES..], header.body_bytes).map(Some),
+        Codec::Zstd => decompress_zstd(&encoded[HEADER_BYTES..], header.body_bytes).map(Some),
     }
 }
 

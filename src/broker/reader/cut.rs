@@ -1,0 +1,112 @@
+//! Cuts a batch to what a reader wants of it.
+
+use super::{Ahead, Delivery, ShardReader, damaged};
+use crate::broker::error::ReadError;
+use crate::model::Sequence;
+use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
+use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use crate::model::schedule::waits;
+
+/// Bytes that a frame needs for the place of a record: a number below [`BATCH_RECORDS_MAX`].
+const PLACE_BYTES: usize = 3;
+const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * PLACE_BYTES));
+
+impl ShardReader {
+    /// The part of a batch to deliver, and the position behind it. `None` if there is none.
+    pub(super) fn cut(
+        &self,
+        ahead: &Ahead,
+        holes: &[u32],
+        messages: u64,
+        bytes: u64,
+    ) -> Result<Option<(Delivery, Sequence)>, ReadError> {
+        let (batch, selected) = (&ahead.batch, ahead.offsets.as_deref());
+        if selected.is_some_and(<[u32]>::is_empty) {
+            return Ok(None);
+        }
+        let from = self.next;
+        let end = batch.end().min(self.until);
+        let wanted = end.since(from);
+        let size = match self.decoding {
+            true => BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize,
+            false => batch.batch.len() + PLACE_BYTES * batch.rejected.len(),
+        };
+        let may_pass = self.may_pass();
+        let is_whole =
+            !may_pass && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
+        let whole = is_whole && wanted <= messages && size as u64 <= bytes;
+        let delivery = Delivery {
+            base: batch.base,
+            append_time: batch.append_time,
+            term: batch.term,
+            batch: batch.batch.clone(),
+            absent: batch.rejected.clone(),
+            offsets: Vec::new(),
+            skip_below: (from > batch.base).then_some(from),
+            messages: wanted,
+        };
+        if whole {
+            return Ok(Some((delivery, batch.end())));
+        }
+        let view = BatchView::trusted(batch.batch.clone()).map_err(damaged)?;
+        let mut rejected = batch.rejected.iter().copied().peekable();
+        let mut stored = 0;
+        let mut chosen = Vec::new();
+        let mut offsets = Vec::new();
+        // The selected records of a compressed batch may not fit an uncompressed one.
+        let mut room = bytes.min((BATCH_BYTES_MAX - HEADER_BYTES) as u64);
+        let mut next = end;
+        for record in view.records() {
+            let record = record.map_err(damaged)?;
+            let offset = match selected {
+                Some(offsets) => offsets[record.position as usize],
+                None if rejected.next_if_eq(&record.position).is_some() => continue,
+                None => stored,
+            };
+            stored += 1;
+            let sequence = batch.base.plus(u64::from(offset));
+            if sequence >= end {
+                break;
+            }
+            if sequence < from
+                || holes.binary_search(&offset).is_ok()
+                || !self.is_meant(sequence)
+                || (may_pass && waits(record.headers))
+                || self.filters.as_ref().is_some_and(|f| !f.matches(record.subject))
+            {
+                continue;
+            }
+            let size = (record.raw.len() + PLACE_BYTES) as u64;
+            if !chosen.is_empty() && (chosen.len() as u64 >= messages || size > room) {
+                next = sequence;
+                break;
+            }
+            room = room.saturating_sub(size);
+            chosen.push(record.position);
+            offsets.push(offset);
+        }
+        if chosen.is_empty() {
+            return Ok(None);
+        }
+        // All records were selected after all: the producer's own bytes are sent.
+        if selected.is_none() && chosen.len() == view.len() as usize {
+            return Ok(Some((delivery, batch.end())));
+        }
+        let messages = chosen.len() as u64;
+        let cut = view
+            .select(chosen, Codec::None)
+            .map_err(damaged)?
+            .ok_or_else(|| ReadError::Damaged("a batch of chosen records is empty".into()))?;
+        Ok(Some((
+            Delivery {
+                batch: cut,
+                absent: Vec::new(),
+                offsets,
+                skip_below: None,
+                messages,
+                ..delivery
+            },
+            next,
+        )))
+    }
+}

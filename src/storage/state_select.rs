@@ -1,0 +1,80 @@
+//! Reads batches for a reader with filters. The records that match are picked from the engine's buffer; the others are not copied.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::envelope;
+use super::error::{Area, StorageError};
+use super::record::corrupt;
+use super::shared::read_error;
+use super::state::StateDb;
+use crate::model::batch::select_few;
+use crate::model::{FilterSet, Sequence, ShardId, StoredBatch};
+
+/// A stored batch, or the records of it that match.
+#[derive(Debug)]
+pub struct Selected {
+    pub batch: StoredBatch,
+    /// If `batch.batch` has only the records that match: the sequence of each, as an offset from the base. Without any it is empty.
+    pub offsets: Option<Vec<u32>>,
+    /// The size of the whole batch.
+    pub stored_bytes: usize,
+}
+
+fn select(key: &[u8], value: &[u8], filters: &FilterSet) -> Result<Selected, StorageError> {
+    let (head, encoded) = envelope::decode_head(key, value)?;
+    let mut offsets = Vec::new();
+    let few = select_few(encoded, |position, subject| {
+        if !filters.matches_bytes(subject) {
+            return false;
+        }
+        // Rejected records have no sequence.
+        let rejected_before = head.rejected.binary_search(&position).err();
+        offsets.extend(rejected_before.map(|rejected| position - rejected as u32));
+        rejected_before.is_some()
+    });
+    let few = few.map_err(|error| corrupt(Area::State, key, error.to_string()))?;
+    Ok(Selected {
+        offsets: few.is_some().then_some(offsets),
+        batch: StoredBatch {
+            batch: few.unwrap_or_else(|| Bytes::copy_from_slice(encoded)),
+            ..head
+        },
+        stored_bytes: encoded.len(),
+    })
+}
+
+impl StateDb {
+    /// What matches in consecutive batches whose bases are in a range, until about `bytes_max` were looked at; none after a
+    /// damaged one.
+    pub fn select_batches(
+        &self,
+        shard: ShardId,
+        bases: Range<Sequence>,
+        filters: &FilterSet,
+        bytes_max: usize,
+    ) -> Result<Vec<Selected>, StorageError> {
+        let mut iter = self.batch_iter_to(shard, envelope::key(shard, bases.end), bytes_max);
+        iter.seek(envelope::key(shard, bases.start));
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut read = || {
+            while let Some((key, value)) = iter.item() {
+                let selected = select(key, value, filters)?;
+                bytes += selected.stored_bytes;
+                found.push(selected);
+                if bytes >= bytes_max {
+                    return Ok(());
+                }
+                iter.next();
+            }
+            let status = iter.status();
+            status.map_err(|e| read_error(Area::State, "reading batches", &e))
+        };
+        match self.0.shared.note(read()) {
+            Err(error) if found.is_empty() => Err(error),
+            // A read that begins at the damaged batch returns the error.
+            Ok(()) | Err(_) => Ok(found),
+        }
+    }
+}
