@@ -78,3 +78,43 @@ impl StateDb {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
+    use crate::model::{Term, TimeUs};
+
+    #[test]
+    fn rejected_records_have_no_offsets() {
+        for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {
+            let mut builder = BatchBuilder::new();
+            for position in 0..200_u32 {
+                let fields = RecordFields {
+                    subject: if position % 50 == 3 { "a" } else { "b" },
+                    payload: &position.wrapping_mul(2_654_435_761).to_le_bytes(),
+                    ..RecordFields::default()
+                };
+                builder.push(&fields).expect("it fits");
+            }
+            let batch = StoredBatch {
+                base: Sequence::new(9),
+                append_time: TimeUs::new(1),
+                term: Term::new(1),
+                record_count: 200,
+                rejected: vec![0, 53, 60],
+                batch: builder.build(codec).expect("records"),
+                producer: None,
+            };
+            let (key, mut value) = (envelope::key(ShardId::new(1), batch.base), Vec::new());
+            envelope::encode_into(&mut value, &key, &batch);
+            let of = |filter| select(&key, &value, &FilterSet::parse([filter]).expect("a filter")).expect("intact");
+            let few = of("a");
+            assert_eq!((few.offsets, few.batch.end()), (Some(vec![2, 100, 150]), batch.end()));
+            assert_eq!(BatchView::parse(few.batch.batch).expect("a batch").len(), 3);
+            assert_eq!(of("c").offsets, Some(Vec::new()));
+            let most = of("b");
+            assert_eq!((most.offsets, most.batch), (None, batch));
+        }
+    }
+}

@@ -56,7 +56,8 @@ impl Incoming {
         let dir = db.incoming().join(group.to_string());
         let mut receiving = db.0.receiving.lock();
         fs::create_dir_all(&dir).map_err(io_error)?;
-        if !receiving.insert(group) {
+        // After an installation has failed, the next start needs its files as they are.
+        if is_begun(&dir) || !receiving.insert(group) {
             return Err(StageError::Busy(group));
         }
         Ok(Self {
@@ -79,6 +80,11 @@ impl Drop for Incoming {
     fn drop(&mut self) {
         self.db.0.receiving.lock().remove(&self.group);
     }
+}
+
+/// Whether an installation has begun with the files in this folder. If that cannot be checked, assume that it has.
+fn is_begun(dir: &Path) -> bool {
+    !matches!(dir.join(INSTALL_FILE).try_exists(), Ok(false))
 }
 
 pub(super) fn remove_dir(dir: &Path) {
@@ -380,9 +386,7 @@ impl StateDb {
         for dir in entries.flatten() {
             let name = dir.file_name().to_string_lossy().into_owned();
             let path = dir.path();
-            // An installation under way needs its files. If that cannot be checked, assume that there is one.
-            let is_begun = !matches!(path.join(INSTALL_FILE).try_exists(), Ok(false));
-            if active.contains(&name) || is_begun {
+            if active.contains(&name) || is_begun(&path) {
                 continue;
             }
             let touched = newest(&path);

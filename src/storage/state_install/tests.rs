@@ -123,7 +123,14 @@ pub(in crate::storage) fn crash_in_install(
     if steps > 4 {
         state.set_installed(&manifest).unwrap();
     }
-    drop((staged, store));
+    let shards = staged.shards.clone();
+    drop(staged);
+    if steps > 0 {
+        // The leader offers the snapshot again before the process has ended.
+        let again = super::super::Staging::open(state, GROUP, shards);
+        assert!(again.is_err() && dir.join(INSTALL_FILE).exists(), "after {steps} steps");
+    }
+    drop(store);
 }
 
 /// The number of steps that [`crash_in_install`] knows.
