@@ -104,7 +104,10 @@ impl Control {
                 let answer = pb::MetaAnswer::decode(answer).map_err(|_| unreadable())?;
                 let outcome = answer.result.and_then(outcome_from_pb).ok_or_else(unreadable)?;
                 let index = LogIndex::new(answer.index);
-                if !self.meta()?.wait_applied(index, CATCH_UP).await {
+                // It has happened, whatever has become of the replica here.
+                if let Ok(meta) = self.meta()
+                    && !meta.wait_applied(index, CATCH_UP).await
+                {
                     tracing::warn!(%index, "this node's copy of the catalog is behind");
                 }
                 Ok(outcome)

@@ -95,6 +95,38 @@ fn a_group_whose_replica_has_ended_gets_no_new_streams() {
     }
 }
 
+/// Its replica may have begun the change, and then needs the new one for a quorum.
+#[test]
+fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
+    let mut catalog = Catalog::new(2);
+    let (_, _, moving) = catalog.stream("one", 1, false);
+    let before = catalog.group(moving);
+    let (from, to) = (&before.replicas[0], 3 - before.replicas[0].node_id);
+    catalog.done(crate::support::catalog::change(&before, &[to], &[from.replica_id]));
+    let change = catalog.group(moving).change.unwrap();
+    catalog.done(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
+        group_id: moving,
+        epoch: change.epoch,
+        replica_id: change.add[0],
+    }));
+    for n in 0..40 {
+        let spec = StreamSpec {
+            name: format!("next-{n}"),
+            ..StreamSpec::default()
+        };
+        let created = catalog.done(Op::CreateStream(pb::CreateStream {
+            stream_id: StreamId::new(100 + n).to_string(),
+            spec: Some(normalise(&spec).unwrap()),
+            ended_replicas: change.add.clone(),
+            ..pb::CreateStream::default()
+        }));
+        let MetaOutcome::StreamCreated(stream) = created else {
+            panic!("{created:?}");
+        };
+        assert_ne!(stream.shards[0].group_id, moving);
+    }
+}
+
 #[test]
 fn pools_are_by_replicas_and_placement() {
     let mut catalog = Catalog::new(3);

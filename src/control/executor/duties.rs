@@ -306,6 +306,15 @@ impl Control {
         let work = async {
             match &duty {
                 Duty::Report(what, op) => {
+                    // The log of a leader that was replaced lacks the learners as well, and its successor may have made the change.
+                    if matches!(op, Op::AbortChange(_))
+                        && (group.read_barrier().await.is_err() || self.duty_of(&group).as_ref() != Some(&duty))
+                    {
+                        return Err(ChangeError::NotLeader {
+                            group: id,
+                            leader: None,
+                        });
+                    }
                     if !self.try_propose(what, op.clone()).await {
                         // Pause, so that a catalog that refuses the proposal does not get it again at once.
                         tokio::time::sleep(LOOK).await;

@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 
 use crate::control::Control;
 use crate::control::meta::QUORUM_AGE;
-use crate::model::{GroupId, ReplicaId, ShardId, Term};
+use crate::machine::placement::{may_have_changed, voters_after};
+use crate::model::{GroupId, NodeId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
 /// How long the balance of leaders does not undo an ordered hand-over.
@@ -118,8 +119,8 @@ impl Control {
     async fn is_gone(&self, place: &pb::ShardPlacement) -> Option<u64> {
         let shard = ShardId::new(place.shard_id);
         let stream = self.view.stream_of(shard);
-        // From then on, this node does not create it.
-        let is_removed = stream.is_some_and(|stream| stream.state == v1::StreamState::Removed);
+        // From then on, this node does not create it, and the stream cannot be restored.
+        let is_removed = stream.is_some_and(|stream| stream.state == v1::StreamState::Removed && stream.doomed);
         let group = self.groups.get(GroupId::new(place.group_id)).filter(|_| is_removed)?;
         let term = group.status().term;
         if self.gone.0.lock().get(&shard) == Some(&term) {
@@ -149,9 +150,26 @@ impl Control {
         found
     }
 
-    /// Those of them that no restart brings back.
+    /// Replicas here that never help their group to a quorum again: no restart brings them back, or they are stranded.
     fn ruined(&self) -> Vec<ReplicaId> {
-        self.placed_here(|group, replica| self.groups.is_ruined(group, replica))
+        self.placed_here(|group, replica| self.groups.is_ruined(group, replica) || self.is_stranded(group))
+    }
+
+    /// Whether the replica here has a change of voters in its log whose new voters were removed with their nodes. Only it knows that
+    /// the change was begun; the catalog still lists the former voters.
+    fn is_stranded(&self, group: GroupId) -> bool {
+        let record = self.view.group_record(group).filter(|record| may_have_changed(record));
+        let (Some(record), Some(replica)) = (record, self.groups.get(group)) else {
+            return false;
+        };
+        let after: BTreeSet<ReplicaId> = voters_after(&record)
+            .map(|voter| ReplicaId::new(voter.replica_id))
+            .collect();
+        let gone = voters_after(&record).filter(|voter| {
+            let node = self.view.node(NodeId::new(voter.node_id));
+            node.is_some_and(|node| node.state() == pb::NodeState::Removed)
+        });
+        gone.count() * 2 >= after.len() && replica.voter_sets().contains(&after)
     }
 
     fn placed_here(&self, is: impl Fn(GroupId, ReplicaId) -> bool) -> Vec<ReplicaId> {

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{MetaMachine, MetaRefusal};
-use crate::machine::placement::{NodeShape, Nodes, Request, is_lost, place, voters_of, wanted_replicas};
+use crate::machine::placement::{
+    NodeShape, Nodes, Request, is_lost, may_have_changed, place, voters_after, voters_of, wanted_replicas,
+};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
@@ -232,13 +234,15 @@ impl Maker<'_> {
     }
 
     fn has_quorum(&self, group: &pb::GroupRecord) -> bool {
-        let live = voters_of(group).filter(|replica| {
+        let is_live = |replica: &&pb::ReplicaRecord| {
             let node = self.machine.nodes.get(&NodeId::new(replica.node_id));
             !self.absent.nodes.contains(&replica.node_id)
                 && !self.absent.replicas.contains(&replica.replica_id)
                 && node.is_some_and(|node| node.state() != NodeState::Removed)
-        });
-        live.count() > voters_of(group).count() / 2
+        };
+        let is_changing = self.machine.is_checked() && may_have_changed(group);
+        voters_of(group).filter(is_live).count() > voters_of(group).count() / 2
+            && (!is_changing || voters_after(group).filter(is_live).count() > voters_after(group).count() / 2)
     }
 
     /// Creates a group on the most suitable nodes.
