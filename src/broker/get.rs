@@ -13,11 +13,12 @@ use crate::machine::port::{ShardView, ViewError};
 use crate::machine::shard::last_of_subject_now;
 use crate::model::batch::BatchView;
 use crate::model::subject::FilterSet;
-use crate::model::{Sequence, ShardId, TimeUs};
+use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::raft::{Positions, ShardHandle};
+use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// Attempts to find the last message of a subject while messages are being removed.
+/// Attempts to find a message while messages are being removed.
 const LAST_ATTEMPTS: usize = 5;
 /// A single read reads ahead as little as one of many readers.
 const SINGLE: usize = 32;
@@ -47,11 +48,7 @@ pub struct Found {
 type InReplica = (Sequence, TimeUs, OwnedRecord);
 
 /// Finds a message in a replica that changes meanwhile. `None`: another way has to tell why it is not there.
-fn find(
-    view: &dyn ShardView,
-    (shard, at): (ShardId, &Positions),
-    wanted: &Wanted,
-) -> Result<Option<InReplica>, ViewError> {
+fn find(view: &StateDb, (shard, at): (ShardId, &Positions), wanted: &Wanted) -> Result<Option<InReplica>, ViewError> {
     match wanted {
         Wanted::Sequence(sequence) if (at.floor..at.tail).contains(sequence) => read(view, shard, *sequence),
         Wanted::LastBySubject(subject) => {
@@ -73,18 +70,23 @@ fn find(
 }
 
 /// Reads one message. `None`: it was deleted.
-fn read(view: &dyn ShardView, shard: ShardId, sequence: Sequence) -> Result<Option<InReplica>, ViewError> {
-    let batch = view.batch_at_or_before(shard, sequence)?;
-    let Some(batch) = batch.filter(|batch| batch.end() > sequence) else {
-        return Ok(None);
-    };
+fn read(view: &StateDb, shard: ShardId, sequence: Sequence) -> Result<Option<InReplica>, ViewError> {
+    match view.batch_at_or_before(shard, sequence)? {
+        Some(batch) if batch.end() > sequence => message_in(view, shard, batch, sequence),
+        Some(_) | None => Ok(None),
+    }
+}
+
+/// A message of a batch that was read. `None`: it is deleted, or the batch was trimmed since.
+pub(super) fn message_in(
+    view: &StateDb,
+    shard: ShardId,
+    batch: StoredBatch,
+    sequence: Sequence,
+) -> Result<Option<InReplica>, ViewError> {
     let offset = sequence.since(batch.base);
-    // After the batch: what was deleted before that was read is known here.
-    if view
-        .holes(shard, batch.base)?
-        .iter()
-        .any(|hole| u64::from(*hole) == offset)
-    {
+    let deleted = view.deleted_of(shard, batch.base)?;
+    if deleted.is_none_or(|deleted| deleted.iter().any(|hole| u64::from(*hole) == offset)) {
         return Ok(None);
     }
     let records = BatchView::trusted(batch.batch).map_err(|error| ViewError(error.to_string()))?;
@@ -106,22 +108,26 @@ impl Broker {
         wanted: Wanted,
         consistency: Consistency,
     ) -> Result<Found, ReadError> {
-        let found = self.get_many(stream, access, Arc::new([wanted]), consistency).await?;
+        let found = self
+            .get_many(stream, access, Arc::new([wanted]), 0, consistency)
+            .await?;
         found.into_iter().next().unwrap_or_else(|| Err(left()))
     }
 
-    /// Several messages of a shard. That there is none of them says nothing of the others.
+    /// Several messages of a shard: the first of them, and more until they have `bytes_max`. That there is none of them says nothing of
+    /// the others.
     pub async fn get_many(
         &self,
         stream: &StreamView,
         access: &ShardAccess,
         wanted: Arc<[Wanted]>,
+        bytes_max: usize,
         consistency: Consistency,
     ) -> Result<Vec<Result<Found, ReadError>>, ReadError> {
         let begun = Instant::now();
         loop {
             let ready = self.ready(access, consistency).await?;
-            let found = self.get_ready(stream, &ready, &wanted, consistency).await;
+            let found = self.get_ready(stream, &ready, &wanted, bytes_max, consistency).await;
             let has_left = match &found {
                 Ok(all) => all.iter().any(|found| matches!(found, Err(ReadError::Left))),
                 Err(error) => matches!(error, ReadError::Left),
@@ -137,16 +143,18 @@ impl Broker {
         stream: &StreamView,
         access: &ShardAccess,
         wanted: &Arc<[Wanted]>,
+        bytes_max: usize,
         consistency: Consistency,
     ) -> Result<Vec<Result<Found, ReadError>>, ReadError> {
         let here = match &access.source {
-            ShardSource::Here { shared, .. } => self.find_here(shared, wanted).await?,
+            ShardSource::Here { shared, .. } => self.find_here(shared, wanted, bytes_max).await?,
             ShardSource::There(_) => Vec::new(),
         };
         let mut here = here.into_iter();
         let mut all = Vec::with_capacity(wanted.len());
+        let mut bytes = 0;
         for wanted in wanted.iter() {
-            all.push(match here.next().flatten() {
+            let found = match here.next().flatten() {
                 Some((sequence, append_time, record)) => Ok(Found {
                     shard: access.place.index,
                     sequence,
@@ -154,7 +162,12 @@ impl Broker {
                     record,
                 }),
                 None => self.look_for(stream, access, wanted, consistency).await,
-            });
+            };
+            bytes += found.as_ref().map_or(0, |found| found.record.bytes());
+            all.push(found);
+            if bytes > bytes_max {
+                break;
+            }
         }
         Ok(all)
     }
@@ -164,13 +177,19 @@ impl Broker {
         &self,
         shared: &ShardHandle,
         wanted: &Arc<[Wanted]>,
+        bytes_max: usize,
     ) -> Result<Vec<Option<InReplica>>, ReadError> {
         let (state, wanted) = (self.groups().state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
         let found = tokio::task::spawn_blocking(move || {
-            // What cannot be read is looked at again, and its damage noted.
-            let find = |wanted| find(&state, (shard, &at), wanted).ok().flatten();
-            wanted.iter().map(find).collect()
+            let mut bytes = 0;
+            let found = wanted.iter().map_while(|wanted| {
+                // What cannot be read is looked at again, and its damage noted.
+                let found = (bytes <= bytes_max).then(|| find(&state, (shard, &at), wanted).ok().flatten())?;
+                bytes += found.as_ref().map_or(0, |(_, _, record)| record.bytes());
+                Some(found)
+            });
+            found.collect()
         });
         let found = found.await.map_err(|error| ReadError::Storage(error.to_string()))?;
         self.still_here(shared)?;
@@ -302,7 +321,7 @@ impl Broker {
 
     /// The next message of a reader.
     async fn next_of(&self, mut reader: ShardReader) -> Result<Option<InReplica>, ReadError> {
-        let shard = reader.shard();
+        let (shard, mut attempts) = (reader.shard(), 0);
         loop {
             match reader.step(1, 1).await.map_err(|e| self.record_damage(shard, e))? {
                 Step::Deliver(delivery) => {
@@ -312,7 +331,13 @@ impl Broker {
                     }
                 }
                 Step::Skipped | Step::Truncated { .. } => {}
-                Step::AtTail(_) => return Ok(None),
+                Step::AtTail(tail) => {
+                    reader.settle().await;
+                    attempts += 1;
+                    if reader.positions().tail <= tail || attempts >= LAST_ATTEMPTS {
+                        return Ok(None);
+                    }
+                }
             }
         }
     }

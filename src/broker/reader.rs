@@ -121,6 +121,8 @@ pub struct ShardReader {
     /// Only messages in these ranges are, ascending; empty: all.
     only: Vec<(Sequence, Sequence)>,
     filters: Option<Arc<FilterSet>>,
+    /// Messages may have been passed over because they were removed: see [`settle`](Self::settle).
+    has_passed: bool,
     /// Consecutive batches with nothing for this reader.
     dry: usize,
     /// After this many of them the postings are searched.
@@ -155,6 +157,7 @@ impl ShardReader {
             until: Sequence::new(u64::MAX),
             only: Vec::new(),
             filters: filters.map(Arc::new),
+            has_passed: false,
             dry: 0,
             ask_after: DRY_BATCHES,
             ahead: VecDeque::new(),
@@ -366,7 +369,7 @@ impl ShardReader {
     /// Uses the postings to skip batches with nothing for this reader. Returns a step of its own if the skipped range
     /// has changed meanwhile.
     async fn leap(&mut self, tail: Sequence) -> Result<Option<Step>, ReadError> {
-        self.dry = 0;
+        (self.dry, self.has_passed) = (0, true);
         let (Some(filters), Source::Here { shared, groups }) = (&self.filters, &self.source) else {
             return Ok(None);
         };
@@ -396,13 +399,14 @@ impl ShardReader {
     /// Skips trimmed messages, and returns the gap.
     fn truncated(&mut self, to: Sequence) -> Step {
         let from = std::mem::replace(&mut self.next, to);
+        self.has_passed = true;
         self.drop_passed();
         Step::Truncated { from, to }
     }
 
     /// What is stored at `next`. The shard may have been trimmed further since its positions were taken, and since the
     /// batch was read.
-    fn look(&self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
+    fn look(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
         let Some(ahead) = self.ahead.front() else {
             return Ok(Found::Gone(at.tail));
         };
@@ -413,6 +417,7 @@ impl ShardReader {
         let Some(holes) = self.holes(ahead)? else {
             return Ok(Found::Gone(self.kept_from().max(batch.end())));
         };
+        self.has_passed |= !holes.is_empty();
         Ok(match self.cut(ahead, &holes, messages, bytes)? {
             Some((delivery, next)) => Found::Delivery(delivery, next),
             None => Found::Nothing(batch.end().min(self.until)),
@@ -425,6 +430,21 @@ impl ShardReader {
             return self.check_history(self.positions().tail).await;
         }
         self.move_on().await
+    }
+
+    /// To be called before the tail is taken for the end. An entry is written before its tail is published, so the reader may have passed
+    /// over a message that an entry has replaced, and not know of the new one yet. Afterwards it does.
+    pub async fn settle(&mut self) {
+        if let Source::Here { shared, groups } = &self.source
+            && self.has_passed
+            && self.next >= self.positions().tail
+        {
+            if groups.directory().is_applying(shared.shard) {
+                let (groups, shard) = (groups.clone(), shared.shard);
+                let _ = tokio::task::spawn_blocking(move || groups.directory().wait_for_apply(shard)).await;
+            }
+            self.has_passed = false;
+        }
     }
 
     /// Waits until there may be a message at the position.

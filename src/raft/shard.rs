@@ -417,8 +417,18 @@ impl ShardDirectory {
     }
 
     /// Until the guard is dropped, no other group's replica changes the shard or its published state.
-    pub(super) fn applying(&self, shard: ShardId) -> MutexGuard<'_, ()> {
+    pub(crate) fn applying(&self, shard: ShardId) -> MutexGuard<'_, ()> {
         self.applying[shard.get() as usize % APPLYING].lock()
+    }
+
+    /// Whether an entry may be between its write to `state/` and the publication of its positions.
+    pub fn is_applying(&self, shard: ShardId) -> bool {
+        self.applying[shard.get() as usize % APPLYING].is_locked()
+    }
+
+    /// Blocks until the shard's positions include whatever has been read of it from `state/`.
+    pub fn wait_for_apply(&self, shard: ShardId) {
+        drop(self.applying(shard));
     }
 
     /// The shard's handle, which belongs to this group from now on. To be called while the [lock](Self::applying) is

@@ -33,6 +33,10 @@ pub(super) struct Confirm {
     not_before: tokio::time::Instant,
     /// Heartbeats since then.
     unconfirmed: u32,
+    /// Queries that have failed since then.
+    failed: u32,
+    /// When the last query ended.
+    ended: tokio::time::Instant,
 }
 
 impl Confirm {
@@ -43,6 +47,8 @@ impl Confirm {
             confirmed: None,
             not_before: tokio::time::Instant::now(),
             unconfirmed: 0,
+            failed: 0,
+            ended: tokio::time::Instant::now(),
         }
     }
 
@@ -61,7 +67,7 @@ impl Confirm {
 
     /// Takes the answer if it has arrived. A reader that is busy delivering calls this, because an answer counts from when it
     /// is taken, and must not be old by then.
-    pub(super) fn take_answer(&mut self) {
+    fn take_answer(&mut self) {
         // An error is not lost: the reader asks again when it reaches the tail.
         let _ = self.wait().now_or_never();
     }
@@ -108,6 +114,22 @@ impl Confirm {
         }
     }
 
+    /// For a reader that gets no heartbeats, because one shard keeps it busy: another one may be out of reach. Queries the leaders this
+    /// often, without waiting for them. Returns how many consecutive queries have failed.
+    pub(super) fn while_busy(
+        &mut self,
+        every: Duration,
+        service: &Arc<Service>,
+        accesses: impl FnOnce() -> Result<Vec<ShardAccess>, ReadError>,
+    ) -> u32 {
+        let is_due = self.asking.is_none() && self.ended.elapsed() >= every;
+        if is_due && self.consistency != Consistency::Local && !service.broker.is_alone() {
+            self.begin(service, accesses());
+        }
+        self.take_answer();
+        self.failed
+    }
+
     /// Waits for the answer; for ever, if there is no query. Safe to cancel.
     pub(super) async fn wait(&mut self) -> Result<(), ReadError> {
         let Some(asking) = &mut self.asking else {
@@ -115,18 +137,18 @@ impl Confirm {
         };
         let result = asking.await;
         self.asking = None;
+        self.ended = tokio::time::Instant::now();
         match result {
             Ok(()) => {
                 self.confirmed = Some(tokio::time::Instant::now());
-                self.unconfirmed = 0;
+                (self.unconfirmed, self.failed) = (0, 0);
                 Ok(())
             }
             Err(e) => {
                 // If a replica has left, or is behind, another one is read by then.
-                let pause = match matches!(e, ReadError::Left) {
-                    true => CONFIRM_EVERY,
-                    false => CONFIRM_AGAIN,
-                };
+                let has_left = matches!(e, ReadError::Left);
+                let pause = if has_left { CONFIRM_EVERY } else { CONFIRM_AGAIN };
+                self.failed += u32::from(!has_left);
                 self.not_before = tokio::time::Instant::now() + pause;
                 Err(e)
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
 use prost::Message;
 
 use super::outgoing::ANSWER_BYTES;
@@ -22,6 +22,8 @@ use crate::wire::v1::{self, get_request::By, get_result};
 const GET_BYTES: usize = 64 << 10;
 /// Messages of one request.
 const GET_MANY_MAX: usize = 1_000;
+/// Shards of one request that are read at a time.
+const SHARDS_TOGETHER: usize = 8;
 /// Bytes of an answer besides its messages.
 const OVERHEAD: usize = 1 << 10;
 /// Bytes of a result besides its message.
@@ -114,9 +116,13 @@ impl Service {
                 Err(refusal) => results[at] = missing(refusal)?,
             }
         }
-        let shards = shards.into_values().map(async |(access, places, wanted)| {
+        // Little more is read than an answer holds: each shard has its share of that, and those with the first messages come first.
+        let mut shards: Vec<_> = shards.into_values().collect();
+        shards.sort_by_key(|(_, places, _)| places.first().copied());
+        let shards = shards.into_iter().map(async |(access, places, wanted)| {
+            let share = ANSWER_BYTES / request.messages.len() * places.len();
             let (shard, wanted): (_, Arc<[Wanted]>) = (access.place.shard, wanted.into());
-            let found = self.broker.get_many(&stream, &access, wanted, consistency).await;
+            let found = self.broker.get_many(&stream, &access, wanted, share, consistency).await;
             let found = found.map_err(|error| self.broker.record_damage(shard, error))?;
             let results = places.into_iter().zip(found).map(|(at, found)| {
                 let found = found.map_err(|error| self.broker.record_damage(shard, error).into());
@@ -125,13 +131,21 @@ impl Service {
             let results: Vec<_> = results.collect::<Result<_, Refusal>>()?;
             Ok::<_, Refusal>((results, access.place))
         });
-        let mut leader = None;
-        for (found, place) in try_join_all(shards).await? {
+        let shards: Vec<_> = shards.collect();
+        let mut shards = stream::iter(shards).buffered(SHARDS_TOGETHER);
+        let (mut leader, mut bytes) = (None, 0);
+        while bytes < ANSWER_BYTES
+            && let Some(read) = shards.next().await
+        {
+            let (found, place) = read?;
             leader = leader.or_else(|| self.other_leader_of(&place));
             for (at, result) in found {
+                bytes += result.encoded_len();
                 results[at] = result;
             }
         }
+        // The client asks for the rest again.
+        results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,
             stream_id: stream.id.to_string(),

@@ -265,6 +265,9 @@ impl Service {
                 memory = Some(self.memory(bytes_max)?);
             }
             page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN).await?;
+            for (_, reader) in &mut readers {
+                reader.settle().await;
+            }
             caught_up = has_all(&readers);
             if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
                 break;

@@ -213,13 +213,17 @@ impl Session {
             }
             if self.credit.may_send() && self.round(output).await? {
                 reported_caught_up = false;
-                confirm.take_answer();
+                let failed = confirm.while_busy(HEARTBEAT, &self.service, || self.accesses());
+                self.leave_if_cut_off(failed)?;
                 // New credit must be used before everything stored is sent.
                 self.take_what_came(input)?;
                 continue;
             }
             // "Caught up" refers to the replica that is read from now on, also without credit to read it.
             self.find_replicas().await?;
+            for (_, reader) in &mut self.readers {
+                reader.settle().await;
+            }
             let caught_up = self.is_caught_up();
             if caught_up && !reported_caught_up {
                 if confirm.is_confirmed() {
@@ -283,10 +287,7 @@ impl Session {
     async fn send_heartbeat(&mut self, confirm: &mut Confirm, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
         let confirmed = confirm.for_heartbeat(&self.service, self.accesses()).await;
-        let unconfirmed = confirmed.map_err(Refusal::from)?;
-        if unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
-            return Err(self.go_away("this node does not reach the leaders of the stream"));
-        }
+        self.leave_if_cut_off(confirmed.map_err(Refusal::from)?)?;
         // There is no waiting for a client that accepts nothing; it is checked again next time.
         if output.has_place() {
             let frame = v1::Heartbeat {
@@ -298,6 +299,13 @@ impl Session {
         }
         self.last_sent = Instant::now();
         Ok(())
+    }
+
+    fn leave_if_cut_off(&self, unconfirmed: u32) -> Result<(), End> {
+        match unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
+            true => Err(self.go_away("this node does not reach the leaders of the stream")),
+            false => Ok(()),
+        }
     }
 
     /// The shards as they are read now.

@@ -163,6 +163,54 @@ async fn a_follower_at_a_node_that_is_cut_off_is_sent_to_another_one() {
     cluster.reconnect();
 }
 
+/// It gets no heartbeats, for which the leaders would be asked.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_one_shard_keeps_busy_is_sent_away_when_another_is_out_of_reach() {
+    let mut cluster = Cluster::networked(3, Options::plain()).await;
+    let all = client(cluster[0].client_addr());
+    let spec = StreamSpec {
+        name: "s".into(),
+        subjects: vec!["s.*".into()],
+        replicas: 3,
+        shards: 2,
+        ..StreamSpec::default()
+    };
+    all.create_stream(spec).await.unwrap();
+    let mut subjects = [String::new(), String::new()];
+    for n in 0..20 {
+        let subject = format!("s.{n}");
+        let acks = all.publish("s", vec![Message::new(&subject, "x")], None).await.unwrap();
+        subjects[acks[0].shard as usize] = subject;
+    }
+    cluster.wait().healthy().await;
+    for shard in 0..2 {
+        let line = format!("shard leader step-down s/{shard} --to {}", cluster[shard].name());
+        let mut order = cli(&cluster[0].client_addr(), env!("CARGO_TARGET_TMPDIR"), &line);
+        order.output().unwrap();
+    }
+    let open = v1::ReadOpen {
+        stream: "s".into(),
+        ..v1::ReadOpen::default()
+    };
+    let mut follower = cluster[2].api().await.read(open).await.unwrap();
+    while !matches!(follower.next().await.unwrap(), Some(Event::CaughtUp(_))) {}
+
+    cluster.cut(1, 2);
+    cluster.cut(2, 1);
+    let busy = async {
+        loop {
+            let _ = all.publish("s", vec![Message::new(&subjects[0], "x")], None).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let away = async { while !matches!(follower.next().await.unwrap().unwrap(), Event::GoAway(_)) {} };
+    tokio::select! {
+        _ = busy => {}
+        away = tokio::time::timeout(Duration::from_secs(60), away) => away.expect("it is told"),
+    }
+    cluster.reconnect();
+}
+
 /// As a read through any other node does.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_at_the_leader_waits_for_its_quorum_or_for_the_next_leader() {

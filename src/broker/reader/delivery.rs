@@ -88,6 +88,12 @@ pub struct OwnedRecord {
 }
 
 impl OwnedRecord {
+    /// About the memory that it holds.
+    pub fn bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
+        self.subject.len() + self.key.as_ref().map_or(0, Bytes::len) + headers.sum::<usize>() + self.payload.len()
+    }
+
     pub fn of(record: &RecordView<'_>) -> Self {
         Self {
             subject: record.subject.to_owned(),

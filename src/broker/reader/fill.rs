@@ -49,7 +49,8 @@ impl ShardReader {
                 let goes_on = !self.frugal && !has_leapt && !self.ahead.is_empty();
                 if let Some(filters) = self.filters.as_ref().filter(|_| goes_on) {
                     let rest = (self.end_of_ahead(), self.positions().tail);
-                    self.scan.go_on((groups.state(), shared.shard), filters, rest, fill_bytes);
+                    self.scan
+                        .go_on((groups.state(), shared.shard), filters, rest, fill_bytes);
                 }
             }
             Source::There(remote) => {

@@ -9,6 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
+use crate::broker::get::Wanted;
 use crate::control::view::View;
 use crate::machine::{FEATURE_LEVEL, GroupOutcome};
 use crate::model::batch::{BatchBuilder, Codec, RecordFields};
@@ -285,6 +286,100 @@ async fn what_was_deleted_stays_so_when_the_batch_that_was_read_is_trimmed() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_read_does_not_return_a_deleted_message_of_a_batch_that_is_trimmed_meanwhile() {
+    use crate::machine::port::ShardView as _;
+
+    let lab = Lab::start(0).await;
+    lab.publish(&["a", "b", "a"], 0).await;
+    lab.purge(None, "b").await;
+    let (state, deleted) = (lab.store.state().clone(), Sequence::new(2));
+    let batch = state.batch_at_or_before(SHARD, deleted).unwrap().unwrap();
+    lab.publish(&["a"], 0).await;
+    lab.purge(Some(4), "").await;
+    assert!(
+        crate::broker::get::message_in(&state, SHARD, batch, deleted)
+            .unwrap()
+            .is_none()
+    );
+    drop(state);
+    lab.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_messages_are_read_only_as_far_as_there_is_room() {
+    let lab = Lab::start(0).await;
+    lab.publish(&["a"], 0).await;
+    let stream = lab.broker.stream("", "s").unwrap();
+    let access = lab.broker.shard(&stream, 0).unwrap();
+    // One is found in a single step, the other by a reader. The message has two bytes.
+    for one in [Wanted::Sequence(Sequence::FIRST), Wanted::Next(Sequence::FIRST, None)] {
+        for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
+            let wanted = vec![one.clone(); 100].into();
+            let found = lab.broker.get_many(&stream, &access, wanted, room, Consistency::Local);
+            assert_eq!(found.await.unwrap().len(), count, "{one:?}");
+        }
+    }
+    drop(access);
+    lab.end().await;
+}
+
+/// The entry that has removed a message may have put another one in its place.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_is_not_told_before_the_entry_that_removed_a_message_is_published() {
+    let lab = Lab::start(0).await;
+    lab.publish(&["a", "b"], 0).await;
+    lab.purge(None, "b").await;
+    let (mut reader, _shown) = lab.reader(Some("b"));
+    while !matches!(reader.step(9, 1 << 20).await.unwrap(), Step::AtTail(_)) {}
+    let groups = lab.broker.groups().clone();
+    let (locked, is_locked) = tokio::sync::oneshot::channel();
+    let (publish, published) = tokio::sync::oneshot::channel::<()>();
+    let apply = tokio::task::spawn_blocking(move || {
+        let _applying = groups.directory().applying(SHARD);
+        locked.send(()).unwrap();
+        let _ = published.blocking_recv();
+    });
+    is_locked.await.unwrap();
+    let early = tokio::time::timeout(Duration::from_millis(100), reader.settle()).await;
+    drop(publish);
+    assert!(early.is_err());
+    reader.settle().await;
+    apply.await.unwrap();
+    lab.end().await;
+}
+
+/// Parts that are searched ahead are ranges of sequences, which begin and end inside of batches.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filter_finds_each_match_once_whatever_is_read_at_a_time() {
+    let lab = Lab::start(0).await;
+    let mut rng = StdRng::seed_from_u64(7);
+    let mut all = Vec::new();
+    for _ in 0..120 {
+        let rare = [1, 2, 30][rng.random_range(0..3)];
+        let subject = |_| if rng.random_ratio(1, rare) { "a.x" } else { "b" };
+        let count = [1, 5, 90][all.len() % 3];
+        let subjects: Vec<_> = (0..count).map(subject).collect();
+        lab.publish(&subjects, 0).await;
+        all.extend(subjects);
+    }
+    let matching = (1..).zip(&all).filter(|(_, subject)| **subject == "a.x");
+    let expected: Vec<_> = matching.map(|(sequence, subject)| message(sequence, subject)).collect();
+    for (fill_bytes, credit) in [(1, 1_000), (700, 1), (3_000, 7), (1 << 20, 1_000)] {
+        let (mut reader, _shown) = lab.reader(Some("a.*"));
+        reader.fill_bytes = fill_bytes;
+        let mut received = Vec::new();
+        loop {
+            match reader.step(credit, 1 << 20).await.unwrap() {
+                Step::AtTail(_) => break,
+                step @ (Step::Deliver(_) | Step::Skipped | Step::Truncated { .. }) => received.extend(events(step, 0)),
+            }
+        }
+        assert_eq!(received, expected, "{fill_bytes} bytes at a time");
+    }
+    lab.end().await;
+}
+
 /// The reader skips them in one step, and not batch by batch.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_no_filter_matches_is_not_read() {
@@ -331,7 +426,8 @@ async fn readers_are_told_what_a_plain_model_says() {
             .map(|(filter, credit)| (lab.reader(filter), filter, credit, 0, vec![]))
             .collect();
         for ((reader, _), ..) in &mut readers {
-            reader.ask_after = rng.random_range(0..3);
+            reader.ask_after = [0, 1, 2, usize::MAX][rng.random_range(0..4)];
+            reader.fill_bytes = [100, 1 << 20][rng.random_range(0..2)];
         }
         for time in 1..=250 {
             match rng.random_range(0..10) {

@@ -68,8 +68,10 @@ impl Partly {
             positions.insert(shard, sequence);
             let cursor = match Cursor::decode(&self.batch.cursor) {
                 Ok(mut cursor) => {
-                    cursor.next.retain(|(other, _)| *other != shard);
-                    cursor.next.push((shard, Sequence::new(sequence)));
+                    // In place: the cursor's marks are in the same order.
+                    for (_, next) in cursor.next.iter_mut().filter(|(of, _)| *of == shard) {
+                        *next = Sequence::new(sequence);
+                    }
                     Some(cursor.encode())
                 }
                 // A cursor of a newer server. Then the returned part of this batch is delivered again, but nothing is
@@ -78,5 +80,41 @@ impl Partly {
             };
             Standing { cursor, positions }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::batch::{BatchBuilder, Codec, RecordFields};
+    use crate::model::{Epoch, StreamId};
+    use crate::wire::v1;
+
+    #[test]
+    fn a_cursor_inside_a_batch_keeps_the_mark_of_each_shard() {
+        let cursor = |first| Cursor {
+            stream: StreamId::new(7),
+            epoch: Epoch::new(1),
+            next: vec![(0, Sequence::new(first)), (1, Sequence::new(40))],
+            marks: vec![0, 77],
+        };
+        let mut builder = BatchBuilder::new();
+        let fields = RecordFields {
+            subject: "s",
+            ..RecordFields::default()
+        };
+        for _ in 0..2 {
+            builder.push(&fields).expect("it fits");
+        }
+        let frame = v1::ReadBatch {
+            base_sequence: 1,
+            batch: builder.build(Codec::None).expect("records"),
+            messages: 2,
+            cursor: cursor(3).encode(),
+            ..v1::ReadBatch::default()
+        };
+        let mut partly = Partly::new(MessageBatch::parse(frame).expect("intact"), None);
+        partly.next().expect("a message");
+        assert_eq!(partly.standing(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
     }
 }
