@@ -61,6 +61,7 @@ impl Broker {
             let call = pb::RelayPurge {
                 group_id: group.get(),
                 purge: Some(purge.clone()),
+                feature_level: self.view().feature_level(),
             };
             let payload: Bytes = call.encode_to_vec().into();
             let node = match (&self.router().peers, self.router().route(group)) {
@@ -115,6 +116,7 @@ fn refused_as(refusal: &PurgeRefusal) -> Reply {
 pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayPurge::decode(payload).map_err(malformed)?;
     let purge = call.purge.ok_or_else(|| malformed("it purges nothing"))?;
+    broker.view().learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
     let answer = |result| encoded(&pb::RelayPurged { result: Some(result) });
     let elsewhere = || answer(Reply::Elsewhere(broker.router().elsewhere(id)));

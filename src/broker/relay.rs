@@ -159,6 +159,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
         };
         return std::future::ready(encoded(&answer)).boxed();
     }
+    broker.view().learn_level(call.feature_level);
     let count = call.items.len();
     let bytes = call.items.iter().map(|item| item.batch.len()).sum();
     let permit = broker.admit(group).and_then(|()| {
@@ -337,6 +338,8 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
         }
+        // What has replaced a message that is told as deleted must be below the tail that is told.
+        groups.directory().wait_for_apply(here.shared.shard);
         let (epochs, below) = here.shared.epochs();
         let (gathered, gathered_at) = here.shared.gathered_below();
         let result = pb::relay_fetched::Result::Batches(pb::RelayBatches {

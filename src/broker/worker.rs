@@ -419,6 +419,7 @@ impl Worker {
             group_id: group.get(),
             shard_id: self.shard.get(),
             items,
+            feature_level: self.router.view.feature_level(),
         };
         let payload = call.encode_to_vec().into();
         for (waiting, item) in waiting.iter_mut().zip(call.items) {

@@ -60,6 +60,7 @@ impl Client {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
         }
+        let newer = crate::wire::newer_settings(&spec).join(", ");
         let request = v1::CreateStreamRequest {
             spec: Some(spec),
             request_id: request_id(),
@@ -67,6 +68,9 @@ impl Client {
         let answer = self
             .connection
             .call(Repeat::Safe, async |c| {
+                if !newer.is_empty() {
+                    self.connection.needs_version_2(&c, &newer).await?;
+                }
                 streams(c).create_stream(self.request(request.clone())).await
             })
             .await?;
@@ -240,7 +244,10 @@ impl Client {
             stream_id: self.id_of(stream).await?,
             ..v1::PurgeStreamRequest::default()
         };
-        let call = async |c| streams(c).purge_stream(self.request(request.clone())).await;
+        let call = async |c| {
+            self.connection.needs_version_2(&c, "removing a single message").await?;
+            streams(c).purge_stream(self.request(request.clone())).await
+        };
         Ok(self.connection.call(Repeat::Safe, call).await?.purged_messages > 0)
     }
 
@@ -367,6 +374,9 @@ impl Client {
         let answer = self
             .connection
             .call_about(Some(stream), repeat, async |c| {
+                if request.atomic {
+                    self.connection.needs_version_2(&c, "an atomic publish").await?;
+                }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
                 let ago = begun.ago_us();
                 let request = v1::PublishRequest {

@@ -7,6 +7,7 @@
 mod linked;
 pub(crate) mod silence;
 mod strangers;
+mod version;
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -58,6 +59,8 @@ pub(crate) struct Connection {
     linked: Option<MetadataValue<Ascii>>,
     /// Streams that linked clusters have, and the connections that forward calls there.
     elsewhere: Mutex<HashMap<String, Arc<Connection>>>,
+    /// Cluster version 2, or a later one, was seen in force.
+    has_version_2: AtomicBool,
 }
 
 /// When the list of nodes was last requested.
@@ -128,6 +131,7 @@ impl Connection {
             learned: Mutex::default(),
             linked,
             elsewhere: Mutex::default(),
+            has_version_2: AtomicBool::new(false),
         }))
     }
 

@@ -85,6 +85,8 @@ impl PurgeUpto {
                 return Ok(pb::Purge {
                     shard_id: shard.get(),
                     only_sequence: Some(sequence.get()),
+                    // By the rules of feature level 1, which has no single messages, this removes nothing.
+                    before_sequence: Some(0),
                     ..pb::Purge::default()
                 });
             }

@@ -2,6 +2,7 @@
 //! first, so a look-up costs one short read lock and one clone of an `Arc`.
 
 mod copies;
+mod level;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -10,7 +11,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::machine::feature_level_of;
 use crate::machine::meta::{
     SubjectIndex, activation_waits_for, is_updating, late_shards, shards_behind, takes_messages,
 };
@@ -259,6 +259,8 @@ pub struct View {
     revision: watch::Sender<Revision>,
     /// Raised when nodes come or go, or change their client addresses.
     addresses: watch::Sender<u64>,
+    /// The highest feature level that another node has seen in force.
+    level_elsewhere: std::sync::atomic::AtomicU32,
 }
 
 impl Default for View {
@@ -268,6 +270,7 @@ impl Default for View {
             touched: Mutex::default(),
             revision: watch::Sender::new(Revision::new(0)),
             addresses: watch::Sender::new(0),
+            level_elsewhere: 0.into(),
         }
     }
 }
@@ -287,12 +290,6 @@ impl View {
     /// The cluster's own record, once it exists.
     pub fn cluster(&self) -> Option<pb::ClusterRecord> {
         self.inner.read().cluster.clone()
-    }
-
-    /// The newest feature level that may be written now.
-    pub fn feature_level(&self) -> u32 {
-        let inner = self.inner.read();
-        feature_level_of(inner.cluster.as_ref().map_or(1, |cluster| cluster.cluster_version))
     }
 
     /// Every node.

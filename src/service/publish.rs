@@ -124,9 +124,8 @@ impl Service {
         check_writes(&stream)?;
         let until = check_repetition(&stream, request)?;
         let parts = split(&stream, &request.messages)?;
-        let is_new = request.atomic || has_new_expectations(request.expect.as_ref());
-        if is_new && broker.view().feature_level() < 2 {
-            return Err(not_everywhere());
+        if request.atomic || has_new_expectations(request.expect.as_ref()) {
+            self.needs_version_2("an atomic publish, or one that expects several subjects")?;
         }
         if request.atomic && parts.len() > 1 {
             let what = format!(
@@ -321,13 +320,6 @@ fn check_repetition(stream: &StreamView, request: &v1::PublishRequest) -> Result
 /// Whether there are conditions that nodes of cluster version 1 do not know.
 pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
     expect.is_some_and(|expect| !expect.subjects.is_empty())
-}
-
-/// Some node would ignore a part of the request.
-pub(super) fn not_everywhere() -> Refusal {
-    let what = "messages that are stored together, and expectations of several subjects, need every node to run this version: `mainstem \
-                cluster info` names those that do not";
-    Refusal::new(reason::NOT_READY, what)
 }
 
 /// Names the one of several subjects whose last sequence is not the expected one.

@@ -16,7 +16,7 @@ use super::acks::{of_duplicates, of_stored};
 use super::begun::{Begun, uses_up};
 use super::claims::Claim;
 use super::elsewhere::check_writes;
-use super::publish::{has_new_expectations, not_everywhere};
+use super::publish::has_new_expectations;
 use super::{IS_OF_VIEW, Input, Refusal, Service};
 use crate::base::RetryClass;
 use crate::base::reason;
@@ -334,8 +334,9 @@ impl Session {
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.admit(place.group)?;
         }
-        if has_new_expectations(batch.expect.as_ref()) && broker.view().feature_level() < 2 {
-            return Err(not_everywhere());
+        if has_new_expectations(batch.expect.as_ref()) {
+            self.service
+                .needs_version_2("a publish that expects several subjects")?;
         }
         let expect = batch.expect.as_ref();
         let expect = expect.map(|expect| expectation_of(&self.stream, &batch.batch, expect));

@@ -1,10 +1,21 @@
 //! The information that a server gives about itself.
 
-use super::Service;
+use super::{Refusal, Service};
+use crate::base::reason;
 use crate::model::limits::LIMITS;
-use crate::wire::{LINKED_CLUSTERS, v1};
+use crate::wire::{LINKED_CLUSTERS, VERSION_2, v1};
 
 impl Service {
+    /// Refuses a request of which some node would ignore a part.
+    pub(super) fn needs_version_2(&self, what: &str) -> Result<(), Refusal> {
+        if self.broker.view().feature_level() >= 2 {
+            return Ok(());
+        }
+        let message =
+            format!("{what} needs every node to run this version: `mainstem cluster info` names those that do not");
+        Err(Refusal::new(reason::NOT_READY, message))
+    }
+
     pub fn server_info(&self) -> v1::GetServerInfoResponse {
         let cluster = self.broker.view().cluster().unwrap_or_default();
         let facts = &self.facts;
@@ -39,5 +50,7 @@ const FEATURES: &[&str] = &[
     "cluster",
     "local-reads",
     "leader-hints",
+    "consumers",
     LINKED_CLUSTERS,
+    VERSION_2,
 ];

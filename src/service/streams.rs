@@ -343,6 +343,9 @@ impl Service {
             Some(v1::purge_stream_request::Upto::Keep(n)) => PurgeUpto::Keep(n),
             Some(v1::purge_stream_request::Upto::OnlySequence(n)) => PurgeUpto::Only(Sequence::new(n)),
         };
+        if matches!(upto, PurgeUpto::Only(_)) {
+            self.needs_version_2("removing a single message")?;
+        }
         let shards = self.shards_to_purge(&request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
             let what = "a single message is named by its sequence and its shard alone: name one shard, and no filter";

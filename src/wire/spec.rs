@@ -20,7 +20,8 @@ use crate::model::limits::{
 use crate::model::partition;
 use crate::model::transform::Transform;
 
-pub use lasting::{changes_rules, lasting_fault, newer_settings, transform_text};
+pub use lasting::{changes_rules, lasting_fault, transform_text};
+pub use mainstem_client::wire::newer_settings;
 
 /// The namespace used for an empty one.
 pub const DEFAULT_NAMESPACE: &str = "default";

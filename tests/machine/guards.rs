@@ -61,6 +61,18 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
     assert_eq!(outcome, GroupOutcome::Updated(UpdateOutcome::Applied));
 }
 
+/// Level 1 does not know single messages.
+#[test]
+fn the_removal_of_one_message_removes_no_other_at_any_level() {
+    for (level, left) in [(1, 5), (2, 4)] {
+        let mut replica = Replica::new(pb::ShardConfig::default());
+        replica.publish(5, 10);
+        let one = mainstem::control::PurgeUpto::Only(Sequence::new(3));
+        replica.apply_at(level, Op::Purge(one.of_shard(SHARD, "", Sequence::new(6)).unwrap()));
+        assert_eq!(replica.shard().messages(), left, "level {level}");
+    }
+}
+
 #[test]
 fn a_sealed_shard_stays_as_it_is() {
     let mut replica = Replica::new(pb::ShardConfig {

@@ -6,6 +6,7 @@ mod catalog;
 mod ends;
 mod failover;
 mod lab;
+mod levels;
 mod many;
 mod members;
 mod moves;

@@ -155,7 +155,7 @@ impl Plane {
     }
 
     /// Publishes one message without a producer's number, once.
-    async fn publish_once(&self, n: u64, expect: Option<v1::Expectation>) -> Outcome {
+    pub async fn publish_once(&self, n: u64, expect: Option<v1::Expectation>) -> Outcome {
         let (tx, mut rx) = mpsc::channel(1);
         let mut item = self.item(batch(n), n, tx);
         item.expect = expect;

@@ -157,7 +157,9 @@ class Client(Live):
         def again(seconds: float) -> None:
             request.first_sent_us_ago = int(seconds * 1e6)
 
-        answer = await self._connection.call(rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again)
+        answer = await self._connection.call(
+            rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again, newer="an atomic publish"
+        )
         if answer.HasField("leader"):
             self._connection.follow(stream, answer.leader)
         return [
@@ -306,7 +308,8 @@ class Client(Live):
         """Creates a stream. Creating the identical one again succeeds."""
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
-        return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request)).stream)
+        newer = ", ".join(field.name for field, _ in spec.ListFields() if field.number >= spec.SOURCES_FIELD_NUMBER)
+        return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request, newer=newer)).stream)
 
     async def update_stream(
         self, name: str, *, expected_revision: int | None = None, **settings: Unpack[StreamSettings]
@@ -385,7 +388,8 @@ class Client(Live):
         request = admin.PurgeStreamRequest(
             namespace=self._namespace, name=stream, only_sequence=sequence, shards=[shard], request_id=_request_id()
         )
-        return (await self._connection.call(rpc.PURGE_STREAM, request, repeat=Repeat.SAFE)).purged_messages > 0
+        answer = await self._connection.call(rpc.PURGE_STREAM, request, newer="removing a single message")
+        return answer.purged_messages > 0
 
     # ---- consumers
 

@@ -29,6 +29,7 @@ from mainstem.errors import (
     Retry,
     Unavailable,
     closed,
+    error_of,
     error_of_rpc,
     invalid,
     lost,
@@ -266,6 +267,7 @@ class Connection(Live):
         self._leaders: dict[str, Address] = {}
         self._cluster_id = ""
         self._learned_at = -_LEARN_SECONDS
+        self._has_version_2 = False
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self.lasting: Known[Lasting] = Known()
@@ -372,6 +374,14 @@ class Connection(Live):
         except MainstemError:
             return None
 
+    async def _needs_version_2(self, address: Address, what: str) -> None:
+        """An older server would ignore that part of a request: for it, removing one message is a purge of all."""
+        info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS)
+        self._has_version_2 = info.cluster_version >= 2
+        if not self._has_version_2 and "cluster-version-2" not in info.features:
+            message = f"node {info.node_name!r} is too old for {what}, and was not asked: upgrade every node first"
+            raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
+
     async def answers(self, address: Address) -> bool:
         """Whether the server answers anything."""
         return await self._look(address) is not None
@@ -454,11 +464,13 @@ class Connection(Live):
         stream: str = "",
         wait: float = 0.0,
         again: Callable[[float], None] | None = None,
+        newer: str = "",
     ) -> A:
         """Makes a call, and repeats it where that is safe. Every address is tried at least once.
 
         `wait`: how much longer than usual the answer may take. `again` is called before a repetition of a call that may
-        have happened, with the seconds since the first attempt.
+        have happened, with the seconds since the first attempt. `newer`: what in the request came with cluster
+        version 2.
         """
         begun, backoff, tried, may_have = time.monotonic(), Backoff(), 0, False
         wall = time.time()
@@ -469,6 +481,8 @@ class Connection(Live):
             is_last = tried >= len(self.servers)
             attempt = self._unary if repeat is Repeat.UNSAFE or is_last else self._unless_silent
             try:
+                if newer and not self._has_version_2:
+                    await self._needs_version_2(address, newer)
                 answer = await attempt(address, method, request, self.config.timeout + wait)
             except MainstemError as error:
                 self.move_on(address, error)

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from mainstem import Message, aio
+from mainstem import Message, Unsupported, aio
 
 from .fake import Fake, Fault, with_fake
 
@@ -77,5 +77,20 @@ def test_what_a_client_says_about_a_message() -> None:
             assert (again.payload, again.attempt) == (b"1", 2)
             await again.ack(confirm=True)
             assert fake.acknowledged == {1, 2}
+
+    asyncio.run(with_fake(Fake(), work))
+
+
+def test_an_old_server_is_not_asked_for_what_it_would_misread() -> None:
+    """The fake names no features, like a server of the first release."""
+
+    async def work(fake: Fake) -> None:
+        async with aio.Client(fake.address, learn=False) as client:
+            with pytest.raises(Unsupported, match="too old for removing a single message"):
+                await client.delete_message("s", 1)
+            with pytest.raises(Unsupported, match="too old for an atomic publish"):
+                await client.publish_atomic("s", [Message("s", "1")])
+            with pytest.raises(Unsupported, match="too old for deny_purge"):
+                await client.create_stream("s", deny_purge=True)
 
     asyncio.run(with_fake(Fake(), work))

@@ -259,10 +259,7 @@ impl Service {
         request: v1::CreateConsumerRequest,
     ) -> Result<v1::CreateConsumerResponse, Refusal> {
         self.accepting()?;
-        if self.broker.view().feature_level() < 2 {
-            let what = "consumers need every node to run this version: `mainstem cluster info` names those that do not";
-            return Err(Refusal::new(reason::NOT_READY, what));
-        }
+        self.needs_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
         let spec = consumer_spec::normalise(&spec).map_err(|e| Refusal::new(reason::BAD_CONSUMER, e.to_string()))?;
         let stream = self.stream(&spec.namespace, &spec.stream).await?;

@@ -6,27 +6,6 @@ use crate::model::transform::Transform;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
-/// The settings of a spec that nodes of cluster version 1 do not know.
-pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
-    let all = [
-        (!spec.sources.is_empty(), "sources"),
-        (spec.retention() != RetentionPolicy::Unspecified, "retention"),
-        (spec.max_per_subject > 0, "max_per_subject"),
-        (spec.sealed, "sealed"),
-        (spec.deny_delete, "deny_delete"),
-        (spec.deny_purge, "deny_purge"),
-        (spec.discard_new_per_subject, "discard_new_per_subject"),
-        (spec.first_sequence > 0, "first_sequence"),
-        (spec.counters, "counters"),
-        (spec.transform.is_some(), "transform"),
-        (spec.allow_ttl, "allow_ttl"),
-        (spec.allow_rollup, "allow_rollup"),
-        (spec.allow_schedules, "allow_schedules"),
-    ];
-    let set = all.into_iter().filter(|(is_set, _)| *is_set);
-    set.map(|(_, name)| name).collect()
-}
-
 /// Checks settings that exclude or need each other.
 pub(super) fn check_together(spec: &StreamSpec) -> Result<(), SpecError> {
     let discard = spec.limits.unwrap_or_default().discard();
@@ -246,7 +225,7 @@ mod tests {
         let plain = normalise(&spec(|_| ())).expect("valid");
         let same = spec(|s| (s.first_sequence, s.transform) = (1, transform("a", "")));
         assert_eq!(difference(&plain, &normalise(&same).expect("valid")), None);
-        assert!(newer_settings(&plain).is_empty());
+        assert!(super::super::newer_settings(&plain).is_empty());
     }
 
     #[test]
@@ -256,7 +235,7 @@ mod tests {
         for path in all {
             let wanted = spec(|s| (s.sealed, s.deny_delete, s.deny_purge) = (true, true, true));
             let set = apply_mask(&plain, &wanted, [path]).expect("valid");
-            assert_eq!(newer_settings(&set), [path]);
+            assert_eq!(super::super::newer_settings(&set), [path]);
             assert!(changes_rules(&plain, &set) && lasting_fault(&plain, &set).is_none());
             assert_eq!(lasting_fault(&set, &plain).expect(path).field, path);
             let shorter = spec(|s| s.limits.get_or_insert_default().max_age_us = Some(1_000_000));

@@ -3,7 +3,9 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
 
 use super::random::{name_of, streams};
@@ -80,6 +82,14 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;
     assert_eq!(version(0).await, 1, "one node does not know the next version");
     administer(&cluster, "mixed").await;
+    // The released program would take it for a purge of everything, and so would an entry of level 1.
+    for server in cluster.addresses() {
+        let mut config = ClientConfig::new([server.clone()]);
+        (config.learn_nodes, config.retry_for) = (false, Duration::ZERO);
+        let removed = Client::new(config).unwrap().delete_message("mixed", 0, 6).await;
+        assert!(removed.is_err(), "{removed:?}");
+        assert_eq!(ok(&server, "sub mixed --raw -q").split_whitespace().count(), 2);
+    }
 
     restart_with(&mut cluster, 2, None).await;
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;

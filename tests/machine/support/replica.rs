@@ -36,8 +36,12 @@ impl Replica {
     }
 
     pub fn apply(&mut self, op: Op) -> GroupOutcome {
+        self.apply_at(2, op)
+    }
+
+    pub fn apply_at(&mut self, feature_level: u32, op: Op) -> GroupOutcome {
         let command = pb::GroupCommand {
-            feature_level: 2,
+            feature_level,
             op: Some(op),
         };
         let mut sink = Deferred::default();

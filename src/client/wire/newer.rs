@@ -1,0 +1,27 @@
+//! What servers of the first release do not know. They ignore unknown fields, and carry out the rest of the request.
+
+use super::v1::{RetentionPolicy, StreamSpec};
+
+/// The feature of servers that know what came with cluster version 2. They refuse it for as long as that version is not in force.
+pub const VERSION_2: &str = "cluster-version-2";
+
+/// The settings of a spec that nodes of cluster version 1 do not know.
+pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
+    let all = [
+        (!spec.sources.is_empty(), "sources"),
+        (spec.retention() != RetentionPolicy::Unspecified, "retention"),
+        (spec.max_per_subject > 0, "max_per_subject"),
+        (spec.sealed, "sealed"),
+        (spec.deny_delete, "deny_delete"),
+        (spec.deny_purge, "deny_purge"),
+        (spec.discard_new_per_subject, "discard_new_per_subject"),
+        (spec.first_sequence > 0, "first_sequence"),
+        (spec.counters, "counters"),
+        (spec.transform.is_some(), "transform"),
+        (spec.allow_ttl, "allow_ttl"),
+        (spec.allow_rollup, "allow_rollup"),
+        (spec.allow_schedules, "allow_schedules"),
+    ];
+    let set = all.into_iter().filter(|(is_set, _)| *is_set);
+    set.map(|(_, name)| name).collect()
+}

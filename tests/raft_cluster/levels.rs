@@ -1,0 +1,40 @@
+//! A leader whose copy of the catalog does not know yet that the cluster version has risen.
+
+use std::sync::Arc;
+
+use mainstem::machine::ItemOutcome;
+use mainstem::raft::{MetaChange, MetaObserver};
+use mainstem::wire::{internal as pb, v1};
+
+use super::relay::{OUTSIDER, end, lab};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_condition_that_another_node_has_accepted_is_checked() {
+    let (lab, planes) = lab().await;
+    let all: Vec<_> = planes.iter().flatten().collect();
+    let before = Arc::new(pb::ClusterRecord {
+        cluster_version: 1,
+        ..pb::ClusterRecord::default()
+    });
+    for plane in &all[..OUTSIDER] {
+        plane.broker.view().changed(&[MetaChange::Cluster(before.clone())]);
+        assert_eq!(plane.broker.view().feature_level(), 1);
+    }
+    let expect = v1::Expectation {
+        subjects: vec![v1::SubjectExpectation {
+            subject: "a.b".into(),
+            last_sequence: 17,
+        }],
+        ..v1::Expectation::default()
+    };
+    let mut attempts = 0..100;
+    let outcome = loop {
+        // An election may fall into it.
+        match all[OUTSIDER].publish_once(0, Some(expect.clone())).await {
+            Ok(outcome) => break outcome,
+            Err(error) => assert!(attempts.next().is_some(), "{error}"),
+        }
+    };
+    assert!(matches!(outcome, ItemOutcome::Refused(_)), "{outcome:?}");
+    end(lab, planes).await;
+}
