@@ -12,6 +12,7 @@ use super::error::{ClientError, RetryClass};
 use super::message::{Expect, Message};
 use super::publisher::{Moment, PubAck};
 use super::reader::{Fetched, Start};
+use crate::model::counter::INCREMENT;
 use crate::wire::v1;
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -369,13 +370,18 @@ impl Client {
             return Err(ClientError::invalid("REQUEST_TOO_LARGE", message));
         }
         let begun = Moment::now();
+        let counts = |message: &v1::Message| message.headers.iter().any(|header| header.name == INCREMENT);
+        let newer = match request.atomic {
+            true => Some("an atomic publish"),
+            false => request.messages.iter().any(counts).then_some("a counter"),
+        };
         // An attempt that was given up, or whose outcome is not known, may have been stored.
         let may_be_stored = AtomicBool::new(false);
         let answer = self
             .connection
             .call_about(Some(stream), repeat, async |c| {
-                if request.atomic {
-                    self.connection.needs_version_2(&c, "an atomic publish").await?;
+                if let Some(what) = newer {
+                    self.connection.publish_needs_version_2(&c, what).await?;
                 }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
                 let ago = begun.ago_us();

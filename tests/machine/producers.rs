@@ -401,3 +401,43 @@ fn asking_for_the_last_number_changes_nothing() {
         assert_eq!(before, after);
     }
 }
+
+/// A replica of the released program does not know the field, and forgets by the shard's clock.
+#[test]
+fn at_level_1_producers_are_forgotten_as_the_released_program_does() {
+    const IDLE: u64 = 1 << 40;
+    let mut shard = Shard::new(1, Limits::default());
+    let record = Record {
+        subject: "a".into(),
+        id: None,
+        payload: 1,
+    };
+    for (producer_id, time_us) in [(1, 1), (2, IDLE + 10)] {
+        let item = pb::PublishItem {
+            batch: encode(std::slice::from_ref(&record), Codec::None),
+            producer: Some(pb::ProducerStamp {
+                producer_id,
+                epoch: 1,
+                sequence: 1,
+            }),
+            ..pb::PublishItem::default()
+        };
+        shard.apply(Op::Publish(pb::Publish {
+            shard_id: SHARD.get(),
+            time_us,
+            items: vec![item],
+            ..pb::Publish::default()
+        }));
+    }
+    // Its time was taken before the second publish.
+    let expired = shard.apply(Op::Expire(pb::Expire {
+        shard_id: SHARD.get(),
+        time_us: IDLE - 10,
+        producers_us: IDLE - 10,
+        ..pb::Expire::default()
+    }));
+    assert!(
+        matches!(&expired, GroupOutcome::Expired(done) if done.producers == 1),
+        "{expired:?}"
+    );
+}

@@ -10,22 +10,26 @@ use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{VERSION_2, v1};
 
 impl Connection {
-    /// Fails if the server does not know what came with cluster version 2. Once that is in force, no such server is left.
-    pub(crate) async fn needs_version_2(&self, channel: &Channel, what: &str) -> Result<(), Status> {
-        if self.has_version_2.load(Ordering::Relaxed) {
-            return Ok(());
-        }
+    /// Fails if the server does not know what came with cluster version 2. Returns whether that is in force.
+    pub(crate) async fn needs_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
         let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
-        if info.cluster_version >= 2 {
-            self.has_version_2.store(true, Ordering::Relaxed);
-        } else if !info.features.iter().any(|feature| feature == VERSION_2) {
+        // The version alone does not tell: an old program that was put back reports that of its catalog.
+        if !info.features.iter().any(|feature| feature == VERSION_2) {
             let node = info.node_name;
             return Err(Status::unimplemented(format!(
                 "node {node:?} is too old for {what}, and was not asked: upgrade every node first"
             )));
+        }
+        Ok(info.cluster_version >= 2)
+    }
+
+    /// The same for publishes, which are many: nobody is asked any more once the version was seen in force.
+    pub(crate) async fn publish_needs_version_2(&self, channel: &Channel, what: &str) -> Result<(), Status> {
+        if !self.has_version_2.load(Ordering::Relaxed) && self.needs_version_2(channel, what).await? {
+            self.has_version_2.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -52,6 +56,7 @@ mod tests {
             client.delete_message("s", 0, 1).await.map(drop),
             client.create_stream(queue).await.map(drop),
             atomic.await.map(drop),
+            client.increment("s", "s", 1).await.map(drop),
         ] {
             let error = refused.expect_err("refused");
             assert!(error.message.contains("too old"), "{error}");

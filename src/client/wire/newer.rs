@@ -7,15 +7,16 @@ pub const VERSION_2: &str = "cluster-version-2";
 
 /// The settings of a spec that nodes of cluster version 1 do not know.
 pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
+    let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
     let all = [
         (!spec.sources.is_empty(), "sources"),
-        (spec.retention() != RetentionPolicy::Unspecified, "retention"),
+        (!is_limited, "retention"),
         (spec.max_per_subject > 0, "max_per_subject"),
         (spec.sealed, "sealed"),
         (spec.deny_delete, "deny_delete"),
         (spec.deny_purge, "deny_purge"),
         (spec.discard_new_per_subject, "discard_new_per_subject"),
-        (spec.first_sequence > 0, "first_sequence"),
+        (spec.first_sequence > 1, "first_sequence"),
         (spec.counters, "counters"),
         (spec.transform.is_some(), "transform"),
         (spec.allow_ttl, "allow_ttl"),

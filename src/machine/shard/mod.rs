@@ -384,8 +384,8 @@ impl ShardMachine {
         self.forget_ids(sink);
         let shard = self.shard;
         let idle_by = match expire.producers_us {
-            0 => self.window,
-            us => self.window.min(own(us)),
+            us if level >= 2 && us > 0 => self.window.min(own(us)),
+            _ => self.window,
         };
         let producers = self.producers.forget(idle_by, self.config.producer_idle_us, |id| {
             sink.drop_producer(shard, id);

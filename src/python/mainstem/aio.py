@@ -179,7 +179,9 @@ class Client(Live):
         def again(seconds: float) -> None:
             request.first_sent_us_ago = int(seconds * 1e6)
 
-        answer = await self._connection.call(rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again)
+        answer = await self._connection.call(
+            rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again, newer="a counter"
+        )
         return answer.acks[0].total
 
     async def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
@@ -308,7 +310,13 @@ class Client(Live):
         """Creates a stream. Creating the identical one again succeeds."""
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
-        newer = ", ".join(field.name for field, _ in spec.ListFields() if field.number >= spec.SOURCES_FIELD_NUMBER)
+        # Retention by limits and a first sequence of 1 are what an older server does anyway.
+        newer = ", ".join(
+            field.name
+            for field, value in spec.ListFields()
+            if field.number >= spec.SOURCES_FIELD_NUMBER
+            and (field.name not in ("retention", "first_sequence") or value > 1)
+        )
         return StreamInfo.of((await self._connection.call(rpc.CREATE_STREAM, request, newer=newer)).stream)
 
     async def update_stream(

@@ -377,10 +377,10 @@ class Connection(Live):
     async def _needs_version_2(self, address: Address, what: str) -> None:
         """An older server would ignore that part of a request: for it, removing one message is a purge of all."""
         info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS)
-        self._has_version_2 = info.cluster_version >= 2
-        if not self._has_version_2 and "cluster-version-2" not in info.features:
+        if "cluster-version-2" not in info.features:
             message = f"node {info.node_name!r} is too old for {what}, and was not asked: upgrade every node first"
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
+        self._has_version_2 = info.cluster_version >= 2
 
     async def answers(self, address: Address) -> bool:
         """Whether the server answers anything."""
@@ -481,7 +481,8 @@ class Connection(Live):
             is_last = tried >= len(self.servers)
             attempt = self._unary if repeat is Repeat.UNSAFE or is_last else self._unless_silent
             try:
-                if newer and not self._has_version_2:
+                # Publishes are many: nobody is asked any more once the version was seen in force.
+                if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
                     await self._needs_version_2(address, newer)
                 answer = await attempt(address, method, request, self.config.timeout + wait)
             except MainstemError as error:

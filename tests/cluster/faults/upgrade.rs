@@ -39,6 +39,7 @@ async fn administer(cluster: &Cluster, name: &str) {
         &format!("stream create {name} --replicas 3 --subject {name}.>"),
     );
     for (i, server) in servers.iter().enumerate() {
+        ok(server, &format!("stream create {name}-{i}"));
         for subject in ["old", "new"] {
             ok(
                 server,
