@@ -143,6 +143,68 @@ async fn an_ack_of_all_is_for_what_the_client_has_taken() {
     assert!(taken < 20);
 }
 
+/// Without a client library, which names the earlier messages itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ack_for_several_messages_over_plain_grpc_is_for_what_its_session_has_sent() {
+    use mainstem::wire::v1::{
+        self, AckKind, consume_session_request::Frame as Out, consume_session_response::Frame as In,
+    };
+
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing --ack all");
+    publish(&client, 0..10).await;
+    let mut calls = ConsumerServiceClient::connect(format!("http://{}", node.client_addr()))
+        .await
+        .unwrap();
+    let (stream, consumer) = ("jobs".to_owned(), "billing".to_owned());
+    let of_another = v1::ConsumeRequest {
+        stream: stream.clone(),
+        consumer: consumer.clone(),
+        max_messages: 2,
+        ..v1::ConsumeRequest::default()
+    };
+    assert_eq!(
+        calls.consume(of_another).await.unwrap().into_inner().deliveries.len(),
+        2
+    );
+    let (requests, frames) = tokio::sync::mpsc::channel(2);
+    let send = |frame| {
+        requests
+            .try_send(v1::ConsumeSessionRequest { frame: Some(frame) })
+            .unwrap()
+    };
+    let (messages, bytes) = (5, 1 << 20);
+    send(Out::Open(v1::ConsumeOpen {
+        stream,
+        consumer,
+        credit: Some(v1::ReadCredit { messages, bytes }),
+        ..v1::ConsumeOpen::default()
+    }));
+    let frames = tokio_stream::wrappers::ReceiverStream::new(frames);
+    let mut answers = calls.consume_session(frames).await.unwrap().into_inner();
+    let mut next = async || answers.message().await.unwrap().unwrap().frame.unwrap();
+    let mut got = 0;
+    while got < 5 {
+        if let In::Batch(batch) = next().await {
+            got += batch.batch.unwrap().messages;
+        }
+    }
+    let ack = |sequence, kind: AckKind| v1::Ack {
+        sequence,
+        kind: kind.into(),
+        ..v1::Ack::default()
+    };
+    for (number, ack) in [(1, ack(3, AckKind::InProgress)), (2, ack(6, AckKind::Done))] {
+        let (acks, stop) = (vec![ack], false);
+        send(Out::Acks(v1::ConsumeAcks { acks, number, stop }));
+        while !matches!(next().await, In::Acked(_)) {}
+    }
+    let shard = client.get_consumer("jobs", "billing").await.unwrap().shards.remove(0);
+    assert_eq!((shard.acknowledged, shard.ack_floor), (4, 1), "3 to 6");
+}
+
 /// Nobody can use it meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_comes_back_with_its_consumers() {

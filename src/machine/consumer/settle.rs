@@ -6,7 +6,7 @@ use super::runs::{Run, RunState};
 use super::{Book, Done, ack_wait_us, spec_of};
 use crate::model::TimeUs;
 use crate::wire::internal::v1::{self as pb, SettledKind};
-use crate::wire::v1::{AckPolicy, ConsumerSharing, ConsumerSpec};
+use crate::wire::v1::{AckPolicy, ConsumerSharing};
 
 impl Book {
     pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Done) -> u64 {
@@ -23,15 +23,7 @@ impl Book {
         let mut count = 0;
         for pair in settled.ranges.chunks_exact(2) {
             let range = pair[0]..pair[0].saturating_add(pair[1]);
-            let is_through = kind == SettledKind::Done && self.spec().ack() == AckPolicy::All;
-            let own = self.holder_of(range.start);
-            // What single calls were answered may not have come to this client, or to any.
-            let own = own.filter(|(holder, _)| *holder != 0 && *holder == settled.session);
-            if let Some(holder) = own.filter(|_| is_through) {
-                // It says nothing of what others have, nobody has yet, or its client may not have seen yet.
-                count += self.settle_range((settled, Some(holder)), kind, 0..range.start, done);
-            }
-            count += self.settle_range((settled, None), kind, range, done);
+            count += self.settle_range(settled, kind, range, done);
         }
         if matches!(kind, SettledKind::Done | SettledKind::Dropped) {
             self.acknowledged += count;
@@ -41,32 +33,21 @@ impl Book {
         count
     }
 
-    /// `only_of`: the range is before an acknowledged message, which this session has since then.
-    fn settle_range(
-        &mut self,
-        (settled, only_of): (&pb::Settled, Option<(u64, u64)>),
-        kind: SettledKind,
-        range: Range<u64>,
-        done: &mut Done,
-    ) -> u64 {
+    fn settle_range(&mut self, settled: &pb::Settled, kind: SettledKind, range: Range<u64>, done: &mut Done) -> u64 {
         let mut count = 0;
         let (time, max_deliver) = (self.time, self.deliveries_max());
         let spec = spec_of(&self.consumer);
         let is_acknowledged = spec.ack() != AckPolicy::None;
         self.runs.change(range, |range, run| {
-            let is_held = match (only_of, run.state) {
-                (Some((whose, since)), _) => {
-                    holder(spec, &run).is_some_and(|(session, at)| session == whose && at <= since)
-                }
-                (None, RunState::Held { session, .. }) => {
+            let is_held = match run.state {
+                RunState::Held { session, .. } => {
                     let is_theirs = settled.session == 0 || session == settled.session;
                     is_theirs && (settled.attempt == 0 || run.attempt == settled.attempt)
                 }
-                (None, RunState::Waiting { .. } | RunState::Dead) => false,
+                RunState::Waiting { .. } | RunState::Dead => false,
             };
             let is_dead = run.state == RunState::Dead;
             let changed = match kind {
-                SettledKind::Done if only_of.is_some() && !is_held => return Some(run),
                 SettledKind::Done => {
                     let wait = ack_wait_us(spec, run.attempt);
                     let took = match run.state {
@@ -194,21 +175,6 @@ impl Book {
             self.holder = 0;
         }
         count + unseen
-    }
-
-    /// Who has a message now, and since when.
-    fn holder_of(&self, sequence: u64) -> Option<(u64, u64)> {
-        let here = self.runs.from(sequence).next().filter(|(first, _)| *first == sequence);
-        let (_, run) = self.runs.before(sequence).or(here)?;
-        holder(self.spec(), &run)
-    }
-}
-
-/// Who has these messages, and since when.
-fn holder(spec: &ConsumerSpec, run: &Run) -> Option<(u64, u64)> {
-    match run.state {
-        RunState::Held { session, due } => Some((session, due.get().saturating_sub(ack_wait_us(spec, run.attempt)))),
-        RunState::Waiting { .. } | RunState::Dead => None,
     }
 }
 

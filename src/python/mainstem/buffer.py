@@ -103,6 +103,11 @@ class Buffer(Generic[D]):
         with self._lock:
             self._hold(message)
 
+    def hold_again(self, places: list[Place]) -> None:
+        """An ack that stood for these has failed: if the program repeats it, it stands for them again."""
+        with self._lock:
+            self._held.update(dict.fromkeys(places, (0, math.inf)))
+
     def _hold(self, message: Delivered) -> None:
         if self.in_order:
             self._held[message.at] = (message.attempt, message.stale_at)
@@ -183,6 +188,8 @@ class Buffer(Generic[D]):
         return sorted(at for at in done if at != message.at)
 
     def _remember(self, done: dict[Place, int]) -> None:
+        if not done:
+            return
         now = time.monotonic()
         while self._late and (first := next(iter(self._late))) and self._late[first][1] <= now:
             del self._late[first]

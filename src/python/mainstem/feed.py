@@ -141,17 +141,18 @@ class Feed(Generic[D]):
         if not 1 <= count <= 1_000:
             raise invalid(f"fetch returns 1-1000 messages at a time, not {count}")
         end = time.monotonic() + span_us(wait, "wait") / 1e6
-        while True:
-            left = max(end - time.monotonic(), 0.0)
-            answer = await self._consume([], count, min(left, _FETCH_SECONDS))
-            if answer.deliveries or left <= _FETCH_SECONDS:
-                break
-        if answer.deliveries and not self._spec.name:
+        # First: nothing may fail once messages have come.
+        if not self._spec.name:
             which = wire.GetConsumerRequest(
                 namespace=self._connection.config.namespace, stream=self.stream, name=self.name
             )
             self._spec = (await self._connection.call(rpc.GET_CONSUMER, which)).consumer.spec
             self.buffer.in_order = self._spec.ack == wire.ACK_POLICY_ALL
+        while True:
+            left = max(end - time.monotonic(), 0.0)
+            answer = await self._consume([], count, min(left, _FETCH_SECONDS))
+            if answer.deliveries or left <= _FETCH_SECONDS:
+                break
         found = []
         for delivery in answer.deliveries:
             message = self._kind.from_proto(delivery.message)
@@ -176,8 +177,12 @@ class Feed(Generic[D]):
             for message, earlier in settled:
                 _add_done(acks, earlier)
                 _add(acks, message, kind, delay_us)
-            if acks:
-                await self._consume(acks, 0, 0.0)
+            try:
+                if acks:
+                    await self._consume(acks, 0, 0.0)
+            except BaseException:
+                self.buffer.hold_again([at for _, earlier in settled for at in earlier])
+                raise
             return
         for message, earlier in settled:
             self.say(message, kind, delay_us, earlier)

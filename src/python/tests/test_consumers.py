@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 import mainstem
-from mainstem import Client, Message, Start
+from mainstem import Client, Message, Start, aio
 
 from .conftest import Server
 
@@ -231,3 +232,22 @@ def test_an_ack_for_several_messages_is_for_those_that_the_program_has(client: C
     batch = client.consumer(stream, "c").fetch(5)
     batch[-1].ack()
     assert acknowledged() == 15
+
+
+def test_a_repeated_ack_is_for_the_earlier_messages_again(client: Client, server: Server, stream: str) -> None:
+    client.create_stream(stream)
+    client.create_consumer(stream, "c", ack="all")
+    client.publish_many(stream, [Message(stream, str(n)) for n in range(5)])
+
+    async def work() -> None:
+        async with aio.Client(server.address) as other:
+            batch = await other.consumer(stream, "c").fetch(5)
+            # Cancelled before anything is sent.
+            first = asyncio.ensure_future(batch[-1].ack())
+            await asyncio.sleep(0)
+            first.cancel()
+            await asyncio.gather(first, return_exceptions=True)
+            await batch[-1].ack()
+
+    asyncio.run(work())
+    assert client.consumer_info(stream, "c").pending == 0

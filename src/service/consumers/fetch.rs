@@ -47,11 +47,9 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
         if ack.shard as usize >= shards || ack.sequence == 0 {
             return bad(format!("there is no message {} in shard {}", ack.sequence, ack.shard));
         }
-        // Who has done the work, or gives it up, decides for whoever has the message now. But an ack that stands for earlier messages, too,
-        // says nothing of those that others have.
+        // Who has done the work, or gives it up, decides for whoever has the message now.
         let (session, attempt) = match kind {
-            SettledKind::Dead => (0, 0),
-            SettledKind::Done => (ack.session, 0),
+            SettledKind::Dead | SettledKind::Done => (0, 0),
             SettledKind::Returned | SettledKind::InProgress | SettledKind::Unused => (ack.session, ack.attempt),
             // No ack is of these kinds.
             SettledKind::Unspecified

@@ -8,6 +8,7 @@ mod headers_only;
 mod letters;
 mod release;
 mod removal;
+mod sent;
 mod session;
 mod taker;
 

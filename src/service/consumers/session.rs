@@ -13,6 +13,7 @@ use super::Known;
 use super::fetch::settled_from;
 use super::flow::{Confirmations, Credit};
 use super::headers_only::without_payloads;
+use super::sent::Sent;
 use super::taker::{TakeError, Taker};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
@@ -102,6 +103,8 @@ struct Returned {
     is_new: AtomicBool,
     /// Held while something is sent. What the client gets before it hears that the server has the message back, it returns as well.
     sending: Mutex<()>,
+    /// Of a consumer whose acks stand for earlier messages, too.
+    sent: parking_lot::Mutex<Sent>,
 }
 
 /// Acks for one shard, with the ticket of their frame.
@@ -267,14 +270,14 @@ impl Session {
                 drop(returned.sending.lock().await);
             }
         }
-        let mut settled = settled_from(acks.acks, senders.len())?;
-        // An ack for several messages is for those of its session.
-        let done = settled
-            .values_mut()
-            .flatten()
-            .filter(|settled| settled.kind() == pb::SettledKind::Done);
-        done.filter(|done| done.session == 0)
-            .for_each(|done| done.session = self.id);
+        let mut all = Vec::with_capacity(acks.acks.len());
+        for ack in acks.acks {
+            if let (AckPolicy::All, Some(of_shard)) = (self.spec.ack(), self.returned.get(ack.shard as usize)) {
+                all.extend(of_shard.sent.lock().earlier(&ack, self.id));
+            }
+            all.push(ack);
+        }
+        let settled = settled_from(all, senders.len())?;
         let ticket = self.confirmations.add(acks.number, settled.len());
         if settled.is_empty() {
             self.tell(&[]).await;
@@ -550,6 +553,9 @@ impl Session {
                 return Ok(false);
             };
             let sending = returned.sending.lock().await;
+            if taker.forget_if_overdue() {
+                break;
+            }
             if self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
                 for (from, to) in ranges.into_iter().rev() {
                     taker.put_back(from, to, taken.attempt);
@@ -561,6 +567,9 @@ impl Session {
             self.credit.spend_bytes(size);
             taker.sent(size);
             metrics.read(count, size);
+            if self.spec.ack() == AckPolicy::All {
+                returned.sent.lock().add(&ranges);
+            }
             if self.output.send(Ok(frame), Some(room)).await.is_err() {
                 return Ok(false);
             }

@@ -240,6 +240,16 @@ impl Taker {
         self.claimed.clear();
     }
 
+    /// Drops what was claimed if its ack wait is over: another client may have it by now, or have acknowledged it. To be asked after every
+    /// wait.
+    pub fn forget_if_overdue(&mut self) -> bool {
+        let is_overdue = self.claimed_at.elapsed() >= self.ack_wait;
+        if is_overdue {
+            self.forget();
+        }
+        is_overdue
+    }
+
     fn settled(&self, kind: SettledKind, ranges: Vec<u64>) -> pb::Settled {
         pb::Settled {
             kind: kind.into(),
@@ -297,10 +307,7 @@ impl Taker {
 
     /// The next messages that were claimed. `None`: nothing is left of them, or they are too many for the consumer's rate limit.
     pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<Taken>, TakeError> {
-        if self.claimed_at.elapsed() >= self.ack_wait {
-            // Others have these messages by now.
-            self.forget();
-        }
+        self.forget_if_overdue();
         let bytes = match self.allowed {
             Some(..=0) => return Ok(None),
             Some(allowed) => bytes.min(allowed.unsigned_abs()),
@@ -326,6 +333,9 @@ impl Taker {
                     return Err(error.into());
                 }
             };
+            if self.forget_if_overdue() {
+                return Ok(None);
+            }
             let next = self.reader.next().min(end);
             match step {
                 Step::Deliver(delivery) => {

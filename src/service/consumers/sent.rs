@@ -1,0 +1,102 @@
+//! What a session has sent of a shard, where an ack stands for earlier messages, too. Only the session knows that: what it has claimed
+//! may not have been sent yet, and messages that come again are sent out of order.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::model::Sequence;
+use crate::model::limits::ACK_PENDING_MAX;
+use crate::wire::v1::{Ack, AckKind};
+
+#[derive(Default)]
+pub(super) struct Sent {
+    /// The sequences that the client has not answered, each with the number of the frame that had it first.
+    open: BTreeMap<u64, u64>,
+    frames: u64,
+}
+
+impl Sent {
+    /// Notes a frame with these ranges of sequences.
+    pub(super) fn add(&mut self, ranges: &[(Sequence, Sequence)]) {
+        self.frames += 1;
+        for sequence in ranges.iter().flat_map(|(from, to)| from.get()..to.get()) {
+            self.open.entry(sequence).or_insert(self.frames);
+        }
+        // Other clients have handled those that this one never answers.
+        while self.open.len() as u64 > ACK_PENDING_MAX {
+            self.open.pop_first();
+        }
+    }
+
+    /// Notes an ack. Returns those that it stands for, too, if it is for a message of this session.
+    pub(super) fn earlier(&mut self, ack: &Ack, session: u64) -> Vec<Ack> {
+        if ack.kind() == AckKind::InProgress {
+            return Vec::new();
+        }
+        let own = ack.sequence..ack.sequence.saturating_add(ack.count.max(1));
+        let frame = self.take(own, u64::MAX).into_iter().map(|(_, frame)| frame).max();
+        let is_done = matches!(ack.kind(), AckKind::Unspecified | AckKind::Done);
+        let Some(frame) = frame.filter(|_| is_done && [0, session].contains(&ack.session)) else {
+            return Vec::new();
+        };
+        let earlier = self.take(0..ack.sequence, frame).into_iter();
+        let ack_of = |(sequence, _)| Ack {
+            sequence,
+            count: 1,
+            ..*ack
+        };
+        earlier.map(ack_of).collect()
+    }
+
+    /// Takes out the sequences of a range that were sent up to this frame.
+    fn take(&mut self, range: Range<u64>, upto: u64) -> Vec<(u64, u64)> {
+        let all = self.open.range(range).map(|(sequence, frame)| (*sequence, *frame));
+        let taken: Vec<_> = all.filter(|(_, frame)| *frame <= upto).collect();
+        for (sequence, _) in &taken {
+            self.open.remove(sequence);
+        }
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SESSION: u64 = 7;
+
+    fn sent(frames: &[(u64, u64)]) -> Sent {
+        let mut sent = Sent::default();
+        for (from, to) in frames {
+            sent.add(&[(Sequence::new(*from), Sequence::new(*to))]);
+        }
+        sent
+    }
+
+    fn say(sent: &mut Sent, kind: AckKind, sequence: u64, session: u64) -> Vec<u64> {
+        let ack = Ack {
+            sequence,
+            session,
+            kind: kind.into(),
+            ..Ack::default()
+        };
+        sent.earlier(&ack, SESSION).iter().map(|ack| ack.sequence).collect()
+    }
+
+    #[test]
+    fn an_ack_is_for_what_came_before_and_was_not_returned() {
+        let mut sent = sent(&[(1, 4), (11, 15)]);
+        assert!(say(&mut sent, AckKind::InProgress, 1, SESSION).is_empty());
+        assert!(say(&mut sent, AckKind::Return, 2, SESSION).is_empty());
+        assert_eq!(say(&mut sent, AckKind::Done, 12, 0), [1, 3, 11]);
+        assert_eq!(say(&mut sent, AckKind::Done, 14, SESSION), [13]);
+    }
+
+    #[test]
+    fn it_is_not_for_what_the_client_may_not_have_got() {
+        let mut sent = sent(&[(5, 7), (2, 3), (8, 10)]);
+        assert!(say(&mut sent, AckKind::Done, 5, SESSION).is_empty(), "2 came later");
+        assert!(say(&mut sent, AckKind::Done, 7, SESSION).is_empty(), "it was not sent");
+        assert!(say(&mut sent, AckKind::Done, 9, 6).is_empty(), "of another session");
+    }
+}
