@@ -9,13 +9,12 @@ use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
 use super::route::{READ_PAUSE, READ_TIMEOUT};
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
-use crate::machine::port::{ShardView, ViewError};
-use crate::machine::shard::last_of_subject_now;
+use crate::machine::port::ViewError;
 use crate::model::batch::BatchView;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId, StoredBatch, TimeUs};
 use crate::raft::{Positions, ShardHandle};
-use crate::storage::StateDb;
+use crate::storage::{Lookups, StateDb};
 use crate::wire::internal as pb;
 
 /// Attempts to find a message while messages are being removed.
@@ -47,34 +46,24 @@ pub struct Found {
 
 type InReplica = (Sequence, TimeUs, OwnedRecord);
 
-/// Finds a message in a replica that changes meanwhile. `None`: another way has to tell why it is not there.
-fn find(view: &StateDb, (shard, at): (ShardId, &Positions), wanted: &Wanted) -> Result<Option<InReplica>, ViewError> {
-    match wanted {
-        Wanted::Sequence(sequence) if (at.floor..at.tail).contains(sequence) => read(view, shard, *sequence),
-        Wanted::LastBySubject(subject) => {
-            // Mostly, the last one that was ever stored is there.
-            let newest = view.last_posting(shard, subject)?;
-            let newest = newest.and_then(|(base, offsets)| Some(base.plus(u64::from(*offsets.last()?))));
-            if let Some(sequence) = newest.filter(|sequence| *sequence >= at.floor)
-                && let Some(found) = read(view, shard, sequence)?
-            {
-                return Ok(Some(found));
-            }
-            match last_of_subject_now(view, (shard, at.floor), subject)? {
-                Some(sequence) => read(view, shard, sequence),
-                None => Ok(None),
-            }
-        }
-        Wanted::Sequence(_) | Wanted::FirstAt(_) | Wanted::Next(..) => Ok(None),
+/// Finds a message in a replica that changes meanwhile, if that takes one step. `None`: another way has to find it, or tell why it is not
+/// there, and note what is damaged.
+fn find(
+    (state, lookups): (&StateDb, &mut Lookups<'_>),
+    (shard, at): (ShardId, &Positions),
+    wanted: &Wanted,
+) -> Option<InReplica> {
+    let sequence = match wanted {
+        Wanted::Sequence(sequence) if *sequence < at.tail => *sequence,
+        // Mostly, the last one that was ever stored is there.
+        Wanted::LastBySubject(subject) => lookups.newest(subject).ok()??,
+        Wanted::Sequence(_) | Wanted::FirstAt(_) | Wanted::Next(..) => return None,
+    };
+    if sequence < at.floor {
+        return None;
     }
-}
-
-/// Reads one message. `None`: it was deleted.
-fn read(view: &StateDb, shard: ShardId, sequence: Sequence) -> Result<Option<InReplica>, ViewError> {
-    match view.batch_at_or_before(shard, sequence)? {
-        Some(batch) if batch.end() > sequence => message_in(view, shard, batch, sequence),
-        Some(_) | None => Ok(None),
-    }
+    let batch = lookups.batch_of(sequence).ok()??;
+    message_in(state, shard, batch, sequence).ok()?
 }
 
 /// A message of a batch that was read. `None`: it is deleted, or the batch was trimmed since.
@@ -90,12 +79,14 @@ pub(super) fn message_in(
         return Ok(None);
     }
     let records = BatchView::trusted(batch.batch).map_err(|error| ViewError(error.to_string()))?;
-    let mut rejected = batch.rejected.iter().copied().peekable();
-    let mut stored = records
-        .records()
-        .map_while(Result::ok)
-        .filter(|record| rejected.next_if_eq(&record.position).is_none());
-    let record = stored.nth(usize::try_from(offset).unwrap_or(usize::MAX));
+    // Rejected records have no sequence.
+    let position = batch.rejected.iter().fold(offset, |position, rejected| {
+        position + u64::from(u64::from(*rejected) <= position)
+    });
+    let record = records
+        .records_from(u32::try_from(position).unwrap_or(u32::MAX))
+        .next()
+        .and_then(Result::ok);
     Ok(record.map(|record| (sequence, batch.append_time, OwnedRecord::of(&record))))
 }
 
@@ -182,10 +173,9 @@ impl Broker {
         let (state, wanted) = (self.groups().state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
         let found = tokio::task::spawn_blocking(move || {
-            let mut bytes = 0;
+            let (mut lookups, mut bytes) = (state.lookups(shard), 0);
             let found = wanted.iter().map_while(|wanted| {
-                // What cannot be read is looked at again, and its damage noted.
-                let found = (bytes <= bytes_max).then(|| find(&state, (shard, &at), wanted).ok().flatten())?;
+                let found = (bytes <= bytes_max).then(|| find((&state, &mut lookups), (shard, &at), wanted))?;
                 bytes += found.as_ref().map_or(0, |(_, _, record)| record.bytes());
                 Some(found)
             });

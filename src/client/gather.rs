@@ -11,9 +11,8 @@ use tokio::time::Instant;
 
 use super::error::ClientError;
 
-/// Requests that may be under way at a time …
-const UNDER_WAY: usize = 2;
-/// … and if a call has waited for so long: the server may be far away.
+/// One request is under way at a time: it costs a quorum round, whatever it carries. There may be so many if a call has waited for so
+/// long, since the server may be far away.
 const UNDER_WAY_LATE: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
@@ -79,7 +78,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
                 since,
                 answer,
             });
-            calls.begin(|calls| calls.under_way < UNDER_WAY)
+            calls.begin(|calls| calls.under_way == 0)
         };
         let lost = |_| ClientError::bad_answer("the call was not answered");
         if !may_send {

@@ -14,6 +14,7 @@
 //! | `manifest_check.rs` | a damaged manifest that RocksDB would read for ever |
 //! | `log.rs` | Raft entries, votes, purge markers |
 //! | `state_open.rs`, `state.rs`, `state_batch.rs`, `state_read.rs` | applied state: opening, writing, flushing, reading |
+//! | `state_get.rs` | single messages |
 //! | `state_match.rs`, `state_select.rs` | reading with filters: where the next match is, and only the records that match |
 //! | `state_export.rs`, `state_pieces.rs` | the state of one group, for another node |
 //! | `state_stage.rs`, `staged_file.rs`, `state_compare.rs`, `state_install.rs` | the same from another node: receiving
@@ -59,6 +60,7 @@ mod state;
 mod state_batch;
 mod state_compare;
 mod state_export;
+mod state_get;
 mod state_install;
 mod state_match;
 mod state_open;
@@ -87,6 +89,7 @@ pub use state::StateDb;
 pub use state_batch::StateBatch;
 pub use state_compare::Compared;
 pub use state_export::{Exported, ExportedShards, GroupView};
+pub use state_get::Lookups;
 pub use state_match::NextMatch;
 pub use state_pieces::{Digest, ExportPosition, PIECE_BYTES, Piece, Stretch, united};
 pub use state_read::BatchScan;

@@ -28,7 +28,7 @@ impl StateDb {
     }
 
     /// `bytes`: so much is read from the disk at a time.
-    fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
+    pub(super) fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
         self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
     }
 
@@ -42,7 +42,7 @@ impl StateDb {
         self.0.db.raw_iterator_cf_opt(self.0.batches(), options)
     }
 
-    fn batch_here(iter: &DBRawIterator<'_>) -> Result<Option<StoredBatch>, StorageError> {
+    pub(super) fn batch_here(iter: &DBRawIterator<'_>) -> Result<Option<StoredBatch>, StorageError> {
         match iter.item() {
             Some((key, value)) => envelope::decode(key, value).map(Some),
             None => iter

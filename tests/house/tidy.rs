@@ -53,7 +53,7 @@ const SPAWNS: &[(&str, &str)] = &[
     ),
     (
         "src/client/gather.rs",
-        "at most two senders for each kind of call; they end when nobody waits any more",
+        "at most 16 senders for each kind of call; they end when nobody waits any more",
     ),
     (
         "src/client/lock.rs",

@@ -1,0 +1,62 @@
+//! Looks up single messages of a shard. Opening an iterator costs more than a seek, so the lookups of one request share theirs.
+
+use rocksdb::{DBRawIterator, ReadOptions};
+
+use super::envelope;
+use super::error::{Area, StorageError};
+use super::keys::{self, Key};
+use super::offsets;
+use super::record::{corrupt, unframe};
+use super::shared::read_error;
+use super::state::StateDb;
+use crate::model::{Sequence, ShardId, StoredBatch};
+
+/// Each kind of lookup sees the shard as it was at the first of its kind. Damage is not noted.
+pub struct Lookups<'a> {
+    db: &'a StateDb,
+    shard: ShardId,
+    postings: Option<DBRawIterator<'a>>,
+    batches: Option<DBRawIterator<'a>>,
+}
+
+impl StateDb {
+    /// For the lookups of one request: it pins the engine's files.
+    pub fn lookups(&self, shard: ShardId) -> Lookups<'_> {
+        Lookups {
+            db: self,
+            shard,
+            postings: None,
+            batches: None,
+        }
+    }
+}
+
+impl Lookups<'_> {
+    /// The last message that was stored with exactly this subject. It may be deleted, or trimmed.
+    pub fn newest(&mut self, subject: &str) -> Result<Option<Sequence>, StorageError> {
+        let iter = self.postings.get_or_insert_with(|| {
+            let (from, to) = keys::postings_of(self.shard, b"");
+            let mut options = ReadOptions::default();
+            options.set_iterate_range(from..to);
+            self.db.0.db.raw_iterator_opt(options)
+        });
+        iter.seek_for_prev(Key::Posting(self.shard, subject.as_bytes(), Sequence::new(u64::MAX)).encode());
+        let Some((key, value)) = iter.item() else {
+            let status = iter.status().map(|()| None);
+            return status.map_err(|e| read_error(Area::State, "reading postings", &e));
+        };
+        let list = offsets::decode(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX);
+        let (Some(Key::Posting(_, found, base)), Some(list)) = (Key::decode(key), list) else {
+            return Err(corrupt(Area::State, key, "not a posting"));
+        };
+        let last = list.last().filter(|_| found == subject.as_bytes());
+        Ok(last.map(|offset| base.plus(u64::from(*offset))))
+    }
+
+    /// The batch that holds a sequence.
+    pub fn batch_of(&mut self, sequence: Sequence) -> Result<Option<StoredBatch>, StorageError> {
+        let iter = self.batches.get_or_insert_with(|| self.db.batch_iter(self.shard, 0));
+        iter.seek_for_prev(envelope::key(self.shard, sequence));
+        Ok(StateDb::batch_here(iter)?.filter(|batch| batch.end() > sequence))
+    }
+}
