@@ -4,8 +4,7 @@
 #   openssl rand -hex 32 > deploy/compose/token
 #   docker compose -f deploy/compose/supercluster.yml up -d
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem cluster health --exit-when-healthy --nodes 3
-#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway add us --url us1:7414 --allow read,publish,mirror,take-over
-#   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem gateway add eu --url eu1:7414 --allow read,publish,mirror,take-over
+#   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway ls
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders --replicas 3
 #   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem mirror create orders --from eu
 #
@@ -29,6 +28,7 @@ x-environment: &environment
   MAINSTEM_MONITOR_LISTEN: 0.0.0.0:7413
   MAINSTEM_GATEWAY_LISTEN: 0.0.0.0:7414
   MAINSTEM_GATEWAY_CA: /certs/ca.pem
+  MAINSTEM_GATEWAY_REMOTES: eu eu1:7414 allow=read,publish,mirror,take-over; us us1:7414 allow=read,publish,mirror,take-over
   MAINSTEM_INSECURE: "true"
 
 x-eu: &eu

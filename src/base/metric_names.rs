@@ -137,6 +137,8 @@ metric_table! {
         "1 while an alarm of this name is on, else 0.";
     NODE_READY_STATE = "node_ready_state", Gauge, "state", [],
         "1 while the node is ready to serve, else 0.";
+    GATEWAY_CERTIFICATE_EXPIRY_SECONDS = "gateway_certificate_expiry_seconds", Gauge, "seconds", [],
+        "When the certificate for other clusters expires, in seconds since the Unix epoch; absent without one.";
     GATEWAY_WANTED_LINKS = "gateway_wanted_links", Gauge, "links", [],
         "Links to other clusters that this node should have: those with an address, and not paused.";
     GATEWAY_OPEN_LINKS = "gateway_open_links", Gauge, "links", [],
@@ -214,7 +216,8 @@ metric_table! {
 pub const PREFIX: &str = "mainstem_";
 
 /// Gauges that are absent until their value is known: 0 would be wrong, and could trigger an alert.
-const UNKNOWN_AT_FIRST: [&str; 4] = [
+const UNKNOWN_AT_FIRST: [&str; 5] = [
+    GATEWAY_CERTIFICATE_EXPIRY_SECONDS,
     NODE_START_TIME_SECONDS,
     NODE_CERTIFICATE_EXPIRY_SECONDS,
     NODE_DISK_FREE_BYTES,

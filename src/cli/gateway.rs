@@ -68,7 +68,7 @@ enum GatewayCommand {
         /// What it may do here, separated by commas [default: none, or as it is]
         #[arg(long, value_enum, value_name = "RIGHT", value_delimiter = ',')]
         allow: Option<Vec<Right>>,
-        /// The other cluster was created anew: accept its new id
+        /// The other cluster was rebuilt: accept its new id
         #[arg(long)]
         renew: bool,
         #[command(flatten)]
@@ -121,17 +121,6 @@ fn state_name(state: LinkState) -> &'static str {
     }
 }
 
-fn right_name(right: RemoteRight) -> &'static str {
-    match right {
-        RemoteRight::Read => "read",
-        RemoteRight::Publish => "publish",
-        RemoteRight::Admin => "admin",
-        RemoteRight::Mirror => "mirror",
-        RemoteRight::TakeOver => "take-over",
-        RemoteRight::Unspecified => "unknown",
-    }
-}
-
 /// The link that best describes the connection of the whole cluster: one that is up, or else one with a reason why not.
 fn best(status: &RemoteStatus) -> Option<&GatewayLink> {
     let rank = |link: &&GatewayLink| match link.state() {
@@ -150,7 +139,7 @@ fn remote_of(status: &RemoteStatus) -> Remote {
 fn rights(remote: &Remote) -> String {
     match remote.rights.as_slice() {
         [] => "nothing".to_owned(),
-        _ => remote.rights().map(right_name).collect::<Vec<_>>().join(", "),
+        _ => remote.rights().map(RemoteRight::word).collect::<Vec<_>>().join(", "),
     }
 }
 
@@ -166,7 +155,7 @@ fn status_json(status: &RemoteStatus) -> Value {
     let remote = remote_of(status);
     json!({
         "name": remote.name, "cluster_id": remote.cluster_id, "addresses": remote.addresses, "paused": remote.paused,
-        "allow": remote.rights().map(right_name).collect::<Vec<_>>(),
+        "allow": remote.rights().map(RemoteRight::word).collect::<Vec<_>>(),
         "state": best(status).map_or("unknown", |link| state_name(link.state())),
         "links": status.links.iter().map(link_json).collect::<Vec<_>>(),
     })

@@ -9,7 +9,7 @@ use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
-use super::units::{show_age_us, show_count, show_time_us};
+use super::units::{show_age_us, show_count, show_size, show_time_us};
 use crate::client::Client;
 use crate::client::proto::{CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard};
 
@@ -128,12 +128,23 @@ fn missing(shard: &MirrorShard) -> Option<u64> {
     missing_then(shard)
 }
 
+/// How a shard follows its origin.
+fn state(mirror: &Mirror, shard: &MirrorShard) -> &'static str {
+    match missing(shard) {
+        _ if mirror.role() != MirrorRole::Mirror => "-",
+        None => "not following",
+        Some(0) => "up to date",
+        Some(_) => "catching up",
+    }
+}
+
 fn mirror_json(mirror: &Mirror) -> Value {
     json!({
         "stream": mirror.name, "namespace": mirror.namespace, "stream_id": mirror.stream_id,
         "role": role_name(mirror.role()), "cluster": mirror.cluster, "epoch": mirror.epoch, "promoting": mirror.promoting,
         "shards": mirror.shards.iter().map(|shard| json!({
             "shard": shard.index, "tail": shard.tail, "origin_tail": shard.origin_tail, "missing": missing(shard),
+            "behind_bytes": shard.behind_bytes, "state": state(mirror, shard),
             "behind_us": shard.behind_us, "problem": shard.problem, "heard_us": shard.heard_us,
         })).collect::<Vec<_>>(),
     })
@@ -258,12 +269,24 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
         cluster => format!("{}; {cluster} writes it", role_name(mirror.role())),
     };
     output::line(format!("{}: {written}, epoch {}", mirror.name, mirror.epoch))?;
-    let mut table = output::table(&["SHARD", "TAIL", "TAIL THERE", "BEHIND", "WHY"]);
+    let mut table = output::table(&[
+        "SHARD",
+        "STATE",
+        "TAIL",
+        "TAIL THERE",
+        "MESSAGES BEHIND",
+        "BYTES",
+        "TIME",
+        "WHY",
+    ]);
     for shard in &mirror.shards {
         table.add_row([
             shard.index.to_string(),
+            state(mirror, shard).to_owned(),
             shard.tail.to_string(),
             shard.origin_tail.map_or("-".to_owned(), |tail| tail.to_string()),
+            missing(shard).map_or("-".to_owned(), show_count),
+            shard.behind_bytes.map_or("-".to_owned(), show_size),
             shard.behind_us.map_or("-".to_owned(), show_age_us),
             shard.problem.clone(),
         ]);
@@ -273,7 +296,7 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
 }
 
 /// What a forced promotion gives up, as far as it is known.
-fn question(mirror: &Mirror) -> String {
+fn at_stake(mirror: &Mirror) -> String {
     let messages: Option<u64> = mirror.shards.iter().map(missing_then).sum();
     let heard = mirror.shards.iter().filter_map(|shard| shard.heard_us).min();
     let heard = heard.map_or_else(String::new, |heard| format!(" ({})", show_time_us(heard)));
@@ -286,9 +309,8 @@ fn question(mirror: &Mirror) -> String {
         None => "How much it has more is not known".to_owned(),
     };
     format!(
-        "Write {} here without asking {}? {lacks}; what it took since is not known. That stays there, and {} stops writing when it \
-         hears of this.",
-        mirror.name, mirror.cluster, mirror.cluster
+        "{0} is not asked. {lacks}; what it took since is not known. That stays there, and {0} stops writing when it hears of this.",
+        mirror.cluster
     )
 }
 
@@ -371,7 +393,8 @@ impl MirrorArgs {
                 format,
             } => {
                 if force {
-                    confirm(yes, &question(&one(&client, &stream).await?))?;
+                    output::status(at_stake(&one(&client, &stream).await?));
+                    confirm(yes, &format!("Write {stream} here?"))?;
                 }
                 let mirror = client.promote_mirror(&stream, force).await?;
                 print(&mirror, format, || {

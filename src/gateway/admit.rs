@@ -10,8 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request as Call, Response, Status};
 
 use super::answer::Answer;
-use super::link::VERSION;
-use super::{Gateway, feed};
+use super::{Gateway, feed, version};
 use crate::base::{Principal, reason};
 use crate::service::Refusal;
 use crate::wire::internal::gateway_server;
@@ -114,12 +113,6 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     next.run(request).await.map(|body| Answer::until(end, (), body))
 }
 
-/// The right as `--allow` takes it.
-fn flag_of(right: RemoteRight) -> String {
-    let name = right.as_str_name().trim_start_matches("REMOTE_RIGHT_");
-    name.to_lowercase().replace('_', "-")
-}
-
 impl Gateway {
     /// Checks that the operator of this cluster has given another one this right. Returns a token that is cancelled when
     /// the calls from that cluster must end.
@@ -135,7 +128,7 @@ impl Gateway {
             false => {
                 // The list replaces the one that is there.
                 let all = rights.iter().filter_map(|right| RemoteRight::try_from(*right).ok());
-                let all: Vec<String> = all.chain([right]).map(flag_of).collect();
+                let all: Vec<String> = all.chain([right]).map(RemoteRight::word).collect();
                 Err(format!(
                     "cluster {:?} does not allow {caller:?} to {}: `mainstem gateway add {caller} --allow {}` does that there",
                     self.cluster_name,
@@ -188,7 +181,8 @@ impl Gateway {
         pb::GatewayWelcome {
             cluster_id: own.cluster_id,
             cluster_name: self.cluster_name.clone(),
-            version: VERSION,
+            version: version::NEWEST,
+            oldest_version: version::OLDEST,
             node_name: self.node_name.clone(),
             addresses: match refused.is_empty() {
                 true => addresses.collect(),
@@ -207,10 +201,20 @@ impl Gateway {
         if hello.cluster_id == own.cluster_id {
             return Err("that address is one of this cluster itself".into());
         }
-        if hello.version == 0 {
-            return Err("the caller speaks no version of the protocol between clusters that is known here".into());
-        }
+        version::check((name, caller), (hello.oldest_version, hello.version))?;
         named.is(caller)?;
+        let meant = &hello.callee_name;
+        if !meant.is_empty() && meant != name {
+            return Err(format!(
+                "{caller:?} has linked this address as {meant:?}, and its cluster is called {name:?}: link it once, under its own name"
+            ));
+        }
+        if !hello.callee_id.is_empty() && hello.callee_id != own.cluster_id {
+            return Err(format!(
+                "this is not the {name:?} that {caller:?} linked first; if it was rebuilt, accept it in {caller:?} with \
+                 `mainstem gateway add {name} --renew`"
+            ));
+        }
         let remote = self.linked(own, caller)?;
         if !remote.cluster_id.is_empty() && remote.cluster_id != hello.cluster_id {
             return Err(format!(

@@ -141,6 +141,7 @@ impl Feed {
             floor: self.floor.get(),
             tail: at.tail.get(),
             messages: at.messages,
+            bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
             has_schedules: at.has_schedules,
             ..pb::FollowFrame::default()

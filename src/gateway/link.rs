@@ -1,5 +1,7 @@
 //! One link of a node: its connection to any one node of another cluster.
 
+use std::error::Error;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,14 +14,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Gateway;
+use super::{Gateway, version};
 use crate::base::error_chain;
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
 
-/// Version of the protocol between clusters.
-pub const VERSION: u32 = 1;
 /// Timeout for a connection attempt, and for the answer to `Hello`.
 const ANSWER: Duration = Duration::from_secs(5);
 /// How often the other node is checked while the link is up.
@@ -243,6 +243,8 @@ impl Link {
                         trouble = Some(self.stay(gateway, up).await);
                         break;
                     }
+                    // A refusal explains more than the silence of the next address.
+                    Err(Trouble::Down(_)) if matches!(trouble, Some(Trouble::Refused(_))) => {}
                     Err(why) => trouble = Some(why),
                 }
             }
@@ -358,7 +360,10 @@ impl Link {
             tokio::time::timeout(ANSWER, connecting)
                 .await
                 .map_err(|_| down(format!("no connection within {ANSWER:?}")))?
-                .map_err(|error| down(error_chain(&error)))
+                .map_err(|error| match is_of_handshake(&error) {
+                    true => Trouble::Refused(format!("{address}: {}", error_chain(&error))),
+                    false => down(error_chain(&error)),
+                })
         };
         let mut hello = GatewayClient::new(connect().await?);
         let welcome = self.hello(gateway, &mut hello, true).await?;
@@ -385,12 +390,17 @@ impl Link {
         begins: bool,
     ) -> Result<Welcome, Trouble> {
         let own = gateway.cluster();
+        let known = own.remotes.iter().find(|remote| remote.name == self.remote.name);
+        let pinned = known.map(|remote| remote.cluster_id.clone()).unwrap_or_default();
         let hello = pb::GatewayHello {
             cluster_id: own.cluster_id.clone(),
             cluster_name: gateway.cluster_name.clone(),
-            version: VERSION,
+            version: version::NEWEST,
+            oldest_version: version::OLDEST,
             node_name: gateway.node_name.clone(),
             begins,
+            callee_name: self.remote.name.clone(),
+            callee_id: pinned.clone(),
         };
         let asked = Instant::now();
         let answer = tokio::time::timeout(ANSWER, client.hello(hello)).await;
@@ -403,11 +413,9 @@ impl Link {
             return Err(Trouble::Refused(answer.refused));
         }
         check(&self.remote.name, &own, &answer).map_err(Trouble::Refused)?;
-        let is_pinned = own
-            .remotes
-            .iter()
-            .any(|r| r.name == self.remote.name && !r.cluster_id.is_empty());
-        if !is_pinned {
+        let clusters = (gateway.cluster_name.as_str(), self.remote.name.as_str());
+        version::check(clusters, (answer.oldest_version, answer.version)).map_err(Trouble::Refused)?;
+        if pinned.is_empty() {
             let pin = pb::PinRemote {
                 name: self.remote.name.clone(),
                 cluster_id: answer.cluster_id.clone(),
@@ -451,6 +459,13 @@ fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Re
         )),
         Some(_) | None => Ok(()),
     }
+}
+
+/// Whether a connection has failed because one side does not accept the other's certificate, or speaks no TLS.
+fn is_of_handshake(error: &(dyn Error + 'static)) -> bool {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
+    failures.any(|failure| failure.kind() == io::ErrorKind::InvalidData)
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, String> {

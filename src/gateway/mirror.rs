@@ -64,6 +64,8 @@ struct Progress {
     origin_tail: Option<u64>,
     /// Append time of the newest message there.
     origin_time: u64,
+    /// Average size of the messages there.
+    message_bytes: u64,
     heard: Option<Instant>,
     problem: String,
 }
@@ -186,6 +188,7 @@ impl Gateway {
                 let mut progress = followed.progress.lock();
                 progress.origin_tail = Some(frame.tail);
                 progress.origin_time = frame.last_time_us;
+                progress.message_bytes = frame.bytes / frame.messages.max(1);
                 progress.heard = Some(Instant::now());
                 progress.problem.clear();
             }
@@ -325,13 +328,19 @@ impl Gateway {
                 true => progress.origin_time.saturating_sub(own_time),
                 false => 0,
             };
+            let tail = at.map_or(0, |at| at.tail.get());
+            let missing = progress
+                .origin_tail
+                .filter(|_| is_current)
+                .map(|there| there.saturating_sub(tail));
             pb::MirroredShard {
                 stream_id: followed.origin.stream.to_string(),
                 shard: Some(v1::MirrorShard {
                     index: followed.origin.index,
-                    tail: at.map_or(0, |at| at.tail.get()),
+                    tail,
                     origin_tail: progress.origin_tail,
-                    behind_us: progress.origin_tail.filter(|_| is_current).map(|_| behind_us),
+                    behind_us: missing.map(|_| behind_us),
+                    behind_bytes: missing.map(|messages| messages.saturating_mul(progress.message_bytes)),
                     problem: progress.problem,
                     heard_us: heard_ago.map(|ago| self.clock.now_us().saturating_sub(ago)),
                 }),

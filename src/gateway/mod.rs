@@ -5,6 +5,7 @@
 //! |------|------|
 //! | `mod.rs` | starts and ends links as the catalog changes |
 //! | `link.rs` | one link: its connection, its checks and its status |
+//! | `version.rs` | which versions of the protocol between clusters fit |
 //! | `pass.rs` | forwards clients' calls to other clusters |
 //! | `admit.rs` | checks calls from other clusters |
 //! | `answer.rs` | bodies of forwarded calls, which end when the link does |
@@ -29,6 +30,7 @@ mod pass;
 mod retry;
 mod source;
 mod takeover;
+mod version;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
@@ -194,7 +196,13 @@ impl Gateway {
         }
     }
 
-    fn note_refused(&self, cluster: &str, reason: &str) {
+    /// Ends the pause of links that are not up.
+    pub fn try_links_again(&self) {
+        self.links.read().values().for_each(|link| link.try_again());
+    }
+
+    /// Lists a caller that was turned away in the report of links.
+    pub fn note_refused(&self, cluster: &str, reason: &str) {
         let mut refused = self.refused.lock();
         // Repeated rejections of a cluster for the same reason are listed once.
         refused.retain(|known| known.cluster != cluster || known.reason != reason);

@@ -61,6 +61,15 @@ impl Incoming {
         }
     }
 
+    /// Also reports each failed handshake: with whom, and why.
+    pub fn reporting(mut self, report: impl Fn(IpAddr, &str) + Send + Sync + 'static) -> Self {
+        self.failures = Arc::new(FailureLog {
+            logged: Mutex::default(),
+            report: Some(Box::new(report)),
+        });
+        self
+    }
+
     /// The connections as a stream for a server.
     pub fn stream(self) -> impl Stream<Item = Result<Accepted, Infallible>> {
         stream::unfold(self, |mut incoming| async move {
@@ -180,12 +189,20 @@ fn refusal(stream: [u8; 4]) -> Vec<u8> {
 }
 
 /// Remembers logged failures, so that a client that retries again and again does not fill the log.
-#[derive(Debug, Default)]
-pub struct FailureLog(Mutex<HashMap<(IpAddr, String), Instant>>);
+#[derive(Default)]
+pub struct FailureLog {
+    logged: Mutex<HashMap<(IpAddr, String), Instant>>,
+    report: Option<Report>,
+}
+
+type Report = Box<dyn Fn(IpAddr, &str) + Send + Sync>;
 
 impl FailureLog {
     fn warn_once(&self, peer: SocketAddr, reason: &str) {
-        let mut logged = self.0.lock();
+        if let Some(report) = &self.report {
+            report(peer.ip(), reason);
+        }
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
         let key = (peer.ip(), reason.to_owned());
         if logged.contains_key(&key) || logged.len() >= LOGGED_MAX {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,9 +17,10 @@ use super::accept::Incoming;
 use super::config::{ClientAuth, Config, GatewaySection, TlsSection};
 use super::listener::{cannot_listen, tune};
 use super::request_layer::RequestLayer;
-use super::tls::{Callers, Certificates, dial_cluster};
+use super::tls::{CalledAt, Callers, Certificates, Watched, dial_cluster, watch};
 use crate::base::net::BoundedListener;
-use crate::base::{Tasks, error_chain};
+use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
+use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::View;
 use crate::gateway::{CLUSTER_URI, Dial, Gateway, Greeter, admit, pass_on};
@@ -34,8 +35,9 @@ use crate::wire::{DESCRIPTOR_SET, v1};
 const CONNECTIONS_MAX: usize = 4_096;
 /// Requests under way on one of them.
 const REQUESTS_MAX: u32 = 65_536;
-/// How often the certificate files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+/// Pause between attempts to add a configured link: the first, doubling up to the last.
+const LINK_AGAIN_MIN: Duration = Duration::from_millis(250);
+const LINK_AGAIN_MAX: Duration = Duration::from_secs(30);
 
 /// A bound listener. It is taken out once, to be served.
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
@@ -95,8 +97,13 @@ pub fn serve(
 ) {
     let acceptor = certificates.and_then(|all| all.acceptor(Callers::Clients));
     let routes = routes.add_service(GatewayServer::new(Greeter(gateway.clone())));
-    let admitted = routes.into_axum_router().layer(from_fn_with_state(gateway, admit));
-    let incoming = Incoming::new(Arc::new(listener), acceptor).stream();
+    let admitted = routes
+        .into_axum_router()
+        .layer(from_fn_with_state(gateway.clone(), admit));
+    // Without a handshake it is not known which cluster calls.
+    let refused =
+        move |caller: IpAddr, reason: &str| gateway.note_refused(&caller.to_string(), &named_here(reason.to_owned()));
+    let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
         // Each mirrored shard is one.
         .max_concurrent_streams(Some(REQUESTS_MAX))
@@ -118,25 +125,51 @@ pub fn serve(
     });
 }
 
-/// Reloads the certificates when their files change. New connections use the new ones.
-pub async fn renew(certificates: Arc<Certificates>, stop: CancellationToken) {
-    let mut told = None;
-    while stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
-        let again = certificates.clone();
-        match tokio::task::spawn_blocking(move || again.refresh()).await {
-            Ok(Ok(true)) => tracing::info!("the gateway's certificates were read again"),
-            Ok(Ok(false)) => {}
-            Ok(Err(error)) => {
-                let error = named_here(error);
-                if told.as_ref() != Some(&error) {
-                    tracing::error!(
-                        "the gateway's certificates cannot be renewed: {error}; those from before stay in use"
-                    );
+/// Keeps the certificates current, like those of the `tls` section. `address`: where other clusters call this node.
+pub async fn renew(
+    certificates: Arc<Certificates>,
+    (gateway, address): (Arc<Gateway>, Option<String>),
+    alarms: Alarms,
+    stop: CancellationToken,
+) {
+    let watched = Watched {
+        subject: "gateway",
+        named: named_here,
+        expiry_metric: names::GATEWAY_CERTIFICATE_EXPIRY_SECONDS,
+        called: CalledAt {
+            peers: address,
+            clients: None,
+        },
+    };
+    // Links that were refused for the former certificate need not wait for their next attempt.
+    watch(certificates, watched, alarms, || gateway.try_links_again(), stop).await;
+}
+
+/// Adds the links that the configuration names to the catalog, as soon as that can be done.
+pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
+    for remote in remotes {
+        let mut pause = LINK_AGAIN_MIN;
+        let cluster = loop {
+            match control.add_configured_remote(remote.clone()).await {
+                Ok(cluster) => break cluster,
+                Err(error) if pause == LINK_AGAIN_MAX => {
+                    tracing::warn!(cluster = remote.name, %error, "gateway.remotes: the link is not added yet");
                 }
-                told = Some(error);
+                // The catalog may have no leader yet.
+                Err(_) => {}
             }
-            // The runtime is shutting down.
-            Err(_) => return,
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LINK_AGAIN_MAX);
+        };
+        let is_same = |link: &v1::Remote| {
+            (&link.name, &link.addresses, &link.rights) == (&remote.name, &remote.addresses, &remote.rights)
+        };
+        if !cluster.remotes.iter().any(is_same) {
+            let name = remote.name;
+            tracing::warn!(
+                "gateway.remotes differs from the cluster's link to {name:?}, which holds: see `mainstem gateway ls`, and change it \
+                 with `mainstem gateway add {name}`"
+            );
         }
     }
 }

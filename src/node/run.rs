@@ -171,7 +171,13 @@ impl Node {
                 peers: advertised(&config.listen.advertise_peer).or(ports.peer.map(|address| address.to_string())),
                 clients: advertised(&config.listen.advertise_client),
             };
-            let watch = tls::watch(certificates, called, alarms.clone(), edge.token());
+            let watch = tls::watch(
+                certificates,
+                tls::Watched::tls(called),
+                alarms.clone(),
+                || (),
+                edge.token(),
+            );
             edge.spawn("certificates", watch);
         }
         let health = client.health();

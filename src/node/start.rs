@@ -308,7 +308,24 @@ impl Running {
             );
         }
         if let Some(certificates) = certificates {
-            work.spawn("gateway certificates", gateway::renew(certificates, work.token()));
+            let listener = context.gateway_listener.as_ref();
+            let address = listener.map(|(_, address)| advertised_or(&config.gateway.advertise, *address));
+            let renew = gateway::renew(
+                certificates,
+                (gateway.clone(), address),
+                context.alarms.clone(),
+                work.token(),
+            );
+            work.spawn("gateway certificates", renew);
+        }
+        if let Some(super::config::Remotes(mut remotes)) = config.gateway.remotes.clone() {
+            remotes.retain(|remote| remote.name != config.cluster.name);
+            let link = work
+                .token()
+                .run_until_cancelled_owned(gateway::link_configured(control.clone(), remotes));
+            work.spawn("configured links", async move {
+                link.await;
+            });
         }
         Ok(Self {
             store,

@@ -22,6 +22,8 @@ struct Dev {
     nodes: BTreeMap<String, (String, u32)>,
     /// What it proposes to type.
     tour: Vec<String>,
+    /// The variables that it proposes to set.
+    exports: String,
 }
 
 /// What a stream says, line by line.
@@ -38,9 +40,14 @@ fn lines(from: impl std::io::Read + Send + 'static, to: std::sync::mpsc::SyncSen
 
 impl Dev {
     fn start(nodes: u32, dir: &Path) -> Self {
+        Self::start_with(nodes, &[], dir)
+    }
+
+    fn start_with(nodes: u32, flags: &[&str], dir: &Path) -> Self {
         let mut child = Command::new(env!("CARGO_BIN_EXE_mainstem"))
             .args(["dev", "--nodes", &nodes.to_string()])
             .args(["--listen", "127.0.0.1:0", "--monitor-listen", "127.0.0.1:0"])
+            .args(flags)
             .arg("--data-dir")
             .arg(dir)
             .stdin(Stdio::null())
@@ -56,6 +63,7 @@ impl Dev {
             lines: receiver,
             nodes: BTreeMap::new(),
             tour: Vec::new(),
+            exports: String::new(),
         };
         // The tour: "  n1   clients 127.0.0.1:…   status …   process 17   log …", and at its end how to stop it.
         loop {
@@ -75,6 +83,9 @@ impl Dev {
             let typed = line.split(" # ").next().unwrap_or_default().trim();
             if let Some(command) = typed.strip_prefix("mainstem ") {
                 dev.tour.push(command.to_owned());
+            }
+            if typed.starts_with("export ") {
+                dev.exports += &format!("{typed}\n");
             }
             if line.starts_with("Ctrl-C") {
                 return dev;
@@ -355,4 +366,30 @@ fn a_number_of_nodes_that_makes_no_sense_is_refused() {
             .unwrap();
         assert_eq!(out.status.code(), Some(2), "{nodes}");
     }
+}
+
+/// The tour, then the guide up to where it needs machines of its own.
+#[test]
+fn the_guide_to_regions_works_as_it_is_printed() {
+    let place = tempfile::tempdir().unwrap();
+    let dev = Dev::start_with(1, &["--regions", "eu,us"], &place.path().join("data"));
+    let guide = include_str!("../../docs/guides/regions.md");
+    let (guide, _) = guide.split_once("## Link clusters of your own").unwrap();
+    let blocks = guide
+        .split("```sh\n")
+        .skip(2)
+        .map(|block| block.split("```").next().unwrap());
+    let tour = dev.tour.iter().map(|line| format!("mainstem {line}"));
+    let mut said = String::new();
+    for line in tour.chain(
+        blocks
+            .flat_map(str::lines)
+            .map(|line| line.replace(" --replicas 3", "")),
+    ) {
+        let typed = format!("{}timeout 120 sh -c \"$(cat <<'END'\n{line}\nEND\n)\"", dev.exports);
+        said = dev.types(&typed, place.path());
+        println!("$ {line}\n{said}");
+    }
+    assert!(said.contains("hello") && said.contains("while eu is away"), "{said}");
+    dev.stop();
 }

@@ -19,6 +19,7 @@ mod faults;
 mod gateways;
 mod joining;
 mod kv;
+mod links;
 mod maintenance;
 mod mirrors;
 mod old_views;

@@ -210,8 +210,18 @@ impl StreamArgs {
                 }
             }
             StreamCommand::Info { name, format } => {
-                let report = client.cluster_report(Some(&name), Vec::new());
-                let (stream, report) = tokio::join!(client.get_stream(&name), report);
+                let look = async |client: &Client| {
+                    tokio::join!(client.get_stream(&name), client.cluster_report(Some(&name), Vec::new()))
+                };
+                let (mut stream, mut report) = look(&client).await;
+                if let Some(cluster) = stream
+                    .as_ref()
+                    .err()
+                    .and_then(|error| error.cluster().map(str::to_owned))
+                {
+                    output::status(format!("{name} is in cluster {cluster}"));
+                    (stream, report) = look(&client.of_cluster(&cluster)?).await;
+                }
                 let stream = stream?;
                 if let Err(e) = &report {
                     output::status(format!("quorums are not known: {}", e.message));

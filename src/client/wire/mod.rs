@@ -75,3 +75,17 @@ impl std::fmt::Display for v1::StreamSource {
         }
     }
 }
+
+impl v1::RemoteRight {
+    /// As operators write it: `take-over`.
+    pub fn word(self) -> String {
+        let name = self.as_str_name().trim_start_matches("REMOTE_RIGHT_");
+        name.to_lowercase().replace('_', "-")
+    }
+
+    /// The right that operators write like this.
+    pub fn of_word(word: &str) -> Option<Self> {
+        let name = format!("REMOTE_RIGHT_{}", word.to_uppercase().replace('-', "_"));
+        Self::from_str_name(&name).filter(|right| *right != Self::Unspecified)
+    }
+}

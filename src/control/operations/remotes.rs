@@ -70,6 +70,20 @@ impl Control {
         Err(refused(outcome))
     }
 
+    /// Adds a link that this node's configuration names, unless that was done before.
+    pub async fn add_configured_remote(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OrderError> {
+        let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
+        if let Some(cluster) = self.view().cluster().filter(done) {
+            return Ok(cluster);
+        }
+        let set = pb::SetRemote {
+            remote: Some(remote),
+            renew: false,
+            configured: true,
+        };
+        self.change_remotes(String::new(), Op::SetRemote(set)).await
+    }
+
     /// Records the id of the cluster that first answered under a remote's name.
     pub async fn pin_remote(&self, pin: pb::PinRemote) -> Result<(), OrderError> {
         self.change_remotes(String::new(), Op::PinRemote(pin)).await.map(drop)
@@ -93,6 +107,7 @@ impl Operations {
         let set = pb::SetRemote {
             remote: Some(remote),
             renew,
+            configured: false,
         };
         let cluster = self.control.change_remotes(request_id, Op::SetRemote(set)).await?;
         let set = cluster.remotes.into_iter().find(|remote| remote.name == name);

@@ -31,6 +31,7 @@ use crate::wire::v1::{StreamSpec, StreamState};
 pub use copies::{epoch_mark, takes_messages};
 pub use loosened::shards_behind;
 pub use outcome::{LOST, MetaOutcome, MetaRefusal};
+pub use remotes::normalise_remote;
 use requests::Requests;
 pub use requests::remembered;
 pub use reuse::{activation_waits_for, is_updating, late_shards};

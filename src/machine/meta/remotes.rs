@@ -12,8 +12,11 @@ type Outcome = Result<MetaOutcome, MetaRefusal>;
 /// The longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
 
+/// Names of configured links that are remembered, those of removed links included.
+const CONFIGURED_MAX: usize = 4 * REMOTES_MAX;
+
 /// Validates a requested link, and returns what is wrong with it. Sorts its rights and removes duplicates.
-pub fn normalise(remote: &mut Remote, own_name: &str) -> Result<(), String> {
+pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), String> {
     check_label("name", &remote.name).map_err(|error| error.to_string())?;
     if remote.name == own_name {
         return Err(format!("this cluster is called {own_name} itself"));
@@ -48,9 +51,20 @@ impl MetaMachine {
             return Err(MetaRefusal::NotInitialised);
         };
         let mut remote = set.remote.clone().unwrap_or_default();
-        normalise(&mut remote, &known.cluster_name).map_err(|why| MetaRefusal::BadSettings { why })?;
+        normalise_remote(&mut remote, &known.cluster_name).map_err(|why| MetaRefusal::BadSettings { why })?;
         let mut cluster = pb::ClusterRecord::clone(known);
         let at = cluster.remotes.binary_search_by(|other| other.name.cmp(&remote.name));
+        if set.configured {
+            if known.configured_remotes.contains(&remote.name) {
+                return Ok(MetaOutcome::ClusterChanged(known.clone()));
+            }
+            let too_many = cluster.configured_remotes.len().saturating_sub(CONFIGURED_MAX - 1);
+            cluster.configured_remotes.drain(..too_many);
+            cluster.configured_remotes.push(remote.name.clone());
+            if at.is_ok() {
+                return Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)));
+            }
+        }
         remote.cluster_id = match at {
             Ok(at) if !set.renew => cluster.remotes[at].cluster_id.clone(),
             Ok(_) | Err(_) => String::new(),

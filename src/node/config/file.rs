@@ -96,6 +96,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Address
             | Kind::Hosts
             | Kind::Pairs
+            | Kind::Remotes
             | Kind::Size
             | Kind::Duration
             | Kind::Choice(_),
@@ -112,6 +113,7 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             | Kind::Address
             | Kind::Hosts
             | Kind::Pairs
+            | Kind::Remotes
             | Kind::Size
             | Kind::Duration
             | Kind::Count

@@ -18,6 +18,7 @@ pub enum Kind {
     Address,
     Hosts,
     Pairs,
+    Remotes,
     Size,
     Duration,
     Count,
@@ -35,6 +36,7 @@ impl Kind {
             Kind::Address => "ADDR",
             Kind::Hosts => "HOST:PORT",
             Kind::Pairs => "KEY=VALUE",
+            Kind::Remotes => "LINKS",
             Kind::Size => "SIZE",
             Kind::Duration => "DURATION",
             Kind::Count => "N",
@@ -58,6 +60,9 @@ impl Kind {
             Kind::Pairs => {
                 "KEY=VALUE, several with commas between, each key once; letters, digits, '_', '-' and '.'".into()
             }
+            Kind::Remotes => "a cluster's name, its addresses and its rights, such as \"us us1:7414 allow=read,mirror\"; several with \
+                              semicolons between, each name once. Rights: read, publish, admin, mirror, take-over"
+                .into(),
             Kind::Size => "bytes, with or without a unit: 65536, 64KiB, 128MiB, 2GiB, 10GB".into(),
             Kind::Duration => "a number with a unit: 250ms, 5s, 2m, 1h, 1m 30s".into(),
             Kind::Count => "a whole number".into(),
@@ -75,6 +80,7 @@ impl Kind {
             | Kind::Address
             | Kind::Hosts
             | Kind::Pairs
+            | Kind::Remotes
             | Kind::Size
             | Kind::Duration
             | Kind::Choice(_) => true,

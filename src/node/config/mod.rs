@@ -4,7 +4,8 @@
 pub mod args;
 pub mod file;
 pub mod human;
-pub mod rules;
+pub mod remotes;
+mod rules;
 pub mod table;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 pub use args::{DevArgs, ServerArgs};
 pub use human::{Addresses, ByteSize, ClientAuth, LogFilter, LogFormat, Tags};
+pub use remotes::Remotes;
 use table::{SECTIONS, SETTINGS, Setting};
 
 use crate::raft::RaftTimings;
@@ -78,6 +80,7 @@ pub struct GatewaySection {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
+    pub remotes: Option<Remotes>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -181,6 +184,7 @@ impl Default for Config {
                 cert: None,
                 key: None,
                 ca: None,
+                remotes: None,
             },
             limits: LimitsSection {
                 publish_memory: ByteSize::mib(64),

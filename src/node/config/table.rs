@@ -89,7 +89,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "Where it listens. An address that others can reach needs TLS or `insecure`.",
     ),
     ("tls", "TLS of the client listener. Paths are of PEM files."),
-    ("gateway", "Links to other clusters. `mainstem gateway add` makes them."),
+    (
+        "gateway",
+        "Links to other clusters. `mainstem gateway` manages them while the nodes run.",
+    ),
     (
         "limits",
         "What bounds memory and connections. Overload is refused early, as not processed.",
@@ -193,6 +196,8 @@ settings! {
         "Its private key.";
     gateway.ca: Option<PathBuf>, "gateway-ca", "MAINSTEM_GATEWAY_CA", None,
         "The authority that signs the certificates of all linked clusters.";
+    gateway.remotes: Option<super::Remotes>, "gateway-remotes", "MAINSTEM_GATEWAY_REMOTES", None,
+        "Clusters to link to. Each link is added once; after that `mainstem gateway` changes or removes it. The own cluster's entry is skipped, so all regions can have the same list.";
 
     limits.publish_memory: ByteSize, "publish-memory", "MAINSTEM_PUBLISH_MEMORY", Some(("16MiB", "3GiB")),
         "Bytes of publishes in the node, from their arrival to their acknowledgement.";

@@ -199,28 +199,41 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
         return text;
     };
     let replicas = nodes(here, members).count().min(3);
-    let server = clients(here, members).join(",");
-    let lines = [
+    let variable = |region: &str| region.to_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    let mut lines = Vec::new();
+    for region in regions {
+        let processes = nodes(region, members).filter_map(|member| Some(member.ports.as_ref()?.pid.to_string()));
+        let (name, servers) = (variable(region), clients(region, members).join(","));
+        let processes = processes.collect::<Vec<_>>().join(" ");
+        lines.push((
+            format!("export {name}={servers} {name}_NODES='{processes}'"),
+            String::new(),
+        ));
+    }
+    let (at_here, at_there) = (variable(here), variable(there));
+    lines.extend([
         (
-            format!("export MAINSTEM_SERVER={server}"),
+            format!("export MAINSTEM_SERVER=${at_here}"),
             format!("everything is asked of {here}"),
         ),
         ("mainstem gateway ls".to_owned(), String::new()),
         (
-            format!("mainstem stream create orders --replicas {replicas} --cluster {there}"),
-            format!("a stream in {there}"),
+            format!("mainstem stream create orders --replicas {replicas}"),
+            String::new(),
         ),
         (
-            format!("mainstem pub orders hello --cluster {there}"),
-            "passed on by the local node".to_owned(),
+            format!("mainstem -s ${at_there} pub orders hello"),
+            format!("a node of {there} passes it on"),
         ),
-        (format!("mainstem sub orders --cluster {there}"), String::new()),
         (
-            format!("mainstem gateway pause {there}"),
-            "nothing passes any more".to_owned(),
+            format!("mainstem -s ${at_there} mirror create orders --from {here}"),
+            format!("a copy in {there}"),
         ),
-        (format!("mainstem gateway resume {there}"), String::new()),
-    ];
+        (
+            format!("mainstem -s ${at_there} mirror status orders"),
+            "docs/guides/regions.md goes on from here".to_owned(),
+        ),
+    ]);
     type_next(&mut text, &lines, 58);
     text.push_str("\nCtrl-C stops all nodes.");
     text

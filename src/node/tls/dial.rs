@@ -71,10 +71,14 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     };
     match names.iter().any(|name| name == uri) {
         true => Ok(Box::new(stream)),
-        false => Err(io::Error::other(format!(
-            "the certificate there is for {}, and lacks the URI {uri}",
-            names.join(", ")
-        ))),
+        // Of the same kind as the errors of a handshake.
+        false => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!(
+                "the certificate there is for {}, and lacks the URI {uri}",
+                names.join(", ")
+            ),
+        )),
     }
 }
 

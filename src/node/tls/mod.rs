@@ -24,7 +24,7 @@ pub use dial::dial_cluster;
 pub use files::CalledAt;
 use files::{Files, Loaded};
 pub use principal::principal;
-pub use renewal::watch;
+pub use renewal::{Watched, watch};
 
 /// The kind of clients of a listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,15 +88,6 @@ impl Certificates {
         }
         *self.current.write() = Arc::new(loaded);
         Ok(())
-    }
-
-    /// Reads the files again. Returns whether they have changed.
-    pub fn refresh(&self) -> Result<bool, String> {
-        let files = Files::read(&self.section)?;
-        if files == self.current().files {
-            return Ok(false);
-        }
-        self.renew(files, &CalledAt::default()).map(|()| true)
     }
 
     /// The start and end of the validity of the node's own certificate.

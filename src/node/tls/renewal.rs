@@ -20,8 +20,36 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 const LATE_MAX: Duration = Duration::from_secs(14 * 24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Keeps the certificates in use the same as in the files, until `stop`.
-pub async fn watch(certificates: Arc<Certificates>, called: CalledAt, alarms: Alarms, stop: CancellationToken) {
+/// Which of a node's certificates are watched.
+pub struct Watched {
+    /// Of their alarm.
+    pub subject: &'static str,
+    /// Puts the names of their settings into a text that has those of the `tls` section.
+    pub named: fn(String) -> String,
+    pub expiry_metric: &'static str,
+    pub called: CalledAt,
+}
+
+impl Watched {
+    /// Those of the `tls` section.
+    pub fn tls(called: CalledAt) -> Self {
+        Self {
+            subject: "",
+            named: |text| text,
+            expiry_metric: names::NODE_CERTIFICATE_EXPIRY_SECONDS,
+            called,
+        }
+    }
+}
+
+/// Keeps the certificates in use the same as in the files, until `stop`. Calls `renewed` when new ones are in use.
+pub async fn watch(
+    certificates: Arc<Certificates>,
+    watched: Watched,
+    alarms: Alarms,
+    renewed: impl Fn(),
+    stop: CancellationToken,
+) {
     let mut hangups = match signal(SignalKind::hangup()) {
         Ok(hangups) => hangups,
         Err(error) => {
@@ -43,13 +71,17 @@ pub async fn watch(certificates: Arc<Certificates>, called: CalledAt, alarms: Al
             // The runtime is shutting down.
             return;
         };
-        renewal.look(&certificates, &called, seen, requested);
-        let expired = renewal.expiry(&certificates);
-        let refused = || certificates.current().refused_by_peers(&called);
+        let before = certificates.current();
+        renewal.look(&certificates, &watched, seen, requested);
+        if !Arc::ptr_eq(&before, &certificates.current()) {
+            renewed();
+        }
+        let expired = renewal.expiry(&certificates, &watched);
+        let refused = || certificates.current().refused_by_peers(&watched.called);
         let trouble = renewal.trouble.clone().or(expired).or_else(refused);
         match trouble {
-            Some(reason) => alarms.raise(AlarmKind::Certificate, reason),
-            None => alarms.clear(AlarmKind::Certificate),
+            Some(reason) => alarms.raise_for(AlarmKind::Certificate, watched.subject, (watched.named)(reason)),
+            None => alarms.clear_for(AlarmKind::Certificate, watched.subject),
         }
     }
 }
@@ -66,7 +98,7 @@ struct Renewal {
 }
 
 impl Renewal {
-    fn look(&mut self, certificates: &Certificates, called: &CalledAt, seen: Result<Files, String>, requested: bool) {
+    fn look(&mut self, certificates: &Certificates, watched: &Watched, seen: Result<Files, String>, requested: bool) {
         if seen.as_ref().is_ok_and(|files| *files == certificates.current().files) {
             if requested {
                 tracing::info!("told to reload: the certificates are the same as before");
@@ -81,7 +113,7 @@ impl Renewal {
             return;
         }
         self.tried = true;
-        match seen.and_then(|files| certificates.renew(files, called)) {
+        match seen.and_then(|files| certificates.renew(files, &watched.called)) {
             Ok(()) => {
                 let (_, until) = certificates.validity();
                 let until = humantime::format_rfc3339_seconds(until);
@@ -90,17 +122,20 @@ impl Renewal {
             }
             Err(error) => {
                 let reason = format!("{error}; what was read before stays in use");
-                tracing::error!("the certificates cannot be renewed: {reason}");
+                tracing::error!(
+                    "the certificates cannot be renewed: {}",
+                    (watched.named)(reason.clone())
+                );
                 self.trouble = Some(reason);
             }
         }
     }
 
     /// Warns when the node's certificate is about to expire; returns the alarm text once it has.
-    fn expiry(&mut self, certificates: &Certificates) -> Option<String> {
+    fn expiry(&mut self, certificates: &Certificates, watched: &Watched) -> Option<String> {
         let (from, until) = certificates.validity();
         let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        metrics::gauge!(names::NODE_CERTIFICATE_EXPIRY_SECONDS).set(since_epoch.as_secs_f64());
+        metrics::gauge!(watched.expiry_metric).set(since_epoch.as_secs_f64());
         let (now, date) = (SystemTime::now(), humantime::format_rfc3339_seconds(until));
         let Ok(left) = until.duration_since(now) else {
             return Some(format!(
@@ -112,7 +147,8 @@ impl Renewal {
             .warned
             .is_none_or(|at| now.duration_since(at).unwrap_or_default() >= WARN_EVERY);
         if left < LATE_MAX.min(lifetime / 5) && is_news {
-            tracing::warn!("tls.cert expires on {date}: renew it, and send the process SIGHUP");
+            let setting = (watched.named)("tls.cert".into());
+            tracing::warn!("{setting} expires on {date}: renew it, and send the process SIGHUP");
             self.warned = Some(now);
         }
         None

@@ -1,0 +1,162 @@
+//! Links between clusters: from the configuration, and what both sides say when something is wrong.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Purpose, Issuer, KeyPair, SanType};
+use serde_json::Value;
+
+use crate::gateways::{Region, link, spec};
+use crate::harness::net::Link;
+use crate::harness::{cli, until};
+
+/// Waits until the caller's link is refused, and the other side lists that, each with these words.
+async fn both_say((caller, remote): (&Region, &str), here: &str, (callee, there): (&Region, &str)) {
+    until("both sides say why", async || {
+        let ((state, reason), report) = (caller.link(remote), callee.says("gateway report --format json"));
+        println!("{state}: {reason}\n{report}");
+        let report: Value = serde_json::from_str(&report).unwrap();
+        let mut turned_away = report["refused"].as_array().unwrap().iter();
+        let is_listed = turned_away.any(|caller| caller["reason"].as_str().unwrap().contains(there));
+        state == "refused" && reason.contains(here) && is_listed
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_configuration_adds_a_link_once() {
+    let us = Region::start("us", &[("--gateway-remotes", "eu allow=read".into())]).await;
+    let remotes = format!("eu nowhere:7414; us {}", us.gateway);
+    let mut eu = Region::start("eu", &[("--gateway-remotes", remotes)]).await;
+    us.client().create_stream(spec("orders")).await.unwrap();
+    until("the stream is found by its name", async || {
+        let said = eu.says("stream info orders");
+        said.contains("orders is in cluster us") && said.contains("SHARD")
+    })
+    .await;
+    assert!(eu.says("pub orders x --cluster us").contains("REMOTE_DENIED"));
+    eu.says("gateway rm us");
+    eu.node.kill9().await;
+    eu.node.restart().await;
+    until("it says that the configuration does not hold", async || {
+        eu.node.has_logged(&["gateway.remotes differs"])
+    })
+    .await;
+    assert!(eu.says("gateway ls").contains("linked to no other"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
+    let (eu, (mut us, proxy)) = (Region::start("eu", &[]).await, Region::behind_proxy("us").await);
+    link(&eu, &us, "read").await;
+    eu.says(&format!("gateway add america --url {}", us.gateway));
+    let twice = "link it once, under its own name";
+    both_say((&eu, "america"), twice, (&us, twice)).await;
+    eu.says("gateway rm america");
+
+    us.node.kill9().await;
+    let empty = tempfile::tempdir().unwrap();
+    us.node.set_data(empty.path());
+    us.node.restart().await;
+    let renew = "mainstem gateway add us --renew";
+    both_say((&eu, "us"), renew, (&us, renew)).await;
+    // The pause between attempts doubles, from a second on.
+    let connections = || proxy.connections.load(Ordering::Relaxed);
+    let before = connections();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(connections() - before <= 4, "{}", connections() - before);
+    eu.says("gateway add us --renew");
+    link(&eu, &us, "read").await;
+    us.node.kill9().await;
+}
+
+/// Replaces the certificate of eu by one that ends in this year.
+fn sign(dir: &Path, until_year: i32) {
+    let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
+    let authority = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca-key.pem")).unwrap()).unwrap();
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params
+        .subject_alt_names
+        .push(SanType::URI("mainstem://eu".try_into().unwrap()));
+    params.extended_key_usages = vec![Purpose::ServerAuth, Purpose::ClientAuth];
+    params.not_after = rcgen::date_time_ymd(until_year, 1, 1);
+    let key = KeyPair::generate().unwrap();
+    std::fs::write(dir.join("eu.pem"), params.signed_by(&key, &authority).unwrap().pem()).unwrap();
+    std::fs::write(dir.join("eu-key.pem"), key.serialize_pem()).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_restart() {
+    let place = tempfile::tempdir().unwrap();
+    let dir = place.path();
+    let made = cli("", dir, "certs --clusters eu,us --out .").output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    sign(dir, 2021);
+    let files = |name: &str| {
+        let file = |file: String| dir.join(file).display().to_string();
+        [
+            ("--gateway-cert", file(format!("{name}.pem"))),
+            ("--gateway-key", file(format!("{name}-key.pem"))),
+            ("--gateway-ca", file("ca.pem".into())),
+        ]
+    };
+    let (eu, us) = (
+        Region::start("eu", &files("eu")).await,
+        Region::start("us", &files("us")).await,
+    );
+    eu.says(&format!("gateway add us --url {} --allow read", us.gateway));
+    us.says(&format!("gateway add eu --url {} --allow read", eu.gateway));
+    let (own, others) = (
+        "does not accept this node's certificate: it has expired",
+        "has expired, on 2021",
+    );
+    both_say((&eu, "us"), own, (&us, others)).await;
+    both_say((&us, "eu"), others, (&eu, own)).await;
+    let has_alarm = async || {
+        eu.client()
+            .server_info()
+            .await
+            .unwrap()
+            .alarms
+            .contains(&"certificate".to_owned())
+    };
+    until("there is an alarm", async || has_alarm().await).await;
+    assert!(eu.node.has_logged(&["gateway.cert has expired"]));
+
+    sign(dir, 2999);
+    eu.node.signal(libc::SIGHUP);
+    until("both links are up", async || {
+        eu.link("us").0 == "up" && us.link("eu").0 == "up"
+    })
+    .await;
+    until("the alarm is off", async || !has_alarm().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up() {
+    let ((eu, line), us) = (Region::behind_proxy("eu").await, Region::start("us", &[]).await);
+    link(&eu, &us, "read,mirror,take-over").await;
+    eu.client().create_stream(spec("orders")).await.unwrap();
+    eu.says("bench pub --stream orders --count 5000 --size 10000");
+    // It takes a few megabytes a second.
+    line.set(Link {
+        delay: Duration::from_millis(500),
+        ..Link::default()
+    });
+    us.says("mirror create orders --from eu");
+    let shard = || {
+        let said = us.says("mirror status orders --format json");
+        serde_json::from_str::<Value>(&said).unwrap_or_else(|e| panic!("{e}: {said}"))["shards"][0].clone()
+    };
+    until("it is behind", async || {
+        let seen = shard();
+        let messages = seen["missing"].as_u64().unwrap_or(0);
+        let bytes = seen["behind_bytes"].as_u64().unwrap_or(0);
+        assert!((messages * 10_000..=messages * 10_100).contains(&bytes), "{seen}");
+        messages > 0 && seen["state"] == "catching up"
+    })
+    .await;
+    let said = us.says("mirror promote orders --force --yes");
+    assert!(said.contains("eu is not asked. When it was last heard"), "{said}");
+}
