@@ -99,6 +99,7 @@ fn a_group_whose_replica_has_ended_gets_no_new_streams() {
 #[test]
 fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
     let mut catalog = Catalog::new(2);
+    catalog.raise(2);
     let (_, _, moving) = catalog.stream("one", 1, false);
     let before = catalog.group(moving);
     let (from, to) = (&before.replicas[0], 3 - before.replicas[0].node_id);
