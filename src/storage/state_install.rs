@@ -1,7 +1,8 @@
 //! Replaces a group's state by one that was received (`state_stage.rs`). This is quick, because the engine takes over
 //! the files as they are, and batches that both states have in common stay in place:
 //!
-//! 1. if anything stays, `state/` is flushed, so that no crash can undo it (sealed shards stay as well, 0048);
+//! 1. if anything stays, `state/` is flushed, so that no crash can undo it (sealed shards stay as well: their target
+//!    group adopts them from this node, and the snapshot may no longer have them);
 //! 2. `INSTALL` is written beside the files and synced: from here on the installation will be finished, now or at the
 //!    next start; the group's other data is void;
 //! 3. the group's data is removed, except for what stays, and that is flushed;
@@ -287,8 +288,7 @@ impl Manifest {
 
     fn parse(text: &str) -> Option<Self> {
         let mut lines = identity::unseal(text).ok()?.lines();
-        // The first version had nothing that stays, the second no shards that do.
-        if !["mainstem-install 1", "mainstem-install 2", "mainstem-install 3"].contains(&lines.next()?) {
+        if lines.next()? != "mainstem-install 3" {
             return None;
         }
         let mut manifest = Self {

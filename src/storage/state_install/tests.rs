@@ -402,9 +402,4 @@ fn the_install_file_survives_the_round_trip() {
     let text = manifest.to_text();
     assert_eq!(Manifest::parse(&text), Some(manifest));
     assert_eq!(Manifest::parse(&text.replace("shard 3", "shard 4")), None);
-    let old = identity::seal(
-        "mainstem-install 1\ngroup 7\napplied 9\nmarker 00ff\nshard 3 1 2\nfile index 000000.sst\n".into(),
-    );
-    let old = Manifest::parse(&old).unwrap();
-    assert_eq!((old.files.len(), old.kept.len(), old.base), (1, 0, None));
 }
