@@ -107,7 +107,7 @@ pub struct NatsServer {
 }
 
 /// A node's place in a cluster.
-pub struct Place<'a> {
+pub struct ClusterMember<'a> {
     pub cluster: &'a str,
     /// Ports at which the nodes listen for each other.
     pub peers: &'a [u16],
@@ -124,7 +124,12 @@ pub struct NatsNode {
 }
 
 impl NatsNode {
-    pub fn launch(binary: &NatsBinary, lab: &Lab, sync_always: bool, place: Option<&Place<'_>>) -> Result<Self> {
+    pub fn launch(
+        binary: &NatsBinary,
+        lab: &Lab,
+        sync_always: bool,
+        place: Option<&ClusterMember<'_>>,
+    ) -> Result<Self> {
         let dir = lab.dir()?;
         let sync = if sync_always { "sync_interval: always" } else { "" };
         let files = dir.path().display();
@@ -132,7 +137,7 @@ impl NatsNode {
             "listen: \"127.0.0.1:-1\"\nports_file_dir: \"{files}\"\njetstream {{\n  store_dir: \"{files}/store\"\n  \
              max_file_store: 64GB\n  {sync}\n}}\n",
         );
-        if let Some(Place {
+        if let Some(ClusterMember {
             cluster,
             peers,
             own,
@@ -189,7 +194,7 @@ impl NatsServer {
             _ => free_ports(nodes)?,
         };
         let launched = (0..nodes).map(|own| {
-            let place = Place {
+            let place = ClusterMember {
                 cluster: "n",
                 peers: &peers,
                 own,

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use async_nats::jetstream::stream;
 
 use crate::lab::Lab;
-use crate::nats::{NatsNode, NatsServer, Place};
+use crate::nats::{ClusterMember, NatsNode, NatsServer};
 use crate::payload::Payloads;
 use crate::process::free_ports;
 use crate::regions::{Gate, NODES, line};
@@ -75,7 +75,7 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
     for (region, name) in NAMES.iter().enumerate() {
         let own = region * NODES..(region + 1) * NODES;
         let nodes = own.clone().map(|node| {
-            let place = Place {
+            let place = ClusterMember {
                 cluster: name,
                 peers: &routes[own.clone()],
                 own: node - own.start,

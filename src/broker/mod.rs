@@ -105,7 +105,7 @@ pub struct Broker {
     ingests: Mutex<HashMap<ShardId, Ingest>>,
     /// Shards without a local replica that have readers on this node.
     remotes: Mutex<HashMap<ShardId, Weak<RemoteShard>>>,
-    desks: consumers::Desks,
+    dispatchers: consumers::Dispatchers,
     /// Shards whose local replica has damaged data.
     damaged: Mutex<HashSet<ShardId>>,
     /// Groups whose local replica was found to be behind, and what it must apply before it is read again.
@@ -139,7 +139,7 @@ impl Broker {
             metrics: Arc::default(),
             ingests: Mutex::default(),
             remotes: Mutex::default(),
-            desks: consumers::Desks::default(),
+            dispatchers: consumers::Dispatchers::default(),
             damaged: Mutex::default(),
             behind: Mutex::default(),
         });

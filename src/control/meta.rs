@@ -31,7 +31,7 @@ const REPEAT: Duration = Duration::from_secs(8);
 /// How long to wait for this node's copy to catch up with the leader's before the answer is returned regardless.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
-/// How often a removal is checked anew because the members were changed meanwhile.
+/// How often a removal is checked again because the members were changed meanwhile.
 const LOOKS_MAX: u32 = 4;
 
 /// The node to ask.

@@ -57,7 +57,7 @@ impl HintsKeeper {
         loop {
             changes.borrow_and_update();
             if view.cluster().is_some() {
-                let now = places(&view);
+                let now = routes(&view);
                 if published.as_ref() != Some(&now) {
                     self.learn(&view);
                     let (nodes, replicas) = now.clone();
@@ -136,11 +136,11 @@ fn entry(peers: &mut Vec<PeerHint>, node: NodeId) -> &mut PeerHint {
     &mut peers[at]
 }
 
-type Places = (BTreeMap<NodeId, String>, BTreeMap<ReplicaId, NodeId>);
+type Routes = (BTreeMap<NodeId, String>, BTreeMap<ReplicaId, NodeId>);
 
 /// Everything that the transport has to know.
-fn places(view: &View) -> Places {
-    let (mut nodes, mut replicas) = Places::default();
+fn routes(view: &View) -> Routes {
+    let (mut nodes, mut replicas) = Routes::default();
     for node in view.nodes() {
         if node.state() == pb::NodeState::Removed {
             continue;

@@ -312,7 +312,7 @@ async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
     let mut all_dropped = control.peers.is_none();
     let mut left = Vec::new();
     for place in &stream.shards {
-        if control.peers.is_none() && control.is_ruined_here(place.group) {
+        if control.peers.is_none() && control.is_unrecoverable_here(place.group) {
             left.push(place.shard.get());
             continue;
         }

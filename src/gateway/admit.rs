@@ -9,7 +9,7 @@ use futures_util::stream::BoxStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request as Call, Response, Status};
 
-use super::answer::Answer;
+use super::answer::ResponseBody;
 use super::{Gateway, feed, version};
 use crate::base::{Principal, reason};
 use crate::service::Refusal;
@@ -110,7 +110,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         let message = "the other cluster has paused or removed the link, or allows less by now";
         Refusal::new(reason::REMOTE_DENIED, message)
     };
-    next.run(request).await.map(|body| Answer::until(end, (), body))
+    next.run(request).await.map(|body| ResponseBody::until(end, (), body))
 }
 
 impl Gateway {

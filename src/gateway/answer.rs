@@ -15,19 +15,19 @@ use crate::service::Refusal;
 
 /// The body of a request. It ends when the answer has ended: otherwise the stream would stay open until the client
 /// closes it.
-pub(super) struct Question {
+pub(super) struct RequestBody {
     body: Body,
     over: BoxFuture<'static, ()>,
 }
 
-impl Question {
+impl RequestBody {
     pub fn until(over: CancellationToken, body: Body) -> tonic::body::Body {
         let over = over.cancelled_owned().boxed();
         tonic::body::Body::new(Self { body, over })
     }
 }
 
-impl HttpBody for Question {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -48,14 +48,14 @@ impl HttpBody for Question {
 }
 
 /// The body of an answer. If `end` completes first, the answer ends with the error that `end` returns.
-pub(super) struct Answer<B, H> {
+pub(super) struct ResponseBody<B, H> {
     body: Option<B>,
     end: BoxFuture<'static, Refusal>,
     /// Dropped together with the answer.
     _held: H,
 }
 
-impl<B, H: Send + Unpin + 'static> Answer<B, H>
+impl<B, H: Send + Unpin + 'static> ResponseBody<B, H>
 where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -69,7 +69,7 @@ where
     }
 }
 
-impl<B: HttpBody<Data = Bytes> + Unpin, H: Unpin> HttpBody for Answer<B, H> {
+impl<B: HttpBody<Data = Bytes> + Unpin, H: Unpin> HttpBody for ResponseBody<B, H> {
     type Data = Bytes;
     type Error = B::Error;
 

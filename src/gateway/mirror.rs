@@ -31,7 +31,7 @@ const LACKING: u32 = 3;
 /// Bytes of one log entry, except that a batch is never divided.
 const ENTRY_BYTES: usize = 1 << 20;
 
-/// What a shard follows. With another value, it is followed anew.
+/// What a shard follows. With another value, following starts over.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Origin {
     stream: StreamId,

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tower::{Service as _, ServiceExt as _};
 
 use super::Gateway;
-use super::answer::{Answer, Question};
+use super::answer::{RequestBody, ResponseBody};
 use crate::base::retry::cause;
 use crate::base::{error_chain, metric_names as names, reason};
 use crate::service::{Refusal, drained};
@@ -70,7 +70,7 @@ impl Gateway {
             .map_err(|error| unreachable(error_chain(&error)))?;
         let over = CancellationToken::new();
         let ends_request = over.clone().drop_guard();
-        let answer = channel.call(request.map(|body| Question::until(over, body))).await;
+        let answer = channel.call(request.map(|body| RequestBody::until(over, body))).await;
         // Without a connection the call was certainly not sent.
         let answer = answer.map_err(|error| match cause::<tonic::ConnectError>(&error).is_some() {
             true => {
@@ -92,6 +92,6 @@ impl Gateway {
                 () = drained(&mut draining) => Refusal::stopping(),
             }
         };
-        Ok(answer.map(|body| Answer::until(end, (room, ends_request), body)))
+        Ok(answer.map(|body| ResponseBody::until(end, (room, ends_request), body)))
     }
 }

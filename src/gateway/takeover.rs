@@ -19,7 +19,7 @@ use crate::model::{Sequence, StreamId};
 use crate::service::Refusal;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
-use pb::hand_over_response::Result as Answer;
+use pb::hand_over_response::Result as HandOverResult;
 
 /// How often clusters compare their copies.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -234,7 +234,7 @@ impl Gateway {
     async fn ask_for(&self, stream: &StreamView) {
         let copy = stream.copy.clone().unwrap_or_default();
         let mut asked = self.ask_once(stream, &copy, None).await;
-        if let Ok(Some(Answer::Sealed(sealed))) = &asked {
+        if let Ok(Some(HandOverResult::Sealed(sealed))) = &asked {
             let spec = sealed.spec.clone().unwrap_or_default();
             let clusters = (copy.cluster.as_str(), self.cluster_name.as_str());
             let settings = self.control.follow_spec(stream, &spec, clusters).await;
@@ -243,7 +243,7 @@ impl Gateway {
                 Ok(()) if self.reaches(stream, &sealed.ends).await => self.ask_once(stream, &copy, Some(spec)).await,
                 // They were changed just now.
                 Ok(()) | Err(AdminError::Refused(MetaRefusal::RevisionMismatch { .. })) => return,
-                Err(AdminError::Refused(refusal)) => Ok(Some(Answer::Refused(format!(
+                Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
                     "this cluster cannot have the settings that the stream has in {}: {refusal}",
                     copy.cluster
                 )))),
@@ -258,18 +258,18 @@ impl Gateway {
             }
         };
         let decided = match result {
-            Some(Answer::Granted(epoch)) => {
+            Some(HandOverResult::Granted(epoch)) => {
                 let accept = |own: &pb::StreamCopy| Ok::<_, String>(takeover::accept(own, epoch));
                 self.control.change_copy(stream.id, accept).await
             }
-            Some(Answer::Refused(why)) => {
+            Some(HandOverResult::Refused(why)) => {
                 let stop = |own: &pb::StreamCopy| {
                     let is_same = own.hand_over == copy.hand_over;
                     Ok::<_, String>(is_same.then(|| takeover::stop_asking(own, why.clone())))
                 };
                 self.control.change_copy(stream.id, stop).await
             }
-            Some(Answer::Sealed(_) | Answer::Preparing(_)) | None => return,
+            Some(HandOverResult::Sealed(_) | HandOverResult::Preparing(_)) | None => return,
         };
         if let Err(error) = decided {
             tracing::info!(stream = %stream.spec.name, %error, "not done; it is tried again");
@@ -282,7 +282,7 @@ impl Gateway {
         stream: &StreamView,
         copy: &pb::StreamCopy,
         spec: Option<v1::StreamSpec>,
-    ) -> Result<Option<Answer>, String> {
+    ) -> Result<Option<HandOverResult>, String> {
         if spec.is_some() {
             // Only such a request can be granted.
             self.granting.lock().insert(stream.id, copy.hand_over);
@@ -300,7 +300,7 @@ impl Gateway {
             Ok(answer) => Ok(answer.into_inner().result),
             // A permission that is missing is certain, unless an earlier request was granted.
             Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
-                Ok(Some(Answer::Refused(status.message().to_owned())))
+                Ok(Some(HandOverResult::Refused(status.message().to_owned())))
             }
             Err(status) => Err(status.message().to_owned()),
         }
@@ -369,7 +369,7 @@ impl Gateway {
         request: pb::HandOverRequest,
     ) -> Result<pb::HandOverResponse, Refusal> {
         let answer = |result| Ok(pb::HandOverResponse { result: Some(result) });
-        let refused = |why: String| answer(Answer::Refused(why));
+        let refused = |why: String| answer(HandOverResult::Refused(why));
         self.control.catch_up().await?;
         let mut stream = self.stream_here(&request.stream_id).await?;
         let asked = |stream: &StreamView| {
@@ -392,16 +392,16 @@ impl Gateway {
             stream = self.stream_here(&request.stream_id).await?;
         }
         match asked(&stream) {
-            HandOver::Granted(epoch) => answer(Answer::Granted(epoch)),
+            HandOver::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
             HandOver::Refused(why) => refused(why),
-            HandOver::Seal(_) => answer(Answer::Preparing(pb::Preparing {})),
-            HandOver::Sealed if !self.settles(stream.id).await => answer(Answer::Preparing(pb::Preparing {})),
+            HandOver::Seal(_) => answer(HandOverResult::Preparing(pb::Preparing {})),
+            HandOver::Sealed if !self.settles(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
             HandOver::Sealed => {
                 let unread = |why: String| Refusal::new(reason::NOT_READY, why);
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
                 if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
                     let spec = Some(stream.spec.clone());
-                    return answer(Answer::Sealed(pb::SealedEnds { ends, spec }));
+                    return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
                 }
                 let grant = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark) {
                     // Nothing was written since the ends were read: only another change of the copy allows that.
@@ -416,8 +416,8 @@ impl Gateway {
                 let now = self.stream_here(&request.stream_id).await?;
                 let granted = now.copy.as_ref().and_then(|copy| copy.granted);
                 match granted.filter(|epoch| epoch.mark == request.mark) {
-                    Some(epoch) => answer(Answer::Granted(epoch)),
-                    None => answer(Answer::Preparing(pb::Preparing {})),
+                    Some(epoch) => answer(HandOverResult::Granted(epoch)),
+                    None => answer(HandOverResult::Preparing(pb::Preparing {})),
                 }
             }
         }

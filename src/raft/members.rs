@@ -504,8 +504,8 @@ impl Group {
             .heartbeat
             .as_ref()
             .and_then(|acks| acks.get(&to.get()).copied().flatten());
-        let patient = SILENT_HEARTBEATS * Duration::from_millis(self.raft().config().heartbeat_interval);
-        if silence.is_none_or(|at| at.elapsed() > patient.max(SILENT_MIN)) {
+        let silence_max = SILENT_HEARTBEATS * Duration::from_millis(self.raft().config().heartbeat_interval);
+        if silence.is_none_or(|at| at.elapsed() > silence_max.max(SILENT_MIN)) {
             return Err(ChangeError::Refused {
                 group: self.id,
                 reason: format!("replica {to} does not answer now: it would not lead"),

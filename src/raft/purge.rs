@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn trap_f_a_transfer_holds_back_the_purge() {
+    fn a_snapshot_transfer_holds_back_the_purge() {
         let hold = Arc::new(PurgeHold::default());
         assert_eq!(hold.limit(100), Some(100));
         hold.update(Some(80));

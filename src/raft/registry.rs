@@ -322,7 +322,7 @@ impl Groups {
     }
 
     /// The same, except for a replica that has ended again and again, and may run yet.
-    pub fn is_ruined(&self, id: GroupId, replica: ReplicaId) -> bool {
+    pub fn is_unrecoverable(&self, id: GroupId, replica: ReplicaId) -> bool {
         self.is_without(id, replica) || (!self.runs(id) && self.ends.is_damaged(id, replica))
     }
 

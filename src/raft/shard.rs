@@ -307,7 +307,7 @@ impl ShardHandle {
         let mut known = self.consumers.write();
         for id in changed {
             match machine.consumer(*id) {
-                Some(book) => drop(known.insert(*id, Arc::new(book.status()))),
+                Some(state) => drop(known.insert(*id, Arc::new(state.status()))),
                 None => drop(known.remove(id)),
             }
         }
@@ -315,7 +315,7 @@ impl ShardHandle {
 
     /// For apply only.
     pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
-        let all = machine.consumers().map(|(id, book)| (id, Arc::new(book.status())));
+        let all = machine.consumers().map(|(id, state)| (id, Arc::new(state.status())));
         *self.consumers.write() = all.collect();
     }
 
@@ -539,7 +539,7 @@ mod tests {
     /// The handle in the directory is the one that is written to, also if a group gets a shard back after its replica
     /// here was replaced by another one.
     #[test]
-    fn a_shard_has_one_face() {
+    fn a_shard_has_one_handle() {
         let budget = RecentBudget::new(1 << 20);
         let directory = ShardDirectory::default();
         let (shard, a, b) = (ShardId::new(1), GroupId::new(7), GroupId::new(8));

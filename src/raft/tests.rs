@@ -197,7 +197,7 @@ async fn a_replica_that_has_only_voted_founds_its_group() {
 
 /// A reader never skips a missing entry; purged entries are absent only at the front.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_a_purged_entries_are_absent_at_the_front_only() {
+async fn purged_entries_are_absent_at_the_front_only() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_store(dir.path());
     let (mut log, _machine) = open_group(&store);
@@ -245,7 +245,7 @@ async fn a_log_purged_to_its_end_opens_again() {
 
 /// `state/` is ahead of the log: the reported position is clamped, and applied entries are not applied again.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_c_state_ahead_of_the_log_is_clamped_and_not_applied_twice() {
+async fn state_ahead_of_the_log_is_clamped_and_not_applied_twice() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open_store(dir.path());
@@ -299,7 +299,7 @@ async fn members_that_state_is_ahead_with_are_reported_no_later_than_the_log_end
 
 /// A committed position beyond the durable log is clamped.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_d_committed_beyond_the_log_is_clamped() {
+async fn a_committed_index_beyond_the_log_is_clamped() {
     let dir = tempfile::tempdir().unwrap();
     {
         let store = open_store(dir.path());

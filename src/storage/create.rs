@@ -62,7 +62,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
 }
 
 /// Removes the marker of an unfinished creation, since the directory has its identity. If the marker stayed and the
-/// identity got lost, the store would be created anew.
+/// identity got lost, the store would be created again.
 fn was_made(dir: &Path) -> Result<(), OpenError> {
     let removed = match fs::remove_file(dir.join(INIT_FILE)) {
         Ok(()) => identity::sync_dir(dir),

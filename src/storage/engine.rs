@@ -83,7 +83,7 @@ fn table(cache: &Cache) -> BlockBasedOptions {
 
 /// Opens (or, while a directory is being made, creates) log/.
 pub fn open_log(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -> Result<DB, rocksdb::Error> {
-    patiently(|| open_log_once(dir, opts, cache, create))
+    open_with_retries(|| open_log_once(dir, opts, cache, create))
 }
 
 fn open_log_once(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -> Result<DB, rocksdb::Error> {
@@ -122,7 +122,7 @@ pub fn open_state(
     floors: &Arc<DurableFloors>,
     how: How,
 ) -> Result<DB, rocksdb::Error> {
-    patiently(|| open_state_once(dir, opts, cache, floors, how))
+    open_with_retries(|| open_state_once(dir, opts, cache, floors, how))
 }
 
 fn open_state_once(
@@ -275,7 +275,7 @@ const OPEN_ATTEMPTS: u32 = 20;
 
 /// Opens a database. The engine's timer skips a task that is due before the one that it is running, so a wall clock
 /// that was set back can abort an open: it is repeated.
-fn patiently(open: impl Fn() -> Result<DB, rocksdb::Error>) -> Result<DB, rocksdb::Error> {
+fn open_with_retries(open: impl Fn() -> Result<DB, rocksdb::Error>) -> Result<DB, rocksdb::Error> {
     for _ in 1..OPEN_ATTEMPTS {
         match open() {
             Err(error) if error.kind() == rocksdb::ErrorKind::Aborted => {

@@ -35,7 +35,7 @@ pub struct Rebuild {
 }
 
 impl Rebuild {
-    /// The renewal under way in a data directory, if any.
+    /// The rebuild under way in a data directory, if any.
     pub fn load(dir: &Path) -> io::Result<Option<Self>> {
         let text = match identity::read_text(dir, RENEWAL_FILE) {
             Ok(None) => return Ok(None),
@@ -53,7 +53,7 @@ impl Rebuild {
         Self::parse(&text).ok_or_else(bad).map(Some)
     }
 
-    /// The renewal that would replace the content of a data directory; changes nothing. `None`: no other node can have
+    /// The rebuild that would replace the content of a data directory; changes nothing. `None`: no other node can have
     /// the data, since the directory belongs to no cluster with peers, or does not name the cluster.
     pub fn of(dir: &Path, now_s: u64) -> Option<Self> {
         let former = read_identity(dir)?;
@@ -84,7 +84,7 @@ impl Rebuild {
         fs::remove_file(path)
     }
 
-    /// Starts the renewal, which cannot be undone: the members have agreed. Blocks.
+    /// Starts the rebuild, which cannot be undone: the members have agreed. Blocks.
     pub fn begin(&self, dir: &Path) -> io::Result<()> {
         identity::write_atomically(dir, RENEWAL_FILE, &self.to_text())
     }
@@ -114,7 +114,7 @@ impl Rebuild {
         Ok(aside)
     }
 
-    /// Ends the renewal: the new store is a member.
+    /// Ends the rebuild: the new store is a member.
     pub fn finish(dir: &Path) -> io::Result<()> {
         match fs::remove_file(dir.join(RENEWAL_FILE)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),

@@ -202,8 +202,12 @@ fn play(seed: u64, retention: RetentionPolicy) {
                     ..consume
                 };
                 assert_eq!(replica.consume(again), claims);
-                let book = replica.shard().consumer(model.id).unwrap().status();
-                assert_eq!((book.next, book.pending), (model.next, model.pending()), "seed {seed}");
+                let status = replica.shard().consumer(model.id).unwrap().status();
+                assert_eq!(
+                    (status.next, status.pending),
+                    (model.next, model.pending()),
+                    "seed {seed}"
+                );
             }
         }
         check_retained(&replica, &models, retention, seed);

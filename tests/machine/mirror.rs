@@ -56,7 +56,7 @@ enum Step {
     },
     /// The mirror hears of deletions.
     Deleted,
-    /// The mirror asks anew.
+    /// The mirror asks again.
     Reconnect,
 }
 

@@ -43,7 +43,7 @@ async fn adopt(lab: &Lab, seal: pb::Seal) -> LogIndex {
 }
 
 /// Publishes to the shard in its new group.
-async fn publish_in_heir(lab: &Lab, range: std::ops::Range<u64>) {
+async fn publish_in_target(lab: &Lab, range: std::ops::Range<u64>) {
     for n in range {
         let (_, applied) = lab.propose(TARGET, publish(SHARD, n, 300)).await;
         assert!(
@@ -86,7 +86,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
         "{late:?}"
     );
     adopt(&lab, sealed).await;
-    publish_in_heir(&lab, 40..60).await;
+    publish_in_target(&lab, 40..60).await;
     // The new group's replica is there first: it waits for the other one.
     lab.start(away).await;
     for group in [TARGET, GROUP] {
@@ -114,7 +114,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
             started.expect("a start waits for no other group").unwrap();
         }
     }
-    publish_in_heir(&lab, 60..70).await;
+    publish_in_target(&lab, 60..70).await;
     lab.converge(TARGET).await;
     lab.holds(away, GROUP, 0..70);
     lab.end().await;
@@ -139,7 +139,7 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     lab.node(away).flush().await;
     lab.kill(away).await;
     adopt(&lab, sealed).await;
-    publish_in_heir(&lab, 20..30).await;
+    publish_in_target(&lab, 20..30).await;
     // The former group goes on with other things until its log does not reach back.
     let other = mainstem::model::ShardId::new(999);
     lab.propose(GROUP, create_shard(other)).await;
@@ -242,7 +242,7 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     lab.publish(GROUP, 0..20, 300).await;
     let sealed = seal(&lab).await;
     let floor = adopt(&lab, sealed).await;
-    publish_in_heir(&lab, 20..30).await;
+    publish_in_target(&lab, 20..30).await;
     let new = lab.add().await;
     let learner = replica(TARGET, new as u64 + 1);
     let groups = lab.node(new).groups.clone();
@@ -251,7 +251,7 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     leader.add_learner(learner).await.unwrap();
     // The adoption is still in the leader's log, from the beginning on; now it goes.
     assert_eq!(leader.log().purged(), None);
-    publish_in_heir(&lab, 30..40).await;
+    publish_in_target(&lab, 30..40).await;
     leader.set_floor(floor);
     assert!(leader.is_below_floor());
     purge_to(&lab, 0, TARGET, floor).await;

@@ -11,7 +11,7 @@ use super::net::Proxy;
 
 const REQUESTS_BYTES: usize = 4 << 20;
 
-fn impatient(config: &mut PeerConfig) {
+fn short_timeouts(config: &mut PeerConfig) {
     config.inflight_bytes_max = REQUESTS_BYTES;
     config.stream_bytes_max = 2 << 20;
     config.append_timeout = Duration::from_secs(2);
@@ -21,13 +21,13 @@ fn impatient(config: &mut PeerConfig) {
     config.keepalive_timeout = Duration::from_secs(3_600);
 }
 
-/// Trap G: a peer that accepts and never reads. The group goes on, memory stays bounded, the leader's purge is not held
+/// A peer that accepts and never reads. The group goes on, memory stays bounded, the leader's purge is not held
 /// back for ever, and when the peer reads again it catches up.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_g_a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
+async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
     let settings = Settings {
         keep: LogKeep::of(0),
-        tune: impatient,
+        tune: short_timeouts,
         ..Settings::default()
     };
     let mut lab = Lab::new(3, settings).await;
@@ -77,7 +77,7 @@ async fn trap_g_a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_never_answers_is_unreachable() {
     let settings = Settings {
-        tune: impatient,
+        tune: short_timeouts,
         ..Settings::default()
     };
     let mut lab = Lab::new(1, settings).await;

@@ -137,7 +137,7 @@ async fn a_new_replica_begins_with_a_snapshot() {
 /// While a snapshot travels, the leader goes on, flushes and would purge; the replica must be able to follow from
 /// the snapshot by the log, or it would need the next one for ever.
 #[tokio::test(flavor = "multi_thread")]
-async fn trap_f_the_log_is_kept_while_a_snapshot_travels() {
+async fn the_log_is_kept_while_a_snapshot_travels() {
     let mut settings = forgetful();
     settings.tune = |config| config.snapshot_bytes_per_second = 1 << 20;
     let mut lab = Lab::new(3, settings).await;

@@ -32,7 +32,7 @@ struct Request {
 }
 
 #[derive(Debug)]
-struct Taker {
+struct Claimer {
     shard: ShardId,
     session: u64,
     number: u64,
@@ -44,11 +44,11 @@ struct Taker {
 
 #[derive(Debug, Default)]
 pub struct Consumers {
-    takers: Vec<Taker>,
+    claimers: Vec<Claimer>,
     made: BTreeSet<ShardId>,
     sessions: u64,
     /// A planted bug: what nodes hand out next that have led before, by their boot.
-    books: BTreeMap<(NodeNo, u64, ShardId), u64>,
+    remembered_next: BTreeMap<(NodeNo, u64, ShardId), u64>,
 }
 
 fn settled(kind: SettledKind, session: u64, messages: &[u64]) -> pb::Settled {
@@ -70,10 +70,10 @@ impl World {
     pub fn consume(&mut self) -> Verdict {
         let next = self.now + self.rng.range(5, 60) * MS;
         self.at(next, Due::Consume);
-        if self.consumers.takers.is_empty() {
+        if self.consumers.claimers.is_empty() {
             for (group, _) in self.scene.groups.clone() {
                 for _ in 0..CLIENTS {
-                    let taker = Taker {
+                    let claimer = Claimer {
                         shard: shard_of(group),
                         session: self.new_session(),
                         number: 0,
@@ -82,16 +82,16 @@ impl World {
                         asked_at: 0,
                         waiting: false,
                     };
-                    self.consumers.takers.push(taker);
+                    self.consumers.claimers.push(claimer);
                 }
             }
         }
-        for at in 0..self.consumers.takers.len() {
+        for at in 0..self.consumers.claimers.len() {
             self.take_messages(at)?;
         }
         for shard in self.consumers.made.clone() {
             for no in 1..=self.nodes.len() {
-                if let Some((status, _)) = self.book(no, shard) {
+                if let Some((status, _)) = self.consumer_status(no, shard) {
                     self.invariants.consumed.done_below(shard, status.ack_floor)?;
                 }
             }
@@ -100,16 +100,16 @@ impl World {
     }
 
     /// What a node has of a shard's consumer, and the shard's next sequence.
-    fn book(&self, no: NodeNo, shard: ShardId) -> Option<(Arc<ConsumerStatus>, u64)> {
+    fn consumer_status(&self, no: NodeNo, shard: ShardId) -> Option<(Arc<ConsumerStatus>, u64)> {
         let shared = self.nodes[no - 1].run.as_ref()?.groups.directory().get(shard)?;
         Some((shared.consumer(CONSUMER)?, shared.positions().tail.get()))
     }
 
     fn take_messages(&mut self, at: usize) -> Verdict {
-        let shard = self.consumers.takers[at].shard;
+        let shard = self.consumers.claimers[at].shard;
         let owner = self.catalog.owners.get(&shard).copied();
         let leader = owner.and_then(|owner| Some((owner, self.leader(owner)?)));
-        let (false, Some((owner, leader))) = (self.consumers.takers[at].waiting, leader) else {
+        let (false, Some((owner, leader))) = (self.consumers.claimers[at].waiting, leader) else {
             return Ok(());
         };
         let op = match self.consumers.made.contains(&shard) {
@@ -129,7 +129,7 @@ impl World {
                 ..pb::SetConsumer::default()
             }),
             true => {
-                if self.consumers.takers[at].request.is_none() {
+                if self.consumers.claimers[at].request.is_none() {
                     if self.quiet && self.is_consumed(shard) {
                         return Ok(());
                     }
@@ -143,11 +143,11 @@ impl World {
             }
         };
         // So that an answer that comes at once finds it.
-        let taker = &mut self.consumers.takers[at];
-        (taker.waiting, taker.asked_at) = (true, self.now);
+        let claimer = &mut self.consumers.claimers[at];
+        (claimer.waiting, claimer.asked_at) = (true, self.now);
         let ask = Ask::Propose(command(op));
-        if self.ask(leader, owner, ask, Asker::Taker(at))?.is_none() {
-            self.consumers.takers[at].waiting = false;
+        if self.ask(leader, owner, ask, Asker::Claimer(at))?.is_none() {
+            self.consumers.claimers[at].waiting = false;
         }
         Ok(())
     }
@@ -157,44 +157,44 @@ impl World {
         if !self.quiet && self.rng.one_in(20) {
             // Another client. Nobody hears what became of the one before, or it has said goodbye.
             let session = self.new_session();
-            let taker = &mut self.consumers.takers[at];
-            let former = std::mem::replace(&mut taker.session, session);
-            taker.number = 0;
-            taker.holds.clear();
+            let claimer = &mut self.consumers.claimers[at];
+            let former = std::mem::replace(&mut claimer.session, session);
+            claimer.number = 0;
+            claimer.holds.clear();
             ended = self.rng.one_in(2).then_some(former);
         }
         let (quiet, rng) = (self.quiet, &mut self.rng);
-        let taker = &mut self.consumers.takers[at];
-        let acks: Vec<u64> = taker
+        let claimer = &mut self.consumers.claimers[at];
+        let acks: Vec<u64> = claimer
             .holds
             .iter()
             .copied()
             .filter(|_| quiet || !rng.one_in(4))
             .collect();
         for sequence in &acks {
-            taker.holds.remove(sequence);
-            self.invariants.consumed.said(taker.shard, *sequence);
+            claimer.holds.remove(sequence);
+            self.invariants.consumed.said(claimer.shard, *sequence);
         }
-        taker.number += 1;
+        claimer.number += 1;
         let max = if quiet { 100 } else { rng.range(0, 20) };
         let claim = pb::Claim {
-            session: taker.session,
-            number: taker.number,
+            session: claimer.session,
+            number: claimer.number,
             max,
             ..pb::Claim::default()
         };
-        taker.request = Some(Request { acks, ended, claim });
+        claimer.request = Some(Request { acks, ended, claim });
     }
 
     fn consume_of(&self, at: usize) -> pb::Consume {
-        let taker = &self.consumers.takers[at];
+        let claimer = &self.consumers.claimers[at];
         let mut consume = pb::Consume {
-            shard_id: taker.shard.get(),
+            shard_id: claimer.shard.get(),
             consumer: CONSUMER,
             time_us: 1_750_000_000_000_000 + self.now / 1_000,
             ..pb::Consume::default()
         };
-        if let Some(request) = &taker.request {
+        if let Some(request) = &claimer.request {
             consume.settled.push(settled(SettledKind::Done, 0, &request.acks));
             let ended = request.ended.map(|session| settled(SettledKind::Ended, session, &[]));
             consume.settled.extend(ended);
@@ -205,34 +205,37 @@ impl World {
 
     /// A client's request was answered, or not.
     pub fn taker_told(&mut self, at: usize, told: &Told) -> Verdict {
-        let taker = &mut self.consumers.takers[at];
-        taker.waiting = false;
+        let claimer = &mut self.consumers.claimers[at];
+        claimer.waiting = false;
         let outcome = match told {
             Told::Applied(_, _, Applied::Command(outcome)) => outcome,
             Told::Failed(RetryClass::CannotWork, _, why) => return Err(broken("nothing is refused", why.clone())),
             _ if self.scene.planted == Some(Planted::AckMovesNext) => {
                 // The messages were sent, and that is not recorded.
-                taker.request = None;
+                claimer.request = None;
                 return Ok(());
             }
             _ => return Ok(()),
         };
         match outcome {
             GroupOutcome::ConsumerSet(_) => {
-                self.consumers.made.insert(taker.shard);
-                taker.request = None;
+                self.consumers.made.insert(claimer.shard);
+                claimer.request = None;
             }
             GroupOutcome::Consumed(consumed) => {
-                let acks = taker.request.take().map(|request| request.acks).unwrap_or_default();
+                let acks = claimer.request.take().map(|request| request.acks).unwrap_or_default();
                 for sequence in acks {
-                    self.invariants.consumed.confirmed(taker.shard, sequence, self.now);
+                    self.invariants.consumed.confirmed(claimer.shard, sequence, self.now);
                 }
-                let sends_first = matches!(self.scene.planted, Some(Planted::OldBook | Planted::AckMovesNext));
+                let sends_first = matches!(
+                    self.scene.planted,
+                    Some(Planted::StaleConsumerState | Planted::AckMovesNext)
+                );
                 for claimed in consumed.claims.iter().flatten().filter(|_| !sends_first) {
                     for sequence in claimed.first.get()..claimed.first.get() + claimed.count {
                         let consumed = &self.invariants.consumed;
-                        consumed.delivered(taker.shard, sequence, taker.asked_at)?;
-                        taker.holds.insert(sequence);
+                        consumed.delivered(claimer.shard, sequence, claimer.asked_at)?;
+                        claimer.holds.insert(sequence);
                     }
                 }
             }
@@ -246,58 +249,59 @@ impl World {
     /// Whether everything of a shard is acknowledged.
     fn is_consumed(&self, shard: ShardId) -> bool {
         let leader = self.catalog.owners.get(&shard).and_then(|owner| self.leader(*owner));
-        let book = leader.and_then(|leader| self.book(leader, shard));
-        book.is_some_and(|(status, tail)| status.pending == 0 && status.next == tail)
+        let found = leader.and_then(|leader| self.consumer_status(leader, shard));
+        found.is_some_and(|(status, tail)| status.pending == 0 && status.next == tail)
     }
 
     /// Whether the clients have nothing to do any more.
     pub fn all_consumed(&self) -> bool {
-        let is_done = |taker: &Taker| !taker.waiting && taker.request.is_none() && self.is_consumed(taker.shard);
-        self.consumers.takers.iter().all(is_done)
+        let is_done =
+            |claimer: &Claimer| !claimer.waiting && claimer.request.is_none() && self.is_consumed(claimer.shard);
+        self.consumers.claimers.iter().all(is_done)
     }
 
     /// Planted: a leader sends messages before they are recorded as sent, and as it remembers them from when it led before.
     fn send_first(&mut self, at: usize, leader: NodeNo) -> Verdict {
         let is_old = match self.scene.planted {
-            Some(Planted::OldBook) => true,
+            Some(Planted::StaleConsumerState) => true,
             Some(Planted::AckMovesNext) => false,
             Some(_) | None => return Ok(()),
         };
-        let taker = &mut self.consumers.takers[at];
+        let claimer = &mut self.consumers.claimers[at];
         let (shard, max) = (
-            taker.shard,
-            taker.request.as_ref().map_or(0, |request| request.claim.max),
+            claimer.shard,
+            claimer.request.as_ref().map_or(0, |request| request.claim.max),
         );
-        let Some((status, tail)) = self.book(leader, shard) else {
+        let Some((status, tail)) = self.consumer_status(leader, shard) else {
             return Ok(());
         };
-        let book = (leader, self.nodes[leader - 1].boot, shard);
+        let key = (leader, self.nodes[leader - 1].boot, shard);
         let next = match is_old {
-            true => *self.consumers.books.entry(book).or_insert(status.next),
+            true => *self.consumers.remembered_next.entry(key).or_insert(status.next),
             false => status.next,
         };
         let end = (next + max).min(tail).max(next);
-        self.consumers.books.insert(book, end);
+        self.consumers.remembered_next.insert(key, end);
         for sequence in next..end {
             self.invariants.consumed.delivered(shard, sequence, self.now)?;
-            self.consumers.takers[at].holds.insert(sequence);
+            self.consumers.claimers[at].holds.insert(sequence);
         }
         Ok(())
     }
 
     /// Planted: an ack for a message that the leader does not know to be sent moves the consumer behind it.
     fn ack_that_moves_next(&self, at: usize, leader: NodeNo) -> Option<pb::SetConsumer> {
-        let taker = &self.consumers.takers[at];
+        let claimer = &self.consumers.claimers[at];
         if self.scene.planted != Some(Planted::AckMovesNext) {
             return None;
         }
-        let (status, _) = self.book(leader, taker.shard)?;
-        let last = taker.request.as_ref()?.acks.last().copied()?;
+        let (status, _) = self.consumer_status(leader, claimer.shard)?;
+        let last = claimer.request.as_ref()?.acks.last().copied()?;
         let mut consumer = status.consumer.clone();
         consumer.revision += 1;
         consumer.reset_revision = consumer.revision;
         (last >= status.next).then(|| pb::SetConsumer {
-            shard_id: taker.shard.get(),
+            shard_id: claimer.shard.get(),
             consumer: Some(consumer),
             next: last + 1,
             ..pb::SetConsumer::default()

@@ -15,10 +15,10 @@ mod faults;
 mod host;
 mod invariants;
 mod load;
-mod look;
 mod moves;
 mod net;
 mod node;
+mod observe;
 mod orders;
 mod plane;
 mod planted;
@@ -147,9 +147,9 @@ fn scene(name: &str) -> Scene {
             trims: true,
             ..planted(Planted::CachedHeads)
         },
-        "old_book" => Scene {
+        "stale_consumer_state" => Scene {
             consumers: true,
-            ..planted(Planted::OldBook)
+            ..planted(Planted::StaleConsumerState)
         },
         "ack_moves_next" => Scene {
             consumers: true,
@@ -398,8 +398,8 @@ fn removals_that_depend_on_what_is_cached_are_caught() {
 }
 
 #[test]
-fn a_leader_that_goes_on_with_its_old_book_is_caught() {
-    expect_caught("old_book", Some(consumed::AGAIN));
+fn a_leader_that_goes_on_with_its_stale_consumer_state_is_caught() {
+    expect_caught("stale_consumer_state", Some(consumed::AGAIN));
 }
 
 #[test]

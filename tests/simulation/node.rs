@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk::Disk;
 use super::host::UntilIdle;
-use super::look::Entered;
 use super::net::{Dialer, Net, NodeNo, address};
+use super::observe::Entered;
 use super::plane::{CLUSTER, Member, Plane};
 
 struct Nobody;

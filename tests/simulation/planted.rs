@@ -29,7 +29,7 @@ pub enum Planted {
     /// Replicas are changed without a look at who answers.
     HastyChanges,
     /// A leader that was away goes on with what it remembers of a consumer.
-    OldBook,
+    StaleConsumerState,
     /// An ack moves a consumer past messages that were never recorded as sent.
     AckMovesNext,
 }

@@ -273,11 +273,11 @@ impl World {
                 return Some(format!("{name}, {wanted} wanted, is {:?}: {shards:?}", stream.state));
             }
         }
-        let restless = truth
+        let changing = truth
             .group_records()
             .into_iter()
             .find(|record| !self.is_at_rest(record));
-        if let Some(record) = restless {
+        if let Some(record) = changing {
             return Some(brief(&record));
         }
         let now = TimeUs::new(1 + self.now / 1_000);

@@ -91,7 +91,7 @@ pub enum Asker {
     /// A step with the shard that this group began with.
     Trim(ShardId, GroupId),
     /// A consumer's client.
-    Taker(usize),
+    Claimer(usize),
     /// The node ends when it has handed over what it leads.
     Stopping(NodeNo),
 }
@@ -528,7 +528,7 @@ impl World {
             Asker::LateSeal(shard, id) => self.late_told(shard, id, &told)?,
             Asker::Flush(shard, id, no) => self.flush_told(shard, id, no, &told),
             Asker::Trim(shard, group) => self.trim_told(shard, group, &told)?,
-            Asker::Taker(at) => self.taker_told(at, &told)?,
+            Asker::Claimer(at) => self.taker_told(at, &told)?,
             Asker::Stopping(no) if told == Told::Done => self.end_and_start(no, false)?,
             Asker::Stopping(_) => {}
             Asker::Change(what) => self.note(format_args!("{what}: {}", told.brief())),

@@ -27,7 +27,7 @@ AGAIN = (
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 )
 CALL_SECONDS = 5
-PATIENCE_SECONDS = 60
+RETRY_SECONDS = 60
 
 
 class Cluster:
@@ -51,7 +51,7 @@ class Cluster:
                 answer = call(self.channel())
                 return answer
             except grpc.RpcError as error:
-                if error.code() not in AGAIN or time.monotonic() - begun > PATIENCE_SECONDS:
+                if error.code() not in AGAIN or time.monotonic() - begun > RETRY_SECONDS:
                     raise
             at = self.addresses.index(self.current) if self.current in self.addresses else -1
             self.current = self.addresses[(at + 1) % len(self.addresses)]

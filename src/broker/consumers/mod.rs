@@ -1,6 +1,6 @@
-//! Consumers. Each shard's leader hands out its messages (`desk.rs`); any node serves clients, and calls the leaders.
+//! Consumers. Each shard's leader hands out its messages (`dispatcher.rs`); any node serves clients, and calls the leaders.
 
-mod desk;
+mod dispatcher;
 mod keys;
 mod known;
 mod letters;
@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 
 pub use self::keys::key_of;
 
-use self::desk::{Answer, CALLS_MAX, Call, Desk};
+use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
 use self::known::Known;
 use self::ranks::Ranks;
 use self::supply::Pace;
@@ -44,7 +44,7 @@ const LEADER: Duration = Duration::from_secs(5);
 
 /// Where clients' calls go that this node serves as a leader.
 #[derive(Default)]
-pub(super) struct Desks {
+pub(super) struct Dispatchers {
     open: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
     /// When a consumer was last used here, as far as that matters.
     used: Mutex<BTreeMap<u64, Instant>>,
@@ -130,7 +130,7 @@ impl Broker {
                     let mut found = figures_of(&shared, &look);
                     self.more_letters(&shared, &look, &mut found).await?;
                     for figures in &mut found.consumers {
-                        self.desks.known.complete(&shared, figures);
+                        self.dispatchers.known.complete(&shared, figures);
                         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
                         let unused = self.unused_for(&group, id);
                         figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
@@ -191,27 +191,27 @@ impl Broker {
             group: id,
             leader: None,
         };
-        let desk = self.desk(group, shared, call.consume.consumer);
-        desk.try_send(call).map_err(|_| not_here())?;
+        let dispatcher = self.dispatcher(group, shared, call.consume.consumer);
+        dispatcher.try_send(call).map_err(|_| not_here())?;
         match answer.await {
-            Ok(Answer::Consumed(consumed)) => Ok(Answered::Consumed(consumed)),
-            Ok(Answer::NoConsumer) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
-            Ok(Answer::Elsewhere) | Err(_) => Err(not_here()),
-            Ok(Answer::Unknown) => Err(ProposeError::Unknown { group: id }),
+            Ok(CallOutcome::Consumed(consumed)) => Ok(Answered::Consumed(consumed)),
+            Ok(CallOutcome::NoConsumer) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+            Ok(CallOutcome::Elsewhere) | Err(_) => Err(not_here()),
+            Ok(CallOutcome::Unknown) => Err(ProposeError::Unknown { group: id }),
         }
     }
 
-    fn desk(&self, group: Group, shared: Arc<ShardHandle>, consumer: u64) -> mpsc::Sender<Call> {
+    fn dispatcher(&self, group: Group, shared: Arc<ShardHandle>, consumer: u64) -> mpsc::Sender<Call> {
         let key = (shared.shard, consumer);
-        self.desks.used.lock().insert(consumer, Instant::now());
-        let mut open = self.desks.open.lock();
-        if let Some(desk) = open.get(&key).filter(|desk| !desk.is_closed()) {
-            return desk.clone();
+        self.dispatchers.used.lock().insert(consumer, Instant::now());
+        let mut open = self.dispatchers.open.lock();
+        if let Some(dispatcher) = open.get(&key).filter(|dispatcher| !dispatcher.is_closed()) {
+            return dispatcher.clone();
         }
-        open.retain(|_, desk| !desk.is_closed());
+        open.retain(|_, dispatcher| !dispatcher.is_closed());
         let (sender, calls) = mpsc::channel(CALLS_MAX);
         let name = format!("consumer {consumer:016x} of {}", shared.shard);
-        let desk = Desk {
+        let dispatcher = Dispatcher {
             group,
             shared,
             consumer,
@@ -229,7 +229,7 @@ impl Broker {
             claimed_behind: 0,
             claiming: HashSet::new(),
         };
-        self.tasks.spawn(name, desk.run());
+        self.tasks.spawn(name, dispatcher.run());
         open.insert(key, sender.clone());
         sender
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::desk::{Desk, PAUSE};
+use super::dispatcher::{Dispatcher, PAUSE};
 use super::rate::Rate;
 use super::replay::Replay;
 use crate::broker::error::ReadError;
@@ -10,7 +10,7 @@ use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
 use crate::wire::v1::ReplayPolicy;
 
-/// How often a waiting desk looks without being woken: its consumer may have been changed.
+/// How often a waiting dispatcher looks without being woken: its consumer may have been changed.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 
 pub(super) struct Supply {
@@ -48,7 +48,7 @@ impl Pace {
     }
 }
 
-impl Desk {
+impl Dispatcher {
     /// Whether any client may have the messages as they come. Otherwise, more must be known of them than that they do.
     pub(super) fn is_simple(&self, status: &ConsumerStatus) -> bool {
         let has_pace = self.pace.rate.is_some() || self.pace.is_replaying();

@@ -14,7 +14,7 @@ const QUORUM_AGE: Duration = Duration::from_secs(1);
 impl Broker {
     /// For how long this leader has heard of no client of a consumer. What came before it led, or stood still, is not known.
     pub(super) fn unused_for(&self, group: &Group, consumer: u64) -> Duration {
-        let last = self.desks.used.lock().get(&consumer).copied();
+        let last = self.dispatchers.used.lock().get(&consumer).copied();
         let since = self.clock().last_standstill();
         let last = last.max(since).max(Some(group.watch_leader().borrow().at));
         last.map_or(Duration::ZERO, |last| last.elapsed())
@@ -22,7 +22,7 @@ impl Broker {
 
     /// Consumers of shards that are led here, that nobody has used here for longer than they stay.
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
-        self.desks.known.keep(self.groups().directory());
+        self.dispatchers.known.keep(self.groups().directory());
         let mut unused = Vec::new();
         let mut known = Vec::new();
         for shared in self.groups().directory().all() {
@@ -35,7 +35,7 @@ impl Broker {
                 let Some(inactive) = inactive else { continue };
                 let id = status.consumer.id;
                 known.push(id);
-                let mut used = self.desks.used.lock();
+                let mut used = self.dispatchers.used.lock();
                 // One that was just created counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
                 if shared.positions().closed {
@@ -48,7 +48,7 @@ impl Broker {
                 }
             }
         }
-        self.desks.used.lock().retain(|id, _| known.contains(id));
+        self.dispatchers.used.lock().retain(|id, _| known.contains(id));
         unused
     }
 

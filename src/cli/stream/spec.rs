@@ -64,7 +64,7 @@ struct Settings {
     /// Which nodes may hold its replicas: `zone=a,b` or `tag:KEY=VALUE`, or both with a comma between them; can be
     /// repeated; `any`: all nodes
     #[arg(long, value_name = "WHERE", value_parser = placement)]
-    placement: Vec<Places>,
+    placement: Vec<PlacementArg>,
     /// A stream whose messages are added to this one: `[CLUSTER:]STREAM [FILTER[=SUBJECT]]`, e.g. `eu:orders` or
     /// `"orders orders.*=eu.*"`; can be repeated; `none`: no stream
     #[arg(long, value_name = "SOURCE", value_parser = source)]
@@ -106,7 +106,7 @@ fn transform(text: &str) -> Result<SubjectTransform, String> {
 }
 
 /// What one `--placement` says.
-type Places = Vec<Where>;
+type PlacementArg = Vec<Where>;
 
 /// A part of a placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -116,12 +116,12 @@ enum Where {
     Tag(String, String),
 }
 
-fn placement(text: &str) -> Result<Places, String> {
+fn placement(text: &str) -> Result<PlacementArg, String> {
     let bad = || format!("`{text}` is none of: zone=NAME[,NAME]…, tag:KEY=VALUE[,KEY=VALUE]…, any");
     if text == "any" {
         return Ok(vec![Where::Any]);
     }
-    let mut places: Places = Vec::new();
+    let mut places: PlacementArg = Vec::new();
     // Names and tags contain no commas. A part without a keyword continues the one before.
     for part in text.split(',').map(str::trim) {
         match (part.split_once('='), places.last_mut()) {
@@ -544,7 +544,7 @@ mod tests {
         assert!(Line::try_parse_from(["edit", "s", "--replicas", "8"]).is_err());
     }
 
-    fn placement_of(text: &str) -> Result<Places, String> {
+    fn placement_of(text: &str) -> Result<PlacementArg, String> {
         placement(text)
     }
 

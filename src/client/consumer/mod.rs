@@ -1,9 +1,9 @@
 //! Consuming: the server remembers what was delivered and acknowledged.
 
 mod admin;
+mod buffer;
 mod outbox;
 mod session;
-mod shelf;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use super::error::ClientError;
 use super::message::StoredMessage;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
 
+use buffer::PrefetchBuffer;
 use outbox::{Command, Outbox};
 use session::Session;
-use shelf::Shelf;
 
 /// Settings of a [`Consumer`], made by [`Client::consumer`](crate::Client::consumer).
 #[derive(Debug)]
@@ -116,7 +116,7 @@ impl ConsumerBuilder {
     /// Begins to consume. Fails if there is no such consumer.
     pub async fn open(self) -> Result<Consumer, ClientError> {
         let outbox = Arc::new(Outbox::default());
-        let shelf = Arc::new(Shelf::default());
+        let buffer = Arc::new(PrefetchBuffer::default());
         let is_on_demand = self.credit.messages == 1;
         let mut session = Session::new(
             self.connection,
@@ -124,7 +124,7 @@ impl ConsumerBuilder {
             self.credit,
             self.standing,
             self.retry_for,
-            shelf.clone(),
+            buffer.clone(),
         );
         session.open(&outbox).await?;
         if session.is_keyed() {
@@ -132,7 +132,7 @@ impl ConsumerBuilder {
         }
         let task = tokio::spawn(session.run(outbox.clone()));
         Ok(Consumer {
-            shelf,
+            buffer,
             outbox,
             task: Some(task),
             is_on_demand,
@@ -163,7 +163,7 @@ impl ConsumerBuilder {
 /// ```
 #[derive(Debug)]
 pub struct Consumer {
-    shelf: Arc<Shelf>,
+    buffer: Arc<PrefetchBuffer>,
     outbox: Arc<Outbox>,
     task: Option<tokio::task::JoinHandle<()>>,
     /// No message is fetched before it is wanted.
@@ -178,9 +178,9 @@ impl Consumer {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
         loop {
-            let next = self.shelf.poll(cx);
+            let next = self.buffer.poll(cx);
             let Poll::Ready(Some(Ok(message))) = &next else {
-                if next.is_pending() && self.is_on_demand && self.shelf.ask() {
+                if next.is_pending() && self.is_on_demand && self.buffer.ask() {
                     self.outbox.push(Command::Want);
                 }
                 return next;
@@ -200,7 +200,7 @@ impl Consumer {
 
     /// Ends the session: waits until all acks are durable, and returns messages that were not taken.
     pub async fn close(mut self) -> Result<(), ClientError> {
-        let unused = self.shelf.close();
+        let unused = self.buffer.close();
         let unused = unused.iter().map(Delivered::unused).collect();
         let (done, closed) = oneshot::channel();
         self.outbox.push(Command::Close(unused, done));
@@ -214,7 +214,7 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        for message in self.shelf.close() {
+        for message in self.buffer.close() {
             self.outbox.push(Command::Ack(message.unused(), None));
         }
     }

@@ -8,8 +8,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
+use super::buffer::PrefetchBuffer;
 use super::outbox::{Command, Outbox};
-use super::shelf::Shelf;
 use super::{Delivered, Standing};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::silence::{SILENT_READER, STUCK, stuck};
@@ -86,7 +86,7 @@ pub(super) struct Session {
     session: u64,
     /// What the server calls the current session.
     holder: u64,
-    shelf: Arc<Shelf>,
+    buffer: Arc<PrefetchBuffer>,
     line: Option<Line>,
     /// The application waits for a message, which it has asked for.
     is_wanted: bool,
@@ -123,7 +123,7 @@ impl Session {
         credit: v1::ReadCredit,
         standing: Standing,
         retry_for: Duration,
-        shelf: Arc<Shelf>,
+        buffer: Arc<PrefetchBuffer>,
     ) -> Self {
         Self {
             connection,
@@ -140,7 +140,7 @@ impl Session {
             reset_revision: 0,
             session: 0,
             holder: 0,
-            shelf,
+            buffer,
             line: None,
             is_wanted: false,
             used: v1::ReadCredit::default(),
@@ -297,12 +297,12 @@ impl Session {
             (Some(closing), ended) => drop(closing.send(ended)),
             (None, Err(error)) => {
                 outbox.end(Some(error.clone()));
-                return self.shelf.end(Some(error));
+                return self.buffer.end(Some(error));
             }
             (None, Ok(())) => {}
         }
         outbox.end(None);
-        self.shelf.end(None);
+        self.buffer.end(None);
     }
 
     async fn serve(&mut self, outbox: &Arc<Outbox>) -> Result<(), ClientError> {
@@ -311,14 +311,14 @@ impl Session {
                 return Ok(());
             }
             // The consumer was dropped, and every message that it had given out: nothing can be acknowledged any more.
-            let is_alone = self.shelf.is_closed() && Arc::strong_count(outbox) <= 1;
+            let is_alone = self.buffer.is_closed() && Arc::strong_count(outbox) <= 1;
             if is_alone && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
                 return Ok(());
             }
             if self.line.is_none() {
                 if self.is_exclusive {
                     self.session = outbox.begin_again();
-                    self.shelf.clear();
+                    self.buffer.clear();
                     self.waiting = v1::ReadCredit::default();
                 }
                 // Messages may come again before the server has the acks that are repeated.
@@ -327,7 +327,7 @@ impl Session {
             }
             let Some(line) = &mut self.line else { continue };
             tokio::select! {
-                stale = self.shelf.stale(self.keeps_order.then_some(self.ack_wait)) => {
+                stale = self.buffer.stale(self.keeps_order.then_some(self.ack_wait)) => {
                     for (ack, gone) in stale {
                         if let Some(size) = gone {
                             outbox.push(Command::Taken(size));
@@ -335,7 +335,7 @@ impl Session {
                         outbox.push(Command::Ack(ack, None));
                     }
                 }
-                () = self.shelf.closed(), if !self.is_stopped => {
+                () = self.buffer.closed(), if !self.is_stopped => {
                     // When it is confirmed, everything that was on its way has come.
                     self.is_stopped = true;
                     self.number += 1;
@@ -460,7 +460,7 @@ impl Session {
         if !self.is_keyed {
             return;
         }
-        for message in self.shelf.remove(shard) {
+        for message in self.buffer.remove(shard) {
             outbox.push(Command::Taken(message.size));
             outbox.push(Command::Ack(message.unused(), None));
         }
@@ -497,7 +497,7 @@ impl Session {
             delivered.hold_for(now, self.ack_wait);
             messages.push(delivered);
         }
-        for unused in self.shelf.put(messages) {
+        for unused in self.buffer.put(messages) {
             outbox.push(Command::Ack(unused.unused(), None));
         }
     }

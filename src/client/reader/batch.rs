@@ -21,7 +21,7 @@ pub struct MessageBatch {
     pub cursor: Bytes,
     view: BatchView,
     base: u64,
-    places: Places,
+    layout: SequenceLayout,
     /// The reader did not request messages below this sequence.
     skip_below: u64,
     /// How many messages it delivers.
@@ -30,7 +30,7 @@ pub struct MessageBatch {
 
 /// The sequences of the records.
 #[derive(Debug, Clone)]
-enum Places {
+enum SequenceLayout {
     /// They count up from the base, except that the records at these positions have none. Ascending.
     DenseBut(Vec<u32>),
     /// Offset from the base of each record. Ascending.
@@ -45,16 +45,16 @@ impl MessageBatch {
             |what: String| ClientError::bad_answer(format!("the batch at sequence {} of shard {} {what}", at.1, at.0));
         let view = BatchView::parse(frame.batch).map_err(|e| bad(format!("is damaged: {e}")))?;
         let ascending = |list: &[u32]| list.windows(2).all(|w| w[0] < w[1]);
-        let places = if frame.sequence_offsets.is_empty() {
+        let layout = if frame.sequence_offsets.is_empty() {
             if !ascending(&frame.absent) || frame.absent.last().is_some_and(|&p| p >= view.len()) {
                 return Err(bad("names absent records that it does not have".to_owned()));
             }
-            Places::DenseBut(frame.absent)
+            SequenceLayout::DenseBut(frame.absent)
         } else {
             if !ascending(&frame.sequence_offsets) || frame.sequence_offsets.len() != view.len() as usize {
                 return Err(bad("does not tell the sequence of each record".to_owned()));
             }
-            Places::Offsets(frame.sequence_offsets)
+            SequenceLayout::Offsets(frame.sequence_offsets)
         };
         let mut batch = MessageBatch {
             shard: frame.shard,
@@ -63,7 +63,7 @@ impl MessageBatch {
             cursor: frame.cursor,
             view,
             base: frame.base_sequence,
-            places,
+            layout,
             skip_below: 0,
             messages: 0,
         };
@@ -81,12 +81,12 @@ impl MessageBatch {
     pub(super) fn skip_below(&mut self, sequence: u64) {
         self.skip_below = self.skip_below.max(sequence);
         let wanted_from = self.skip_below.saturating_sub(self.base);
-        self.messages = match &self.places {
-            Places::DenseBut(absent) => {
+        self.messages = match &self.layout {
+            SequenceLayout::DenseBut(absent) => {
                 let placed = u64::from(self.view.len()) - absent.len() as u64;
                 placed.saturating_sub(wanted_from) as u32
             }
-            Places::Offsets(offsets) => {
+            SequenceLayout::Offsets(offsets) => {
                 (offsets.len() - offsets.partition_point(|&o| u64::from(o) < wanted_from)) as u32
             }
         };
@@ -109,9 +109,9 @@ impl MessageBatch {
 
     /// Sequence after the last record of the batch.
     pub(super) fn end(&self) -> u64 {
-        match &self.places {
-            Places::DenseBut(absent) => self.base + u64::from(self.view.len()) - absent.len() as u64,
-            Places::Offsets(offsets) => self.base + offsets.last().map_or(0, |&o| u64::from(o) + 1),
+        match &self.layout {
+            SequenceLayout::DenseBut(absent) => self.base + u64::from(self.view.len()) - absent.len() as u64,
+            SequenceLayout::Offsets(offsets) => self.base + offsets.last().map_or(0, |&o| u64::from(o) + 1),
         }
     }
 
@@ -183,8 +183,8 @@ impl<'a> Iterator for Messages<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         loop {
             let record = self.records.next()?.expect("the batch was checked when it came");
-            let sequence = match &self.batch.places {
-                Places::DenseBut(absent) => {
+            let sequence = match &self.batch.layout {
+                SequenceLayout::DenseBut(absent) => {
                     if absent.get(self.absent) == Some(&record.position) {
                         self.absent += 1;
                         continue;
@@ -192,7 +192,7 @@ impl<'a> Iterator for Messages<'a> {
                     self.next += 1;
                     self.next - 1
                 }
-                Places::Offsets(offsets) => self.batch.base + u64::from(offsets[record.position as usize]),
+                SequenceLayout::Offsets(offsets) => self.batch.base + u64::from(offsets[record.position as usize]),
             };
             if sequence >= self.batch.skip_below {
                 return Some((sequence, record));

@@ -87,12 +87,12 @@ impl Control {
             .collect()
     }
 
-    /// Whether the replica of a group that the catalog places here is ruined. Shards that it has are left when they are forgotten.
-    pub(in crate::control) fn is_ruined_here(&self, group: GroupId) -> bool {
+    /// Whether the replica of a group that the catalog places here is unrecoverable. Shards that it has are left when they are forgotten.
+    pub(in crate::control) fn is_unrecoverable_here(&self, group: GroupId) -> bool {
         let record = self.view.group_record(group).filter(|_| self.view.feature_level() >= 2);
         let own = |replica: &&pb::ReplicaRecord| replica.node_id == self.facts.node.get();
         let own = record.as_ref().and_then(|record| record.replicas.iter().find(own));
-        own.is_some_and(|own| self.groups.is_ruined(group, ReplicaId::new(own.replica_id)))
+        own.is_some_and(|own| self.groups.is_unrecoverable(group, ReplicaId::new(own.replica_id)))
     }
 
     /// Replicas that have ended and may never run again, from the same view: their groups get no new shards if they are too many.

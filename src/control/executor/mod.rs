@@ -53,7 +53,7 @@ struct Observed {
     shards_here: std::collections::HashSet<ShardId>,
     shards_gone: std::collections::HashSet<ShardId>,
     /// Replicas whose data is damaged or gone, while their nodes go on.
-    ruined: std::collections::HashSet<u64>,
+    unrecoverable: std::collections::HashSet<u64>,
 }
 
 impl Observed {
@@ -63,7 +63,7 @@ impl Observed {
             reports: Reports::default(),
             shards_here: Default::default(),
             shards_gone: Default::default(),
-            ruined: Default::default(),
+            unrecoverable: Default::default(),
         }
     }
 
@@ -209,11 +209,11 @@ impl Control {
         let now = observed.now();
         observed.shards_here.clear();
         observed.shards_gone.clear();
-        observed.ruined.clear();
+        observed.unrecoverable.clear();
         observed.reports.groups.clear();
         for (node, pong) in pongs {
             self.liveness.seen(node, &pong.damaged);
-            observed.ruined.extend(&pong.ruined);
+            observed.unrecoverable.extend(&pong.unrecoverable);
             observed
                 .shards_here
                 .extend(pong.shards_here.iter().copied().map(ShardId::new));
@@ -257,11 +257,12 @@ impl Control {
         };
     }
 
-    /// Whether half or more of a group's voters were on nodes that were removed, or are ruined: it will not have a leader again.
-    fn is_lost(&self, group: GroupId, ruined: &std::collections::HashSet<u64>) -> bool {
+    /// Whether half or more of a group's voters were on nodes that were removed, or are unrecoverable: it will not have a leader again.
+    fn is_lost(&self, group: GroupId, unrecoverable: &std::collections::HashSet<u64>) -> bool {
         let is_gone = |replica: &pb::ReplicaRecord| {
             let node = self.view.node(NodeId::new(replica.node_id));
-            ruined.contains(&replica.replica_id) || node.is_some_and(|node| node.state() == pb::NodeState::Removed)
+            unrecoverable.contains(&replica.replica_id)
+                || node.is_some_and(|node| node.state() == pb::NodeState::Removed)
         };
         (self.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
     }
@@ -283,7 +284,7 @@ impl Control {
             let may_leave = self.view.feature_level() >= 2;
             let gone = || {
                 let mut left = stream.shards.iter().filter(is_left);
-                left.all(|p| may_leave && self.is_lost(p.group, &observed.ruined))
+                left.all(|p| may_leave && self.is_lost(p.group, &observed.unrecoverable))
             };
             if stream.state == v1::StreamState::Creating && all(&observed.shards_here) {
                 self.activate(stream.id).await;

@@ -59,7 +59,7 @@ impl Control {
         }
         let mut pong = pb::NodePong {
             damaged: self.never_run().into_iter().map(ReplicaId::get).collect(),
-            ruined: self.ruined().into_iter().map(ReplicaId::get).collect(),
+            unrecoverable: self.unrecoverable().into_iter().map(ReplicaId::get).collect(),
             stopping: self.is_stopping() || self.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
             ..pb::NodePong::default()
         };
@@ -151,8 +151,8 @@ impl Control {
     }
 
     /// Replicas here that never help their group to a quorum again: no restart brings them back, or they are stranded.
-    fn ruined(&self) -> Vec<ReplicaId> {
-        self.placed_here(|group, replica| self.groups.is_ruined(group, replica) || self.is_stranded(group))
+    fn unrecoverable(&self) -> Vec<ReplicaId> {
+        self.placed_here(|group, replica| self.groups.is_unrecoverable(group, replica) || self.is_stranded(group))
     }
 
     /// Whether the replica here has a change of voters in its log whose new voters were removed with their nodes. Only it knows that

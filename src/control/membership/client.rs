@@ -113,7 +113,7 @@ async fn places(address: &str) -> Vec<JoinAddress> {
 
 /// The answer of an address that did not admit this node.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Answer {
+pub(super) enum ProbeResult {
     /// No valid answer: nothing listens there, or the answer is not proven.
     Nothing,
     /// A member of a cluster, which does not admit this node now.
@@ -127,11 +127,11 @@ enum Trouble {
     /// Final.
     Refused(String),
     /// It may succeed later.
-    Passing(Answer, String),
+    Passing(ProbeResult, String),
 }
 
 fn passing(what: impl Into<String>) -> Trouble {
-    Trouble::Passing(Answer::Nothing, what.into())
+    Trouble::Passing(ProbeResult::Nothing, what.into())
 }
 
 /// A peer that holds the token and has answered the hello.
@@ -147,7 +147,7 @@ struct Greeted {
 pub(super) enum Round {
     Joined(Joined),
     /// The answer of each address.
-    Answers(Vec<(JoinAddress, Answer)>),
+    Answers(Vec<(JoinAddress, ProbeResult)>),
 }
 
 /// Asks all addresses, round after round.
@@ -200,7 +200,7 @@ impl<'a> Rounds<'a> {
         Ok(Round::Answers(all))
     }
 
-    async fn ask_at(&mut self, place: &JoinAddress) -> Result<Result<Joined, Answer>, JoinError> {
+    async fn ask_at(&mut self, place: &JoinAddress) -> Result<Result<Joined, ProbeResult>, JoinError> {
         let (answer, text) = match self.stop.run_until_cancelled(self.joining.ask(place)).await {
             None => return Err(self.stopped()),
             Some(Ok(joined)) => return Ok(Ok(joined)),
@@ -211,7 +211,7 @@ impl<'a> Rounds<'a> {
             Some(Err(Trouble::Passing(answer, text))) => (answer, text),
         };
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
-        let trouble = !self.may_found || !matches!(answer, Answer::Outside(_));
+        let trouble = !self.may_found || !matches!(answer, ProbeResult::Outside(_));
         if trouble && self.logged.get(&place) != Some(&text) {
             tracing::warn!("not joined yet, trying again: {text}");
             self.logged.insert(place, text.clone());
@@ -221,8 +221,10 @@ impl<'a> Rounds<'a> {
     }
 
     /// Waits before the next round.
-    pub async fn pause(&mut self, answers: &[(JoinAddress, Answer)]) -> Result<(), JoinError> {
-        let others = answers.iter().any(|(_, answer)| matches!(answer, Answer::Outside(_)));
+    pub async fn pause(&mut self, answers: &[(JoinAddress, ProbeResult)]) -> Result<(), JoinError> {
+        let others = answers
+            .iter()
+            .any(|(_, answer)| matches!(answer, ProbeResult::Outside(_)));
         let pause = self.pause.min(if others { PAUSE_TOGETHER } else { PAUSE_MAX });
         if self.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return Err(self.stopped());
@@ -234,17 +236,17 @@ impl<'a> Rounds<'a> {
 
 /// Leaves out the silent addresses of a name if another one answers and they seem to belong to one node: because that
 /// node advertises this very name, or because the name has one address of each version of IP.
-fn of_one_name(mut answers: Vec<(JoinAddress, Answer)>) -> Vec<(JoinAddress, Answer)> {
-    let is_own_name = |(place, answer): &(JoinAddress, Answer)| match answer {
-        Answer::Outside(standing) => standing.address.eq_ignore_ascii_case(&place.address),
-        Answer::Nothing | Answer::Member => false,
+fn of_one_name(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
+    let is_own_name = |(place, answer): &(JoinAddress, ProbeResult)| match answer {
+        ProbeResult::Outside(standing) => standing.address.eq_ignore_ascii_case(&place.address),
+        ProbeResult::Nothing | ProbeResult::Member => false,
     };
     let fours = answers
         .iter()
         .filter(|(place, _)| place.at.is_some_and(|at| at.is_ipv4()))
         .count();
     let is_one_of_each = answers.len() == 2 && fours == 1;
-    let answered = |(_, answer): &(JoinAddress, Answer)| *answer != Answer::Nothing;
+    let answered = |(_, answer): &(JoinAddress, ProbeResult)| *answer != ProbeResult::Nothing;
     if answers.iter().any(is_own_name) || (is_one_of_each && answers.iter().any(answered)) {
         answers.retain(answered);
     }
@@ -381,13 +383,13 @@ impl Joining {
             let text = "it is in no cluster itself yet; one node founds it, with --bootstrap";
             let answer = match greeted.standing.number {
                 // It reported no standing, so none is proven.
-                0 => Answer::Nothing,
-                _ => Answer::Outside(greeted.standing),
+                0 => ProbeResult::Nothing,
+                _ => ProbeResult::Outside(greeted.standing),
             };
             return Err(Trouble::Passing(answer, text.into()));
         }
         self.request(greeted).await.map_err(|trouble| match trouble {
-            Trouble::Passing(_, text) => Trouble::Passing(Answer::Member, text),
+            Trouble::Passing(_, text) => Trouble::Passing(ProbeResult::Member, text),
             Trouble::Refused(text) => Trouble::Refused(text),
         })
     }
@@ -496,13 +498,13 @@ mod tests {
     #[test]
     fn every_address_of_a_name_is_asked_unless_it_is_one_nodes() {
         let outside = |address: &str| {
-            Answer::Outside(pb::JoinStanding {
+            ProbeResult::Outside(pb::JoinStanding {
                 number: 1,
                 address: address.into(),
                 ..pb::JoinStanding::default()
             })
         };
-        let left = |all: &[(&str, Answer)]| {
+        let left = |all: &[(&str, ProbeResult)]| {
             let all = all.iter().map(|(ip, answer)| {
                 let place = JoinAddress {
                     address: "n1:7412".into(),
@@ -512,7 +514,7 @@ mod tests {
             });
             of_one_name(all.collect()).len()
         };
-        let silent = Answer::Nothing;
+        let silent = ProbeResult::Nothing;
         // The second address may be that of another node, which is in a cluster.
         assert_eq!(
             left(&[("10.0.0.1", outside("pod-1:7412")), ("10.0.0.2", silent.clone())]),

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio_util::sync::CancellationToken;
 
-use super::client::{Answer, JoinAddress, JoinError, Joined, Joining, Round, Rounds};
+use super::client::{JoinAddress, JoinError, Joined, Joining, ProbeResult, Round, Rounds};
 use crate::wire::internal as pb;
 
 /// A node that is in no cluster yet, as it presents itself to others.
@@ -58,23 +58,23 @@ enum Verdict {
 }
 
 /// Whether the node with this number is at one of the addresses.
-fn is_named(number: u64, answers: &[Answer]) -> bool {
-    let is_own = |answer: &Answer| matches!(answer, Answer::Outside(other) if other.number == number);
+fn is_named(number: u64, answers: &[ProbeResult]) -> bool {
+    let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Outside(other) if other.number == number);
     answers.iter().any(is_own)
 }
 
 /// `announced`: this node had announced that it is about to found a cluster before it asked the first address.
-fn judge(number: u64, announced: bool, answers: &[Answer]) -> Verdict {
+fn judge(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
     if !is_named(number, answers) {
         return Verdict::Wait;
     }
     let mut rivals = false;
     for answer in answers {
         match answer {
-            Answer::Nothing | Answer::Member => return Verdict::Wait,
-            Answer::Outside(other) if !other.founds || other.number == number => {}
-            Answer::Outside(other) if other.number < number => return Verdict::Wait,
-            Answer::Outside(_) => rivals = true,
+            ProbeResult::Nothing | ProbeResult::Member => return Verdict::Wait,
+            ProbeResult::Outside(other) if !other.founds || other.number == number => {}
+            ProbeResult::Outside(other) if other.number < number => return Verdict::Wait,
+            ProbeResult::Outside(_) => rivals = true,
         }
     }
     match announced && !rivals {
@@ -95,7 +95,7 @@ impl Joining {
                 Round::Joined(joined) => return Ok(Some(joined)),
                 Round::Answers(by_address) => by_address,
             };
-            let answers: Vec<Answer> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
+            let answers: Vec<ProbeResult> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
             let verdict = judge(seeker.number, announced, &answers);
             match verdict {
                 // It keeps announcing that until it answers as a member.
@@ -118,11 +118,11 @@ impl Joining {
 }
 
 /// What a node that may found a cluster waits for; empty: there is a cluster, which has yet to admit it.
-fn awaited(is_named: bool, answers: &[(JoinAddress, Answer)]) -> String {
-    if answers.iter().any(|(_, answer)| *answer == Answer::Member) {
+fn awaited(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String {
+    if answers.iter().any(|(_, answer)| *answer == ProbeResult::Member) {
         return String::new();
     }
-    let silent = answers.iter().filter(|(_, answer)| *answer == Answer::Nothing);
+    let silent = answers.iter().filter(|(_, answer)| *answer == ProbeResult::Nothing);
     let silent: Vec<&JoinAddress> = silent.map(|(place, _)| place).collect();
     match (silent.is_empty(), is_named) {
         (true, true) => "another node is about to, and this one joins it".into(),
@@ -156,8 +156,8 @@ mod tests {
 
     use super::*;
 
-    fn outside(number: u64, founds: bool) -> Answer {
-        Answer::Outside(pb::JoinStanding {
+    fn outside(number: u64, founds: bool) -> ProbeResult {
+        ProbeResult::Outside(pb::JoinStanding {
             node_id: 0,
             number,
             founds,
@@ -172,8 +172,8 @@ mod tests {
         for (announced, answers, verdict) in [
             (true, vec![joiner.clone()], Verdict::Found),
             (false, vec![joiner.clone()], Verdict::Say),
-            (true, vec![joiner.clone(), Answer::Nothing], Verdict::Wait),
-            (true, vec![Answer::Member, joiner.clone()], Verdict::Wait),
+            (true, vec![joiner.clone(), ProbeResult::Nothing], Verdict::Wait),
+            (true, vec![ProbeResult::Member, joiner.clone()], Verdict::Wait),
             (true, vec![outside(4, true), joiner.clone()], Verdict::Wait),
             (true, vec![joiner.clone(), outside(6, true)], Verdict::Say),
         ] {
@@ -194,7 +194,7 @@ mod tests {
         number: u64,
         founds: bool,
         announced: bool,
-        answers: Vec<Answer>,
+        answers: Vec<ProbeResult>,
         cluster: Option<u64>,
         down: bool,
     }
@@ -224,7 +224,7 @@ mod tests {
         }
         if let Some(other) = nodes[..named].get(next) {
             let answer = match (other.down, other.cluster) {
-                (true, _) => Answer::Nothing,
+                (true, _) => ProbeResult::Nothing,
                 (false, None) => outside(other.number, other.founds),
                 (false, cluster) => {
                     nodes[at].cluster = cluster;

@@ -122,7 +122,7 @@ impl Operations {
         }
         let transfer = pb::TransferLeader {
             to_replica,
-            patience_us: HAND_OVER.as_micros() as u64,
+            timeout_us: HAND_OVER.as_micros() as u64,
         };
         let answer = match self.groups().peers().filter(|_| leader != self.node()) {
             None => hand_over(self.groups(), group, &transfer).await?,

@@ -18,11 +18,11 @@ const PAIRS_MAX: usize = 64;
 
 impl Planner<'_> {
     pub(super) fn plan_balance(&mut self) {
-        if self.restless {
+        if self.has_moves {
             return;
         }
         self.spread();
-        if self.restless {
+        if self.has_moves {
             return;
         }
         while self.level() {}

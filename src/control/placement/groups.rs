@@ -391,7 +391,7 @@ impl Planner<'_> {
                     let from = leader;
                     self.move_leader(standing.group, from, to);
                     self.act(Step::TransferLeader { group, from, to }, why);
-                    self.restless = true;
+                    self.has_moves = true;
                     return true;
                 }
                 // It is the only voter: the joint change makes its successor the leader at once. If both were voters
@@ -437,7 +437,7 @@ impl Planner<'_> {
                 node.replicas = node.replicas.saturating_sub(1);
             }
         }
-        self.restless = true;
+        self.has_moves = true;
         let step = Step::ChangeReplicas {
             group: standing.group.id,
             epoch: standing.group.epoch,

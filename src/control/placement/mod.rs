@@ -51,7 +51,7 @@ struct Planner<'a> {
     /// Groups that need something that is not available now. Their leaders may still change.
     held: BTreeSet<GroupId>,
     /// Some replica is being moved, or has to be.
-    restless: bool,
+    has_moves: bool,
     actions: Vec<Action>,
 }
 
@@ -103,7 +103,7 @@ impl<'a> Planner<'a> {
         }
         Self {
             // Nor does it hold up the others.
-            restless: busy.iter().any(|group| reports.groups.contains_key(group)),
+            has_moves: busy.iter().any(|group| reports.groups.contains_key(group)),
             view,
             reports,
             nodes,

@@ -147,7 +147,7 @@ impl Planner<'_> {
                 Some(blocked) => self.blocked(step, why, blocked),
                 None => {
                     under_way += 1;
-                    self.restless = true;
+                    self.has_moves = true;
                     self.busy.insert(group.id);
                     self.act(step, why);
                 }

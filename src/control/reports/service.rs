@@ -84,7 +84,7 @@ pub(in crate::control) async fn hand_over(
             leader: status.leader,
         });
     }
-    let timeout = Duration::from_micros(transfer.patience_us).min(HAND_OVER_MAX);
+    let timeout = Duration::from_micros(transfer.timeout_us).min(HAND_OVER_MAX);
     match transfer.to_replica {
         Some(replica) => group.transfer_leader(ReplicaId::new(replica), timeout).await?,
         None => group.step_down(timeout).await?,

@@ -1,7 +1,7 @@
 //! Claims: which messages a session gets next.
 
 use super::runs::{Run, RunState};
-use super::{Book, Claimed, RUNS_MAX, Session};
+use super::{Claimed, ConsumerState, RUNS_MAX, Session};
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
@@ -9,7 +9,7 @@ use crate::wire::v1::ConsumerSharing;
 /// A session that holds nothing is forgotten after this time.
 const SESSION_IDLE_US: u64 = 3_600_000_000;
 
-impl Book {
+impl ConsumerState {
     pub(super) fn claim(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
         if let Some(session) = self
             .sessions

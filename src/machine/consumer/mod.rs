@@ -89,7 +89,7 @@ pub fn dead_letters_of<'a>(
     records: impl IntoIterator<Item = (u64, &'a [u8])>,
     from: u64,
 ) -> Result<Vec<Claimed>, LoadError> {
-    Ok(Book::load(id, records)?.letters_from(from))
+    Ok(ConsumerState::load(id, records)?.letters_from(from))
 }
 
 /// What a shard has to do about the messages that a consumer is done with.
@@ -111,7 +111,7 @@ impl Done {
 
 /// The state of a consumer in a shard.
 #[derive(Debug)]
-pub struct Book {
+pub struct ConsumerState {
     consumer: pb::ConsumerRecord,
     next: u64,
     runs: Runs,
@@ -133,7 +133,7 @@ pub fn filters_of(consumer: &pb::ConsumerRecord) -> Vec<Filter> {
     texts.filter_map(|text| Filter::parse(text).ok()).collect()
 }
 
-impl Book {
+impl ConsumerState {
     pub fn new(consumer: pb::ConsumerRecord, next: Sequence) -> Self {
         Self {
             filters: filters_of(&consumer),
@@ -153,7 +153,7 @@ impl Book {
     /// Loads it from its records, by part.
     pub fn load<'a>(id: u64, records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
         let fail = |why: String| LoadError::new(format!("consumer {id:016x}"), why);
-        let mut book = None;
+        let mut loaded = None;
         let mut runs = Runs::default();
         for (part, record) in records {
             if part != STATE {
@@ -172,7 +172,7 @@ impl Book {
                 };
                 (session.session, known)
             };
-            book = Some(Self {
+            loaded = Some(Self {
                 filters: filters_of(&consumer),
                 consumer,
                 next: state.next,
@@ -186,10 +186,10 @@ impl Book {
                 letters: Arc::default(),
             });
         }
-        let book = book.ok_or_else(|| fail("its state is missing".into()))?;
-        let mut book = Self { runs, ..book };
-        book.list_letters();
-        Ok(book)
+        let loaded = loaded.ok_or_else(|| fail("its state is missing".into()))?;
+        let mut loaded = Self { runs, ..loaded };
+        loaded.list_letters();
+        Ok(loaded)
     }
 
     /// Passes the records that have changed to `write`, by part; `None`: to be removed.

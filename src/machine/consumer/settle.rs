@@ -3,12 +3,12 @@
 use std::ops::Range;
 
 use super::runs::{Run, RunState};
-use super::{Book, Done, ack_wait_us, spec_of};
+use super::{ConsumerState, Done, ack_wait_us, spec_of};
 use crate::model::TimeUs;
 use crate::wire::internal::v1::{self as pb, SettledKind};
 use crate::wire::v1::{AckPolicy, ConsumerSharing};
 
-impl Book {
+impl ConsumerState {
     pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Done) -> u64 {
         let kind = settled.kind();
         if kind == SettledKind::Ended {

@@ -163,7 +163,7 @@ fn decode_outcome(record: &pb::RequestRecord) -> Option<MetaOutcome> {
 }
 
 /// Identifies a request when its id is repeated: its kind and its name, and for a new stream its whole spec. Values
-/// that the proposer chooses anew for each attempt are left out.
+/// that the proposer chooses for each attempt are left out.
 pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
     use pb::meta_command::Op;
     let node = |id: u64| format!("n{id}");

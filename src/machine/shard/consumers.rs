@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::ShardMachine;
 use super::newest::Last;
-use super::purge::Place;
+use super::purge::AffectedBatch;
 use super::trim::{Rule, Work};
 use crate::machine::LoadError;
-use crate::machine::consumer::{Book, Consumed, Done, filters_of};
+use crate::machine::consumer::{Consumed, ConsumerState, Done, filters_of};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::CONSUMERS_MAX;
 use crate::model::{Filter, Sequence};
@@ -53,22 +53,22 @@ impl ShardMachine {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
             let parts = records.iter().map(|((_, part), record)| (*part, record.as_ref()));
-            self.consumers.insert(*id, Book::load(*id, parts)?);
+            self.consumers.insert(*id, ConsumerState::load(*id, parts)?);
         }
         Ok(self)
     }
 
     /// The state of each consumer.
-    pub fn consumers(&self) -> impl Iterator<Item = (u64, &Book)> {
-        self.consumers.iter().map(|(id, book)| (*id, book))
+    pub fn consumers(&self) -> impl Iterator<Item = (u64, &ConsumerState)> {
+        self.consumers.iter().map(|(id, state)| (*id, state))
     }
 
-    pub fn consumer(&self, id: u64) -> Option<&Book> {
+    pub fn consumer(&self, id: u64) -> Option<&ConsumerState> {
         self.consumers.get(&id)
     }
 
     fn conflict_of(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
-        let known = self.consumers.get(&consumer.id).map(Book::consumer);
+        let known = self.consumers.get(&consumer.id).map(ConsumerState::consumer);
         if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
             return Some(ConsumerConflict::Revision {
                 revision: known.revision,
@@ -80,7 +80,7 @@ impl ShardMachine {
         let mut others = self
             .consumers
             .values()
-            .map(Book::consumer)
+            .map(ConsumerState::consumer)
             .filter(|other| other.id != consumer.id);
         if let Some(other) = others.clone().find(|other| name_of(other) == name_of(consumer)) {
             return Some(ConsumerConflict::Exists(Box::new(other.clone())));
@@ -120,8 +120,10 @@ impl ShardMachine {
             return Ok(Err(conflict));
         }
         // One that was removed may still be here under the same name.
-        let is_old = |book: &Book| book.consumer().id != consumer.id && name_of(book.consumer()) == name_of(&consumer);
-        let old = self.consumers.iter().filter(|(_, book)| is_old(book));
+        let is_old = |state: &ConsumerState| {
+            state.consumer().id != consumer.id && name_of(state.consumer()) == name_of(&consumer)
+        };
+        let old = self.consumers.iter().filter(|(_, state)| is_old(state));
         let old: Vec<u64> = old.map(|(id, _)| *id).collect();
         for id in &old {
             self.consumers.remove(id);
@@ -135,19 +137,19 @@ impl ShardMachine {
         };
         match self.consumers.get_mut(&id) {
             // Applied twice, it changes nothing.
-            Some(book) if book.consumer().revision >= consumer.revision => return Ok(Ok(())),
+            Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
             // Whichever change brings this, the shard has missed it until now.
-            Some(book) if book.consumer().reset_revision < consumer.reset_revision => {
+            Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
-                book.begin_again(consumer, begin);
-                book.add_earlier(set, self.floor);
+                state.begin_again(consumer, begin);
+                state.add_earlier(set, self.floor);
                 may_free = true;
             }
-            Some(book) => book.update(consumer),
+            Some(state) => state.update(consumer),
             None => {
-                let mut book = Book::new(consumer, begin);
-                book.add_earlier(set, self.floor);
-                self.consumers.insert(id, book);
+                let mut state = ConsumerState::new(consumer, begin);
+                state.add_earlier(set, self.floor);
+                self.consumers.insert(id, state);
             }
         }
         self.write_consumer(sink, id);
@@ -186,10 +188,10 @@ impl ShardMachine {
         consume: &pb::Consume,
     ) -> Result<Option<Consumed>, ViewError> {
         let (floor, tail) = (self.floor, self.tail);
-        let Some(book) = self.consumers.get_mut(&consume.consumer) else {
+        let Some(state) = self.consumers.get_mut(&consume.consumer) else {
             return Ok(None);
         };
-        let (consumed, done) = book.consume(consume, floor, tail);
+        let (consumed, done) = state.consume(consume, floor, tail);
         self.write_consumer(sink, consume.consumer);
         let Done {
             acknowledged, passed, ..
@@ -212,8 +214,8 @@ impl ShardMachine {
 
     fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
         let shard = self.shard;
-        if let Some(book) = self.consumers.get_mut(&id) {
-            book.write(|part, record| sink.put_consumer(shard, id, part, record.as_deref()));
+        if let Some(state) = self.consumers.get_mut(&id) {
+            state.write(|part, record| sink.put_consumer(shard, id, part, record.as_deref()));
         }
     }
 
@@ -224,22 +226,22 @@ impl ShardMachine {
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
         let ranges = self.done_by_unfiltered(ranges);
-        let filtered = self.consumers.values().filter(|book| book.has_filters());
-        let filtered: Vec<&Book> = filtered.collect();
+        let filtered = self.consumers.values().filter(|state| state.has_filters());
+        let filtered: Vec<&ConsumerState> = filtered.collect();
         if filtered.is_empty() {
             return Ok(ranges);
         }
         self.select(view, ranges, |message, subject| {
-            let is_done = |book: &&Book| !book.wants(subject) || !book.done_of(message.clone()).is_empty();
+            let is_done = |state: &&ConsumerState| !state.wants(subject) || !state.done_of(message.clone()).is_empty();
             filtered.iter().all(is_done)
         })
     }
 
     /// The messages in these ranges that every consumer without filters is done with.
     pub(super) fn done_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-        let others = self.consumers.values().filter(|book| !book.has_filters());
-        others.fold(ranges, |ranges, book| {
-            ranges.into_iter().flat_map(|range| book.done_of(range)).collect()
+        let others = self.consumers.values().filter(|state| !state.has_filters());
+        others.fold(ranges, |ranges, state| {
+            ranges.into_iter().flat_map(|range| state.done_of(range)).collect()
         })
     }
 
@@ -250,8 +252,8 @@ impl ShardMachine {
         consumer: u64,
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        match self.consumers.get(&consumer).filter(|book| book.has_filters()) {
-            Some(book) => self.select(view, ranges, |_, subject| book.wants(subject)),
+        match self.consumers.get(&consumer).filter(|state| state.has_filters()) {
+            Some(state) => self.select(view, ranges, |_, subject| state.wants(subject)),
             None => Ok(ranges),
         }
     }
@@ -289,7 +291,7 @@ impl ShardMachine {
         base: Sequence,
     ) -> Result<(), ViewError> {
         let is_kept = self.config.retention() != RetentionPolicy::Interest || self.config.follows;
-        if is_kept || !self.consumers.values().all(Book::has_filters) {
+        if is_kept || !self.consumers.values().all(ConsumerState::has_filters) {
             return Ok(());
         }
         let new = base.get()..self.tail.get();
@@ -345,7 +347,7 @@ impl ShardMachine {
         while let Some(last) = left.last() {
             let (base, end) = match known_together(left, known) {
                 Some((batch, messages)) => {
-                    let place = Place::Known(batch.batch, u64::from(batch.stored));
+                    let place = AffectedBatch::Known(batch.batch, u64::from(batch.stored));
                     self.delete_in(view, sink, place, messages, work.level())?;
                     (batch.batch, batch.batch_end())
                 }

@@ -35,7 +35,7 @@ use std::ops::Range;
 use prost::Message;
 
 use super::LoadError;
-use super::consumer::Book;
+use super::consumer::ConsumerState;
 use super::outcome::{ExpireOutcome, UpdateOutcome};
 use super::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::MESSAGE_BYTES_MAX;
@@ -138,7 +138,7 @@ pub struct ShardMachine {
     /// Repeated messages that were due by then were delivered by another cluster, which wrote the stream.
     repeated_until: TimeUs,
     /// By id.
-    consumers: BTreeMap<u64, Book>,
+    consumers: BTreeMap<u64, ConsumerState>,
     /// Ids of those that were removed last, oldest first.
     removed_consumers: Vec<u64>,
     /// Here consumers may be done with messages that were not removed yet.

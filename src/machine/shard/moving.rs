@@ -55,7 +55,7 @@ impl ShardMachine {
         hash.update(&record.encode_to_vec());
         self.producers.digest(&mut hash);
         self.ids.digest(&mut hash);
-        self.consumers.values().for_each(|book| book.digest(&mut hash));
+        self.consumers.values().for_each(|state| state.digest(&mut hash));
         hash.digest()
     }
 

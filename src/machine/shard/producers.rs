@@ -251,7 +251,7 @@ impl Producers {
                 dirty: false,
             }
         });
-        // Each batch comes once. A number that was used up here was given anew by the other cluster.
+        // Each batch comes once. A number that was used up here was given again by the other cluster.
         if stamp.epoch < producer.epoch || stamp.sequence == 0 {
             return;
         }

@@ -20,7 +20,7 @@ enum Keep {
 
 /// A batch of which messages are deleted.
 #[derive(Clone, Copy)]
-pub(super) enum Place<'a> {
+pub(super) enum AffectedBatch<'a> {
     Read(&'a StoredBatch),
     /// Its base, and how many messages were stored with it.
     Known(Sequence, u64),
@@ -153,7 +153,7 @@ impl ShardMachine {
             self.newest.forget(sequence);
             gone.push(sequence);
         }
-        self.delete_in(view, sink, Place::Read(batch), messages, level)
+        self.delete_in(view, sink, AffectedBatch::Read(batch), messages, level)
     }
 
     /// The same for messages whose batch need not have been read.
@@ -161,7 +161,7 @@ impl ShardMachine {
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
-        place: Place<'_>,
+        place: AffectedBatch<'_>,
         messages: Vec<(u32, u32)>,
         level: u32,
     ) -> Result<(), ViewError> {
@@ -170,8 +170,8 @@ impl ShardMachine {
         }
         let new = messages.len();
         let (base, all) = match place {
-            Place::Read(batch) => (batch.base, batch.stored_count()),
-            Place::Known(base, all) => (base, all),
+            AffectedBatch::Read(batch) => (batch.base, batch.stored_count()),
+            AffectedBatch::Known(base, all) => (base, all),
         };
         // Includes those below the floor, which no longer matter: the whole record is replaced.
         let mut holes = self.holes(view, base)?;
@@ -184,8 +184,8 @@ impl ShardMachine {
         holes.sort();
         if level >= 2 && self.is_erased_now(base, all, &holes, new) {
             match place {
-                Place::Read(batch) => self.erase(sink, batch, &holes)?,
-                Place::Known(..) => self.erase(sink, &self.batch_with(view, base)?, &holes)?,
+                AffectedBatch::Read(batch) => self.erase(sink, batch, &holes)?,
+                AffectedBatch::Known(..) => self.erase(sink, &self.batch_with(view, base)?, &holes)?,
             }
         }
         self.put_holes(sink, base, holes);

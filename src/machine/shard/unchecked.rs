@@ -67,7 +67,7 @@ impl ShardMachine {
                 let of_each = self
                     .consumers
                     .iter()
-                    .map(|(id, book)| (*id, book.done_of(part.clone())));
+                    .map(|(id, state)| (*id, state.done_of(part.clone())));
                 let wanted = of_each.map(|(id, done)| self.wanted(view, id, done));
                 wanted.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect()
             }
@@ -85,8 +85,8 @@ impl ShardMachine {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
             RetentionPolicy::Interest => self.done_by_unfiltered(vec![range]),
             RetentionPolicy::WorkQueue => {
-                let books = self.consumers.values();
-                books.flat_map(|book| book.done_of(range.clone())).collect()
+                let states = self.consumers.values();
+                states.flat_map(|state| state.done_of(range.clone())).collect()
             }
         };
         done.into_iter().map(|range| range.start).min()

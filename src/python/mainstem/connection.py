@@ -633,15 +633,15 @@ class Session(Generic[Q, A]):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             await self._call.write(frame)
 
-    async def receive(self, patience: float, due: Callable[[], bool] = lambda: True) -> A | None:
+    async def receive(self, idle_timeout: float, due: Callable[[], bool] = lambda: True) -> A | None:
         """The next frame; None: the server has ended the session. Safe to cancel.
 
-        If nothing comes for `patience` seconds although it is due, and the server does not answer otherwise, the
+        If nothing comes for `idle_timeout` seconds although it is due, and the server does not answer otherwise, the
         session is over.
         """
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._call.read())
-        while not (await asyncio.wait({self._reading}, timeout=patience))[0]:
+        while not (await asyncio.wait({self._reading}, timeout=idle_timeout))[0]:
             if due() and not await self._connection.answers(self.address) and not self._reading.done():
                 raise self.failed(lost(f"the server at {self.address.name} does not answer"))
         reading, self._reading = self._reading, None

@@ -27,7 +27,7 @@ _log = logging.getLogger(__name__)
 
 _NO_SESSION = 2**64 - 1
 """An ack with this session is for its own messages only: the client knows itself which earlier ones it is for."""
-_PATIENCE = 6.0
+_IDLE_TIMEOUT = 6.0
 _PAUSE = 0.1
 _CREDIT_BYTES = 8 << 20
 _FETCH_SECONDS = 30.0
@@ -297,7 +297,7 @@ class Feed(Generic[D]):
             self._finishing = True
             self._work.set()
             if self._session:
-                await asyncio.wait({self._task}, timeout=max(min(end - time.monotonic(), _PATIENCE), 0.0))
+                await asyncio.wait({self._task}, timeout=max(min(end - time.monotonic(), _IDLE_TIMEOUT), 0.0))
         except asyncio.TimeoutError:
             if self._unconfirmed:
                 raise timed_out(
@@ -325,7 +325,7 @@ class Feed(Generic[D]):
                 writer = asyncio.create_task(self._write(session))
                 try:
                     while True:
-                        answer = await session.receive(_PATIENCE)
+                        answer = await session.receive(_IDLE_TIMEOUT)
                         if answer is None and self._finishing:
                             return closed("consumer")
                         if answer is None:

@@ -19,7 +19,7 @@ S = TypeVar("S", bound=StoredMessage)
 
 _CREDIT = read_pb2.ReadCredit(messages=100_000, bytes=8 << 20)
 # The server sends a heartbeat every 5 s.
-_PATIENCE = 6.0
+_IDLE_TIMEOUT = 6.0
 
 
 def filters_of(filters: str | Iterable[str]) -> list[str]:
@@ -163,7 +163,7 @@ class Reader(Live):
             session = self._session
             assert session is not None
             try:
-                answer = await session.receive(_PATIENCE)
+                answer = await session.receive(_IDLE_TIMEOUT)
                 if answer is not None:
                     await self._take(session, answer)
                 elif self._caught_up and self._open.stop_at_tail:

@@ -67,7 +67,7 @@ fn receiver(dir: &std::path::Path) -> (Arc<Store>, Arc<ShardDirectory>, GroupSta
 /// Everything in (last applied, snapshot index] is replaced, including log entries that the snapshot's leader does not
 /// have. The installation is durable when it returns, even if the remaining steps are never done.
 #[tokio::test(flavor = "multi_thread")]
-async fn traps_b_and_e_an_install_replaces_everything_and_is_durable() {
+async fn an_install_replaces_everything_and_is_durable() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (donor, snapshot) = donor(dirs[0].path(), 3, 20).await;
     {

@@ -224,7 +224,7 @@ impl Dispatch {
                         Ok(place) => {
                             let work = self
                                 .services
-                                .serve(self.from, call.method, call.payload, call.patience_ms);
+                                .serve(self.from, call.method, call.payload, call.timeout_ms);
                             async move {
                                 let _place = place;
                                 work.await

@@ -20,7 +20,7 @@ const CALLED: &[u8] = b"mainstem peer 1 called";
 
 /// Why two nodes do not communicate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum HandshakeRefusal {
     #[error(
         "node {node} belongs to cluster {given:?}, this one to {own:?}: nodes of one cluster only speak with each \
          other; check the address, or the data directory of the node that was moved"
@@ -72,20 +72,22 @@ pub enum Refusal {
     ByPeer { reason: pb::PeerRefusal, text: String },
 }
 
-impl Refusal {
+impl HandshakeRefusal {
     /// Encodes the refusal for the wire.
     pub(super) fn to_pb(&self) -> pb::PeerRefused {
         let reason = match self {
-            Refusal::OtherCluster { .. } => pb::PeerRefusal::OtherCluster,
-            Refusal::OtherNode { .. } => pb::PeerRefusal::OtherNode,
-            Refusal::Token { .. } => pb::PeerRefusal::Token,
-            Refusal::OtherStore { .. } => pb::PeerRefusal::OtherStore,
-            Refusal::OlderIncarnation { .. } | Refusal::OtherPast { .. } => pb::PeerRefusal::OlderIncarnation,
-            Refusal::Removed { .. } => pb::PeerRefusal::Removed,
-            Refusal::Protocol { .. } => pb::PeerRefusal::Protocol,
-            Refusal::Malformed(_) => pb::PeerRefusal::Malformed,
-            Refusal::Busy => pb::PeerRefusal::Busy,
-            Refusal::ByPeer { reason, .. } => *reason,
+            HandshakeRefusal::OtherCluster { .. } => pb::PeerRefusal::OtherCluster,
+            HandshakeRefusal::OtherNode { .. } => pb::PeerRefusal::OtherNode,
+            HandshakeRefusal::Token { .. } => pb::PeerRefusal::Token,
+            HandshakeRefusal::OtherStore { .. } => pb::PeerRefusal::OtherStore,
+            HandshakeRefusal::OlderIncarnation { .. } | HandshakeRefusal::OtherPast { .. } => {
+                pb::PeerRefusal::OlderIncarnation
+            }
+            HandshakeRefusal::Removed { .. } => pb::PeerRefusal::Removed,
+            HandshakeRefusal::Protocol { .. } => pb::PeerRefusal::Protocol,
+            HandshakeRefusal::Malformed(_) => pb::PeerRefusal::Malformed,
+            HandshakeRefusal::Busy => pb::PeerRefusal::Busy,
+            HandshakeRefusal::ByPeer { reason, .. } => *reason,
         };
         pb::PeerRefused {
             reason: reason.into(),
@@ -95,11 +97,11 @@ impl Refusal {
 
     /// Whether the other node reports that this one was removed.
     pub(super) fn is_removal(&self) -> bool {
-        matches!(self, Refusal::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
+        matches!(self, HandshakeRefusal::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
     }
 
     pub(super) fn from_pb(refused: &pb::PeerRefused) -> Self {
-        Refusal::ByPeer {
+        HandshakeRefusal::ByPeer {
             reason: refused.reason(),
             text: refused.text.chars().take(500).collect(),
         }
@@ -161,27 +163,27 @@ fn holds(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHel
 }
 
 /// The checks that need no proof.
-fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), Refusal> {
+fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), HandshakeRefusal> {
     let node = NodeId::new(theirs.node_id);
     if theirs.nonce.len() != NONCE_BYTES {
-        return Err(Refusal::Malformed("the nonce has the wrong length"));
+        return Err(HandshakeRefusal::Malformed("the nonce has the wrong length"));
     }
     let store_id = <[u8; 16]>::try_from(theirs.store_id.as_ref())
         .map(u128::from_be_bytes)
-        .map_err(|_| Refusal::Malformed("the store id has the wrong length"))?;
+        .map_err(|_| HandshakeRefusal::Malformed("the store id has the wrong length"))?;
     if theirs.cluster_id != config.identity.cluster_id {
-        return Err(Refusal::OtherCluster {
+        return Err(HandshakeRefusal::OtherCluster {
             node,
             given: theirs.cluster_id.chars().take(100).collect(),
             own: config.identity.cluster_id.clone(),
         });
     }
     if theirs.starts.len() > crate::storage::STARTS_MAX {
-        return Err(Refusal::Malformed("it tells of too many starts"));
+        return Err(HandshakeRefusal::Malformed("it tells of too many starts"));
     }
     let protocol = theirs.protocol_max.min(PROTOCOL_MAX);
     if protocol < theirs.protocol_min.max(PROTOCOL_MIN) {
-        return Err(Refusal::Protocol {
+        return Err(HandshakeRefusal::Protocol {
             node,
             their_min: theirs.protocol_min,
             their_max: theirs.protocol_max,
@@ -201,7 +203,7 @@ fn step(step: pb::handshake::Step) -> pb::Handshake {
 }
 
 /// Wraps a refusal for sending.
-pub(super) fn refused(refusal: &Refusal) -> pb::Handshake {
+pub(super) fn refused(refusal: &HandshakeRefusal) -> pb::Handshake {
     step(pb::handshake::Step::Refused(refusal.to_pb()))
 }
 
@@ -225,22 +227,22 @@ impl Caller {
         config: &PeerConfig,
         known: &KnownPeers,
         answer: Option<pb::Handshake>,
-    ) -> Result<(KnownPeer, pb::Handshake), Refusal> {
+    ) -> Result<(KnownPeer, pb::Handshake), HandshakeRefusal> {
         let welcome = match answer.and_then(|h| h.step) {
             Some(pb::handshake::Step::Welcome(welcome)) => welcome,
-            Some(pb::handshake::Step::Refused(refused)) => return Err(Refusal::from_pb(&refused)),
-            Some(_) | None => return Err(Refusal::Malformed("expected a welcome")),
+            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeRefusal::from_pb(&refused)),
+            Some(_) | None => return Err(HandshakeRefusal::Malformed("expected a welcome")),
         };
         let theirs = welcome.hello.unwrap_or_default();
         let (peer, _) = check_hello(config, &theirs)?;
         if peer.node != self.to {
-            return Err(Refusal::OtherNode {
+            return Err(HandshakeRefusal::OtherNode {
                 wanted: self.to,
                 given: peer.node,
             });
         }
         if !holds(&config.token, CALLED, &self.own, &theirs, &welcome.proof) {
-            return Err(Refusal::Token { node: peer.node });
+            return Err(HandshakeRefusal::Token { node: peer.node });
         }
         known.admit(peer, &theirs.starts)?;
         let proof = prove(&config.token, CALLER, &self.own, &theirs);
@@ -249,11 +251,11 @@ impl Caller {
     }
 
     /// Handles the last answer.
-    pub fn accepted(answer: Option<pb::Handshake>) -> Result<(), Refusal> {
+    pub fn accepted(answer: Option<pb::Handshake>) -> Result<(), HandshakeRefusal> {
         match answer.and_then(|h| h.step) {
             Some(pb::handshake::Step::Accepted(_)) => Ok(()),
-            Some(pb::handshake::Step::Refused(refused)) => Err(Refusal::from_pb(&refused)),
-            Some(_) | None => Err(Refusal::Malformed("expected to be accepted")),
+            Some(pb::handshake::Step::Refused(refused)) => Err(HandshakeRefusal::from_pb(&refused)),
+            Some(_) | None => Err(HandshakeRefusal::Malformed("expected to be accepted")),
         }
     }
 }
@@ -273,14 +275,14 @@ impl Called {
     }
 
     /// Handles the hello; returns the welcome to send.
-    pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), Refusal> {
+    pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), HandshakeRefusal> {
         let Some(pb::handshake::Step::Hello(theirs)) = first.and_then(|h| h.step) else {
-            return Err(Refusal::Malformed("expected a hello"));
+            return Err(HandshakeRefusal::Malformed("expected a hello"));
         };
         let (peer, protocol) = check_hello(config, &theirs)?;
         let wanted = NodeId::new(theirs.to_node_id);
         if wanted != config.identity.node {
-            return Err(Refusal::OtherNode {
+            return Err(HandshakeRefusal::OtherNode {
                 wanted,
                 given: config.identity.node,
             });
@@ -306,14 +308,14 @@ impl Called {
         config: &PeerConfig,
         known: &KnownPeers,
         answer: Option<pb::Handshake>,
-    ) -> Result<(KnownPeer, pb::Handshake), Refusal> {
+    ) -> Result<(KnownPeer, pb::Handshake), HandshakeRefusal> {
         let proof = match answer.and_then(|h| h.step) {
             Some(pb::handshake::Step::Proof(proof)) => proof.proof,
-            Some(pb::handshake::Step::Refused(refused)) => return Err(Refusal::from_pb(&refused)),
-            Some(_) | None => return Err(Refusal::Malformed("expected a proof")),
+            Some(pb::handshake::Step::Refused(refused)) => return Err(HandshakeRefusal::from_pb(&refused)),
+            Some(_) | None => return Err(HandshakeRefusal::Malformed("expected a proof")),
         };
         if !holds(&config.token, CALLER, &self.theirs, &self.own, &proof) {
-            return Err(Refusal::Token { node: self.peer.node });
+            return Err(HandshakeRefusal::Token { node: self.peer.node });
         }
         known.admit(self.peer, &self.theirs.starts)?;
         let accepted = pb::PeerAccepted {
@@ -353,7 +355,7 @@ mod tests {
         caller: (&PeerConfig, &KnownPeers),
         called: (&PeerConfig, &KnownPeers),
         to: u64,
-    ) -> (Result<KnownPeer, Refusal>, Result<KnownPeer, Refusal>) {
+    ) -> (Result<KnownPeer, HandshakeRefusal>, Result<KnownPeer, HandshakeRefusal>) {
         let (first, hello) = Caller::begin(caller.0, NodeId::new(to));
         let (second, welcome) = match Called::hello(called.0, Some(hello)) {
             Ok(both) => both,
@@ -420,7 +422,7 @@ mod tests {
         assert!(
             matches!(
                 refusal,
-                Refusal::OlderIncarnation {
+                HandshakeRefusal::OlderIncarnation {
                     known: 12,
                     given: 11,
                     ..
@@ -429,11 +431,14 @@ mod tests {
             "{refusal}"
         );
         let refusal = shake((&two, &known()), (&one, &seen), 1).1.unwrap_err();
-        assert!(matches!(refusal, Refusal::OlderIncarnation { .. }), "{refusal}");
+        assert!(
+            matches!(refusal, HandshakeRefusal::OlderIncarnation { .. }),
+            "{refusal}"
+        );
         two.identity.incarnation = 13;
         two.identity.store_id = 7;
         let refusal = shake((&one, &seen), (&two, &known()), 2).0.unwrap_err();
-        assert!(matches!(refusal, Refusal::OtherStore { .. }), "{refusal}");
+        assert!(matches!(refusal, HandshakeRefusal::OtherStore { .. }), "{refusal}");
         two.identity.store_id = 2 << 64;
         shake((&one, &seen), (&two, &known()), 2).0.unwrap();
         assert_eq!(seen.all().iter().map(|p| p.incarnation).collect::<Vec<_>>(), [13]);
@@ -455,7 +460,10 @@ mod tests {
             copy.identity.incarnation += 1;
             copy.identity.starts.push(80 + start);
             let refusal = shake((&one, &seen), (&copy, &known()), 2).0.unwrap_err();
-            assert!(matches!(refusal, Refusal::OtherPast { known: 11, .. }), "{refusal}");
+            assert!(
+                matches!(refusal, HandshakeRefusal::OtherPast { known: 11, .. }),
+                "{refusal}"
+            );
             let refusal = shake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
             assert_eq!(refusal.to_pb().reason(), pb::PeerRefusal::OlderIncarnation, "{refusal}");
         }
@@ -478,7 +486,7 @@ mod tests {
         let refusal = Called::hello(&two, Some(step(pb::handshake::Step::Hello(hello))))
             .err()
             .unwrap();
-        assert!(matches!(refusal, Refusal::Protocol { .. }), "{refusal}");
+        assert!(matches!(refusal, HandshakeRefusal::Protocol { .. }), "{refusal}");
     }
 
     /// Replaying the other side's messages, or those of another handshake, does not admit a client.

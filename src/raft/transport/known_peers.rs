@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::handshake::Refusal;
+use super::handshake::HandshakeRefusal;
 use crate::model::NodeId;
 
 /// The record of a peer.
@@ -61,19 +61,19 @@ impl KnownPeers {
 
     /// Records a peer that has proven the token, or returns the reason why it is refused. `starts` are the starts that
     /// it knows, this one last: the start seen here must be among them, or be too old for the list.
-    pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), Refusal> {
+    pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeRefusal> {
         let new = {
             let mut known = self.known.lock();
             match known.get_mut(&peer.node) {
                 Some(seen) if seen.store_id != peer.store_id => {
-                    return Err(Refusal::OtherStore {
+                    return Err(HandshakeRefusal::OtherStore {
                         node: peer.node,
                         known: seen.store_id,
                         given: peer.store_id,
                     });
                 }
                 Some(seen) if seen.incarnation > peer.incarnation => {
-                    return Err(Refusal::OlderIncarnation {
+                    return Err(HandshakeRefusal::OlderIncarnation {
                         node: peer.node,
                         known: seen.incarnation,
                         given: peer.incarnation,
@@ -84,7 +84,7 @@ impl KnownPeers {
                         && !starts.contains(&seen.start)
                         && peer.incarnation - seen.incarnation < starts.len() as u64 =>
                 {
-                    return Err(Refusal::OtherPast {
+                    return Err(HandshakeRefusal::OtherPast {
                         node: peer.node,
                         known: seen.incarnation,
                     });

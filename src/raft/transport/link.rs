@@ -15,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::callers::Callers;
 use super::config::{PeerConfig, PeerConfigError};
 use super::counts::Up;
-use super::handshake::{Caller, Refusal, refused};
+use super::handshake::{Caller, HandshakeRefusal, refused};
 use super::known_peers::{KnownPeer, KnownPeers, NoMemory, PeerMemory};
 use super::map::PeerMap;
 use super::outbox::Outbox;
@@ -283,9 +283,9 @@ impl Peers {
 impl PeersInner {
     /// Refuses the messages of a removed node: it may still lead groups, whose other replicas have to elect another
     /// leader.
-    pub fn belongs(&self, node: NodeId) -> Result<(), Refusal> {
+    pub fn belongs(&self, node: NodeId) -> Result<(), HandshakeRefusal> {
         match self.map.is_removed(node) {
-            true => Err(Refusal::Removed { node }),
+            true => Err(HandshakeRefusal::Removed { node }),
             false => Ok(()),
         }
     }
@@ -476,7 +476,7 @@ impl PeersInner {
 }
 
 pub(super) enum ConnectError {
-    Refused(Refusal),
+    Refused(HandshakeRefusal),
     Failed(String),
 }
 

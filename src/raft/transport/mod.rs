@@ -41,7 +41,7 @@ mod snapshot_receive;
 mod snapshot_send;
 
 pub use config::{Dial, PeerConfig, PeerConfigError, PeerIdentity, PeerStream};
-pub use handshake::Refusal;
+pub use handshake::HandshakeRefusal;
 pub use known_peers::{KnownPeer, NoMemory, PeerMemory};
 pub use link::{LinkReport, Peers};
 pub use map::PeerMap;

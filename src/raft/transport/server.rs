@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::dispatch::{Dispatch, Replicas};
-use super::handshake::{Called, Refusal, refused};
+use super::handshake::{Called, HandshakeRefusal, refused};
 use super::known_peers::KnownPeer;
 use super::link::{FRAME_BYTES_LIMIT, Peers, PeersInner, describe};
 use super::outbox::Outbox;
@@ -70,7 +70,7 @@ impl PeerServer {
             .sessions
             .clone()
             .try_acquire_owned()
-            .map_err(|_| Status::resource_exhausted(Refusal::Busy.to_string()))
+            .map_err(|_| Status::resource_exhausted(HandshakeRefusal::Busy.to_string()))
     }
 }
 
@@ -155,7 +155,7 @@ impl ServerInner {
             let first = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (called, welcome) = Called::hello(config, first)?;
             node = Some(called.node());
-            let gone = |_| Refusal::Malformed("the connection ended");
+            let gone = |_| HandshakeRefusal::Malformed("the connection ended");
             outbox.handshake(welcome).map_err(gone)?;
             let answer = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, answer)?;
@@ -178,7 +178,7 @@ impl ServerInner {
     }
 
     /// Logs a refusal, once.
-    pub fn refuse(&self, node: Option<NodeId>, refusal: &Refusal) {
+    pub fn refuse(&self, node: Option<NodeId>, refusal: &HandshakeRefusal) {
         let text = refusal.to_string();
         if self
             .peers

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::link::Peers;
 use super::outbox::Lane;
-use super::session::{Places, SentCall, Session};
+use super::session::{CallPermits, SentCall, Session};
 use crate::base::RetryClass;
 use crate::model::NodeId;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
@@ -119,7 +119,7 @@ impl Peers {
             return Ok(CallUnderWay { answer: answer.boxed() });
         }
         let session = self.session_with(node, timeout).await.map_err(CallError::not_sent)?;
-        let places = tokio::time::timeout_at(deadline, session.places(payload.len()))
+        let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
             .await
             .map_err(|_| {
                 CallError::not_sent(format!(
@@ -127,7 +127,7 @@ impl Peers {
                 ))
             })?
             .ok_or_else(|| CallError::not_sent(format!("node {node} is down: {}", session.reason())))?;
-        let sent = send(&session, places, method, payload, deadline)
+        let sent = send(&session, permits, method, payload, deadline)
             .map_err(|reason| CallError::not_sent(format!("node {node} is down: {reason}")))?;
         let answer = async move {
             match tokio::time::timeout_at(deadline, sent.answer()).await {
@@ -159,7 +159,7 @@ impl Peers {
 
 fn send(
     session: &Arc<Session>,
-    places: Places,
+    permits: CallPermits,
     method: PeerMethod,
     payload: Bytes,
     deadline: Instant,
@@ -172,12 +172,12 @@ fn send(
     };
     let bytes = 128 + payload.len();
     let left = deadline.saturating_duration_since(Instant::now());
-    session.begin(lane, bytes, Some(places), |call| {
+    session.begin(lane, bytes, Some(permits), |call| {
         pb::peer_message::Kind::Service(pb::ServiceCall {
             call,
             method: method.into(),
             payload,
-            patience_ms: millis(left),
+            timeout_ms: millis(left),
         })
     })
 }
@@ -218,7 +218,7 @@ impl Services {
         from: NodeId,
         method: i32,
         payload: Bytes,
-        patience_ms: u64,
+        timeout_ms: u64,
     ) -> BoxFuture<'static, pb::ServiceAnswer> {
         let known = PeerMethod::try_from(method).ok();
         let service = self.0.read().get(&method).cloned();
@@ -234,7 +234,7 @@ impl Services {
         };
         let work = service.call(from, method, payload);
         async move {
-            let timeout = Duration::from_millis(patience_ms);
+            let timeout = Duration::from_millis(timeout_ms);
             let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
                 Err(CallFailure {
                     message: format!("the call was not done within {timeout:?}"),

@@ -27,11 +27,11 @@ type CallResult = pb::call_answer::Result;
 /// not the caller still waits.
 struct Waiting {
     answer: oneshot::Sender<CallResult>,
-    _places: Option<Places>,
+    _permits: Option<CallPermits>,
 }
 
 /// The share of a service call in the session's limits.
-pub(super) struct Places {
+pub(super) struct CallPermits {
     _call: OwnedSemaphorePermit,
     _share: OwnedSemaphorePermit,
     _budget: OwnedSemaphorePermit,
@@ -166,14 +166,14 @@ impl Session {
         self: &Arc<Self>,
         lane: Lane,
         bytes: usize,
-        places: Option<Places>,
+        permits: Option<CallPermits>,
         make: impl FnOnce(u64) -> pb::peer_message::Kind,
     ) -> Result<SentCall, String> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (tx, answer) = oneshot::channel();
         let waiting = Waiting {
             answer: tx,
-            _places: places,
+            _permits: permits,
         };
         {
             let mut calls = self.calls.lock();
@@ -197,10 +197,10 @@ impl Session {
     }
 
     /// Waits for a service call's share of the limits, in the order of the requests. `None`: the session ended.
-    pub async fn places(self: &Arc<Self>, bytes: usize) -> Option<Places> {
+    pub async fn permits(self: &Arc<Self>, bytes: usize) -> Option<CallPermits> {
         let bytes = u32::try_from(bytes.clamp(1, self.service_bytes_max)).unwrap_or(u32::MAX);
         let take = async {
-            Some(Places {
+            Some(CallPermits {
                 _call: self.service_calls.clone().acquire_owned().await.ok()?,
                 _share: self.service_bytes.clone().acquire_many_owned(bytes).await.ok()?,
                 _budget: self.budget.clone().acquire_many_owned(bytes).await.ok()?,

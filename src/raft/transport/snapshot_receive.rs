@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::dispatch::{RaftHandle, Replicas as _};
-use super::handshake::{Called, Refusal, refused};
+use super::handshake::{Called, HandshakeRefusal, refused};
 use super::link::describe;
 use super::server::{PeerServer, ServerInner};
 use super::snapshot_progress::{Running, SnapshotPhase, SnapshotWay};
@@ -287,14 +287,14 @@ impl ServerInner {
         let mut node = None;
         let result = async {
             let config = &self.peers.config;
-            let gone = |_| Refusal::Malformed("the connection ended");
+            let gone = |_| HandshakeRefusal::Malformed("the connection ended");
             let (called, welcome) = Called::hello(config, step(inbound).await)?;
             node = Some(called.node());
             answer(answers, Kind::Handshake(welcome)).await.map_err(gone)?;
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, step(inbound).await)?;
             self.peers.belongs(peer.node)?;
             answer(answers, Kind::Handshake(accepted)).await.map_err(gone)?;
-            Ok::<_, Refusal>(peer)
+            Ok::<_, HandshakeRefusal>(peer)
         };
         match result.await {
             Ok(_) => Ok(()),

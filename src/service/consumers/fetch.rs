@@ -7,7 +7,7 @@ use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
-use super::taker::{TakeError, Taken, Taker};
+use super::claimer::{Claimer, TakeError, Taken};
 use super::{Known, not_found};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -145,18 +145,17 @@ impl Page {
 }
 
 /// Those of a call. What they have claimed and not delivered is returned, also if the client gives up.
-struct Takers<'a> {
-    all: Vec<Taker>,
+struct Claimers<'a> {
+    all: Vec<Claimer>,
     tasks: &'a Tasks,
 }
 
-impl Drop for Takers<'_> {
+impl Drop for Claimers<'_> {
     fn drop(&mut self) {
-        for mut taker in std::mem::take(&mut self.all).into_iter().filter(Taker::has_any) {
-            self.tasks.spawn(
-                "messages that a call returns",
-                async move { drop(taker.give_back().await) },
-            );
+        for mut claimer in std::mem::take(&mut self.all).into_iter().filter(Claimer::has_any) {
+            self.tasks.spawn("messages that a call returns", async move {
+                drop(claimer.give_back().await)
+            });
         }
     }
 }
@@ -206,18 +205,18 @@ impl Service {
             return Ok((v1::ConsumeResponse::default(), None));
         }
         let shards = known.shards.len();
-        let taker = |access: &ShardAccess| {
-            let taker = Taker::new(&self.broker, access.clone(), &known.consumer, 0);
-            taker.map(|taker| taker.among(shards).decoding())
+        let claimer = |access: &ShardAccess| {
+            let claimer = Claimer::new(&self.broker, access.clone(), &known.consumer, 0);
+            claimer.map(|claimer| claimer.among(shards).decoding())
         };
-        let mut takers = Takers {
-            all: known.shards.iter().map(taker).collect::<Result<_, _>>()?,
+        let mut claimers = Claimers {
+            all: known.shards.iter().map(claimer).collect::<Result<_, _>>()?,
             tasks: &self.tasks,
         };
-        let takers = &mut takers.all;
+        let claimers = &mut claimers.all;
         // No shard comes first every time.
-        let turn = rand::random_range(0..takers.len().max(1));
-        takers.rotate_left(turn);
+        let turn = rand::random_range(0..claimers.len().max(1));
+        claimers.rotate_left(turn);
         let until = Instant::now() + Duration::from_micros(request.wait_us).min(WAIT_MAX);
         let bytes_max = match request.max_bytes {
             0 => BYTES,
@@ -235,10 +234,10 @@ impl Service {
             // Before anything is claimed: what cannot be returned would count as delivered.
             memory = Some(self.memory(page.room)?);
             let mut failed = None;
-            for taker in &mut *takers {
-                if let Err(error) = self.fill(&mut page, taker, &spec).await {
+            for claimer in &mut *claimers {
+                if let Err(error) = self.fill(&mut page, claimer, &spec).await {
                     // If this fails as well, the messages come again after the ack wait.
-                    let _ = taker.give_back().await;
+                    let _ = claimer.give_back().await;
                     failed = Some(error);
                 }
             }
@@ -251,16 +250,18 @@ impl Service {
                 break;
             }
             drop(memory.take());
-            let waits = takers.iter_mut().map(|taker| Box::pin(taker.wait(left.min(WAIT))));
+            let waits = claimers
+                .iter_mut()
+                .map(|claimer| Box::pin(claimer.wait(left.min(WAIT))));
             tokio::select! {
                 (waited, ..) = select_all(waits) => drop(waited.map_err(|error| known.refusal(error))?),
                 () = super::super::drained(&mut draining) => {}
             }
         }
         let answer = v1::ConsumeResponse {
-            behind: takers
+            behind: claimers
                 .iter()
-                .map(|taker| taker.said.tail.saturating_sub(taker.said.next))
+                .map(|claimer| claimer.said.tail.saturating_sub(claimer.said.next))
                 .sum(),
             deliveries: page.deliveries,
         };
@@ -273,20 +274,20 @@ impl Service {
     }
 
     /// Adds the messages of one shard to the answer.
-    async fn fill(&self, page: &mut Page, taker: &mut Taker, spec: &v1::ConsumerSpec) -> Result<(), TakeError> {
-        while page.left() > 0 && !taker.is_spent() && taker.claim(page.left(), 0, Duration::ZERO).await? {
+    async fn fill(&self, page: &mut Page, claimer: &mut Claimer, spec: &v1::ConsumerSpec) -> Result<(), TakeError> {
+        while page.left() > 0 && !claimer.is_spent() && claimer.claim(page.left(), 0, Duration::ZERO).await? {
             let mut delivered = Vec::new();
             while page.left() > 0
-                && let Some(taken) = taker.next(page.left(), page.room as u64).await?
+                && let Some(taken) = claimer.next(page.left(), page.room as u64).await?
             {
                 let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
                 let room = page.room;
-                let refused = page.add(taker.access.place.index, taken, spec.headers_only)?;
-                taker.sent(room.saturating_sub(page.room) as u64);
+                let refused = page.add(claimer.access.place.index, taken, spec.headers_only)?;
+                claimer.sent(room.saturating_sub(page.room) as u64);
                 for (from, to) in ranges {
                     let end = refused.map_or(to, |refused| refused.clamp(from, to));
                     if end < to {
-                        taker.put_back(end, to, attempt);
+                        claimer.put_back(end, to, attempt);
                     }
                     if from < end {
                         delivered.extend([from.get(), end.since(from)]);
@@ -294,9 +295,9 @@ impl Service {
                 }
             }
             if spec.ack() == AckPolicy::None && !delivered.is_empty() {
-                taker.acknowledge(delivered).await?;
+                claimer.acknowledge(delivered).await?;
             }
         }
-        taker.give_back().await
+        claimer.give_back().await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The first shard of a stream decides which consumers it has. The others get them from whoever creates one.
 
+mod claimer;
 mod fetch;
 mod flow;
 mod headers_only;
@@ -10,7 +11,6 @@ mod release;
 mod removal;
 mod sent;
 mod session;
-mod taker;
 
 use std::sync::Arc;
 

@@ -10,11 +10,11 @@ use prost::Message;
 use tokio::sync::{Mutex, mpsc, watch};
 
 use super::Known;
+use super::claimer::{Claimer, TakeError};
 use super::fetch::settled_from;
 use super::flow::{Confirmations, Credit};
 use super::headers_only::without_payloads;
 use super::sent::Sent;
-use super::taker::{TakeError, Taker};
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
 use crate::service::outgoing::{self, Frames, outgoing};
@@ -54,8 +54,8 @@ const OUT_OF_REACH: End = End::GoAway("this node does not reach the leaders of t
 /// Clients, too, go by the consumer's settings.
 const CHANGED: End = End::GoAway("the consumer's settings were changed");
 
-type Answer = Result<v1::ConsumeSessionResponse, Refusal>;
-type Output = outgoing::Sender<Answer>;
+type SessionResponse = Result<v1::ConsumeSessionResponse, Refusal>;
+type Output = outgoing::Sender<SessionResponse>;
 
 fn response(frame: Out) -> v1::ConsumeSessionResponse {
     v1::ConsumeSessionResponse { frame: Some(frame) }
@@ -115,7 +115,7 @@ impl Service {
     pub fn consume_session(
         self: &Arc<Self>,
         input: Input<v1::ConsumeSessionRequest>,
-    ) -> Result<Frames<Answer>, Refusal> {
+    ) -> Result<Frames<SessionResponse>, Refusal> {
         let place = self.open_session(SessionKind::Consume)?;
         let (output, frames) = outgoing(self.read_memory.clone(), place);
         self.tasks.spawn("consume session", run(self.clone(), input, output));
@@ -152,13 +152,15 @@ async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>,
     };
     session.credit.grant(open.credit.unwrap_or_default());
     let shards = session.known.shards.len();
-    let takers: Result<Vec<_>, _> = (0..shards).map(|shard| session.taker(shard).map(Mutex::new)).collect();
-    let takers = match takers {
-        Ok(takers) => takers,
+    let claimers: Result<Vec<_>, _> = (0..shards)
+        .map(|shard| session.claimer(shard).map(Mutex::new))
+        .collect();
+    let claimers = match claimers {
+        Ok(claimers) => claimers,
         Err(refusal) => return session.output.send_last(Err(refusal)),
     };
-    let end = session.serve(&mut input, &takers).await;
-    let release = session.release(&end, takers);
+    let end = session.serve(&mut input, &claimers).await;
+    let release = session.release(&end, claimers);
     match end {
         // The client is to go elsewhere, whether or not the leaders hear of it.
         End::GoAway(_) => drop(tokio::time::timeout(RELEASE_MAX, release).await),
@@ -196,7 +198,7 @@ async fn open(
 }
 
 impl Session {
-    async fn serve(&self, input: &mut Input<v1::ConsumeSessionRequest>, takers: &[Mutex<Taker>]) -> End {
+    async fn serve(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) -> End {
         let opened = v1::ConsumeOpened {
             stream_id: self.known.stream.id.to_string(),
             consumer: Some(self.service.describe_consumer(&self.known).await),
@@ -207,8 +209,8 @@ impl Session {
         }
         let shards = self.known.shards.len();
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::channel(ACKS_WAITING)).unzip();
-        let delivering = takers.iter().enumerate();
-        let delivering = delivering.map(|(shard, taker)| Box::pin(self.deliver(shard, taker)));
+        let delivering = claimers.iter().enumerate();
+        let delivering = delivering.map(|(shard, claimer)| Box::pin(self.deliver(shard, claimer)));
         let acknowledging = receivers
             .into_iter()
             .enumerate()
@@ -380,22 +382,22 @@ impl Session {
         self.service.other_addresses(&self.known.stream.shards)
     }
 
-    fn taker(&self, shard: usize) -> Result<Taker, Refusal> {
+    fn claimer(&self, shard: usize) -> Result<Claimer, Refusal> {
         let access = self.known.shards[shard].clone();
-        let taker = Taker::new(&self.service.broker, access, &self.known.consumer, self.id)?;
-        Ok(taker.among(self.known.shards.len()))
+        let claimer = Claimer::new(&self.service.broker, access, &self.known.consumer, self.id)?;
+        Ok(claimer.among(self.known.shards.len()))
     }
 
     /// Delivers the messages of one shard.
-    async fn deliver(&self, shard: usize, taker: &Mutex<Taker>) -> End {
-        let mut taker = taker.lock().await;
+    async fn deliver(&self, shard: usize, claimer: &Mutex<Claimer>) -> End {
+        let mut claimer = claimer.lock().await;
         loop {
             let mut credit = v1::ReadCredit::default();
-            let end = self.deliver_from(shard, &mut taker, &mut credit).await;
+            let end = self.deliver_from(shard, &mut claimer, &mut credit).await;
             self.grant_back(credit.messages);
             match end {
                 Ok(end) => return end,
-                Err(TakeError::Read(_)) if taker.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
+                Err(TakeError::Read(_)) if claimer.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
                     return OUT_OF_REACH;
                 }
                 // While nobody leads this shard, the others are served.
@@ -414,7 +416,7 @@ impl Session {
     async fn deliver_from(
         &self,
         shard: usize,
-        taker: &mut Taker,
+        claimer: &mut Claimer,
         credit: &mut v1::ReadCredit,
     ) -> Result<End, TakeError> {
         let is_exclusive = self.spec.sharing() == ConsumerSharing::Exclusive;
@@ -423,13 +425,13 @@ impl Session {
         loop {
             // Where there is nothing, no credit is held that another shard could use.
             if has_none && self.credit.messages() > 0 {
-                taker.rest();
-                self.say_standing(taker);
-                let has_any = taker.wait(WAIT).await?;
-                if is_exclusive && shard == 0 && self.has_lost_it(taker) {
+                claimer.rest();
+                self.say_standing(claimer);
+                let has_any = claimer.wait(WAIT).await?;
+                if is_exclusive && shard == 0 && self.has_lost_it(claimer) {
                     return Ok(TAKEN_AWAY);
                 }
-                if self.is_outdated(taker) {
+                if self.is_outdated(claimer) {
                     return Ok(CHANGED);
                 }
                 if !has_any {
@@ -440,38 +442,38 @@ impl Session {
                 true => self.generation_now().await,
                 false => 0,
             };
-            *credit = self.credit_for(taker, shards).await?;
-            self.say_standing(taker);
+            *credit = self.credit_for(claimer, shards).await?;
+            self.say_standing(claimer);
             let has_some = {
                 let _unused = self.returned[shard].unused.lock().await;
-                taker.claim(credit.messages, generation, CLAIM_WAIT).await?
+                claimer.claim(credit.messages, generation, CLAIM_WAIT).await?
             };
-            if self.is_outdated(taker) {
+            if self.is_outdated(claimer) {
                 return Ok(CHANGED);
             }
             if is_exclusive && shard == 0 {
-                let is_ours = taker.said.holder == self.id;
-                if self.has_lost_it(taker) {
+                let is_ours = claimer.said.holder == self.id;
+                if self.has_lost_it(claimer) {
                     return Ok(TAKEN_AWAY);
                 }
                 self.generation
-                    .send_replace(if is_ours { taker.said.generation } else { 0 });
+                    .send_replace(if is_ours { claimer.said.generation } else { 0 });
                 if !is_ours {
-                    taker.forget();
+                    claimer.forget();
                     self.grant_back(std::mem::take(credit).messages);
                     tokio::time::sleep(LOOK).await;
                     continue;
                 }
             }
-            if is_exclusive && taker.said.generation > generation && shard > 0 {
+            if is_exclusive && claimer.said.generation > generation && shard > 0 {
                 // Another session has it by now, or will have it: the first shard tells.
-                taker.forget();
+                claimer.forget();
                 self.grant_back(std::mem::take(credit).messages);
                 tokio::time::sleep(LOOK).await;
                 continue;
             }
             has_none = !has_some;
-            if has_some && !self.send_claimed(taker, credit).await? {
+            if has_some && !self.send_claimed(claimer, credit).await? {
                 return Ok(End::Gone);
             }
             self.grant_back(std::mem::take(credit).messages);
@@ -479,38 +481,38 @@ impl Session {
     }
 
     /// Whether the consumer's settings are other ones than when the session began.
-    fn is_outdated(&self, taker: &Taker) -> bool {
-        taker.said.revision > self.known.consumer.revision
+    fn is_outdated(&self, claimer: &Claimer) -> bool {
+        claimer.said.revision > self.known.consumer.revision
     }
 
     /// Whether the session had an exclusive consumer, and was not the last to get it in the first shard.
-    fn has_lost_it(&self, first: &Taker) -> bool {
+    fn has_lost_it(&self, first: &Claimer) -> bool {
         let (known, said) = (*self.generation.borrow(), &first.said);
         // It may have been taken away and given back. A former leader may say less than is known.
         known > 0 && (said.generation > known || (said.generation == known && said.holder != self.id))
     }
 
-    fn say_standing(&self, taker: &mut Taker) {
+    fn say_standing(&self, claimer: &mut Claimer) {
         let credit = self.credit.messages();
-        taker.standing = Some(pb::Standing {
+        claimer.standing = Some(pb::Standing {
             credit,
             ..self.standing.clone()
         });
     }
 
     /// Waits for credit. The leader is told meanwhile that the session is there: otherwise another one may get what it has.
-    async fn credit_for(&self, taker: &mut Taker, shards: u64) -> Result<v1::ReadCredit, TakeError> {
+    async fn credit_for(&self, claimer: &mut Claimer, shards: u64) -> Result<v1::ReadCredit, TakeError> {
         let mut credit = Box::pin(self.credit.take(shards));
         // Others may wait until this client has enough.
-        let mut pause = if taker.said.has_ranks { Duration::ZERO } else { ALIVE };
+        let mut pause = if claimer.said.has_ranks { Duration::ZERO } else { ALIVE };
         loop {
             tokio::select! {
                 biased;
                 credit = &mut credit => return Ok(credit),
                 () = tokio::time::sleep(pause) => {
-                    taker.rest();
-                    self.say_standing(taker);
-                    taker.wait(Duration::ZERO).await?;
+                    claimer.rest();
+                    self.say_standing(claimer);
+                    claimer.wait(Duration::ZERO).await?;
                     pause = ALIVE;
                 }
             }
@@ -530,14 +532,14 @@ impl Session {
     }
 
     /// Sends what was claimed, as far as the credit goes. False: the client is gone.
-    async fn send_claimed(&self, taker: &mut Taker, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
+    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
         let metrics = self.service.broker.metrics();
-        let returned = &self.returned[taker.access.place.index as usize];
+        let returned = &self.returned[claimer.access.place.index as usize];
         while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_over() {
             let Ok(room) = self.output.room().await else {
                 return Ok(false);
             };
-            let Some(taken) = taker.next(credit.messages, credit.bytes.min(room.bytes())).await? else {
+            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(room.bytes())).await? else {
                 break;
             };
             let delivery = match self.spec.headers_only {
@@ -546,26 +548,26 @@ impl Session {
             };
             let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
             let frame = response(Out::Batch(v1::ConsumeBatch {
-                batch: Some(frame_of(taker.access.place.index, delivery, bytes::Bytes::new())),
+                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
                 attempt: taken.attempt,
             }));
             let Ok(room) = self.output.fit(room, frame.encoded_len()).await else {
                 return Ok(false);
             };
             let sending = returned.sending.lock().await;
-            if taker.forget_if_overdue() {
+            if claimer.forget_if_overdue() {
                 break;
             }
             if self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
                 for (from, to) in ranges.into_iter().rev() {
-                    taker.put_back(from, to, taken.attempt);
+                    claimer.put_back(from, to, taken.attempt);
                 }
                 break;
             }
             credit.messages = credit.messages.saturating_sub(count);
             credit.bytes = credit.bytes.saturating_sub(size);
             self.credit.spend_bytes(size);
-            taker.sent(size);
+            claimer.sent(size);
             metrics.read(count, size);
             if self.spec.ack() == AckPolicy::All {
                 returned.sent.lock().add(&ranges);
@@ -576,19 +578,19 @@ impl Session {
             drop(sending);
             if self.spec.ack() == AckPolicy::None {
                 let delivered = ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]);
-                taker.acknowledge(delivered.collect()).await?;
+                claimer.acknowledge(delivered.collect()).await?;
             }
         }
-        taker.give_back().await?;
+        claimer.give_back().await?;
         Ok(true)
     }
 
     /// Returns what the client holds, if it has said that it is done. If the connection has broken, the client may still work on
     /// it, and acknowledge it in its next session. But an exclusive consumer goes to the next client at once.
-    async fn release(&self, end: &End, takers: Vec<Mutex<Taker>>) {
+    async fn release(&self, end: &End, claimers: Vec<Mutex<Claimer>>) {
         let returns = matches!(end, End::Closed) || self.spec.sharing() == ConsumerSharing::Exclusive;
-        let ended = takers.into_iter().map(Mutex::into_inner);
-        let ended = ended.map(async |mut taker: Taker| drop(taker.end(returns).await));
+        let ended = claimers.into_iter().map(Mutex::into_inner);
+        let ended = ended.map(async |mut claimer: Claimer| drop(claimer.end(returns).await));
         futures_util::future::join_all(ended).await;
     }
 }

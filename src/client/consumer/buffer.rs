@@ -27,20 +27,20 @@ struct State {
 }
 
 #[derive(Default)]
-pub(super) struct Shelf {
+pub(super) struct PrefetchBuffer {
     state: Mutex<State>,
     closed: Notify,
 }
 
-impl std::fmt::Debug for Shelf {
+impl std::fmt::Debug for PrefetchBuffer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shelf")
+        f.debug_struct("PrefetchBuffer")
             .field("waiting", &self.state.lock().waiting.len())
             .finish()
     }
 }
 
-impl Shelf {
+impl PrefetchBuffer {
     /// Adds messages. Returns them if nobody takes them any more.
     pub fn put(&self, messages: Vec<Delivered>) -> Vec<Delivered> {
         let mut state = self.state.lock();

@@ -54,7 +54,7 @@ pub(super) struct Taken {
 }
 
 /// The messages of one shard for one client.
-pub(super) struct Taker {
+pub(super) struct Claimer {
     broker: Arc<Broker>,
     pub access: ShardAccess,
     reader: ShardReader,
@@ -89,7 +89,7 @@ pub(super) struct Taker {
     pub unheard: u32,
 }
 
-impl Taker {
+impl Claimer {
     pub fn new(
         broker: &Arc<Broker>,
         access: ShardAccess,
@@ -137,8 +137,8 @@ impl Taker {
     }
 
     /// Reads ahead no more than one of so many.
-    pub fn among(mut self, takers: usize) -> Self {
-        self.reader = self.reader.among(takers);
+    pub fn among(mut self, claimers: usize) -> Self {
+        self.reader = self.reader.among(claimers);
         self
     }
 

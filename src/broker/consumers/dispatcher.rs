@@ -30,7 +30,7 @@ const OUTCOME: Duration = Duration::from_secs(2);
 const ENTRIES_IN_FLIGHT: usize = 3;
 /// Ranges of acks in one entry.
 const ENTRY_RANGES: usize = 100_000;
-/// A desk without calls ends after this time.
+/// A dispatcher without calls ends after this time.
 const IDLE: Duration = Duration::from_secs(10);
 /// A session that has not called for so long is gone: an exclusive consumer may go to another one.
 const GONE: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ const GONE: Duration = Duration::from_secs(10);
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
 /// How a call ends.
-pub(super) enum Answer {
+pub(super) enum CallOutcome {
     Consumed(pb::RelayConsumed),
     /// The shard does not have the consumer.
     NoConsumer,
@@ -52,10 +52,10 @@ pub(super) enum Answer {
 pub(super) struct Call {
     pub consume: pb::RelayConsume,
     pub until: Instant,
-    pub reply: oneshot::Sender<Answer>,
+    pub reply: oneshot::Sender<CallOutcome>,
 }
 
-pub(super) struct Desk {
+pub(super) struct Dispatcher {
     pub group: Group,
     pub shared: Arc<ShardHandle>,
     pub consumer: u64,
@@ -98,7 +98,7 @@ async fn first_of(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Appli
     (calls, outcome.map(|(_, _, applied)| applied))
 }
 
-impl Desk {
+impl Dispatcher {
     /// Serves calls until none come any more.
     pub async fn run(mut self) {
         let mut waiting: VecDeque<Call> = VecDeque::new();
@@ -110,10 +110,10 @@ impl Desk {
         let term = self.term();
         while let Some(()) = self.gather(&mut waiting, proposed.is_empty()).await {
             if !is_ready || !self.leads(term) || self.shared.target().is_some() || self.stop.is_cancelled() {
-                answer_all(waiting, || Answer::Elsewhere);
+                answer_all(waiting, || CallOutcome::Elsewhere);
                 self.calls.close();
                 while let Some(call) = self.calls.recv().await {
-                    let _ = call.reply.send(Answer::Elsewhere);
+                    let _ = call.reply.send(CallOutcome::Elsewhere);
                 }
                 let outcomes = async {
                     while !proposed.is_empty() {
@@ -123,11 +123,11 @@ impl Desk {
                 };
                 // Without a quorum, there are none for as long as that takes.
                 let _ = tokio::time::timeout(OUTCOME, outcomes).await;
-                answer_all(proposed.into_iter().flat_map(|one| one.calls), || Answer::Unknown);
+                answer_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
                 return;
             }
             let Some(status) = self.shared.consumer(self.consumer) else {
-                answer_all(std::mem::take(&mut waiting), || Answer::NoConsumer);
+                answer_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
                 if !proposed.is_empty() {
                     let (calls, outcome) = first_of(&mut proposed).await;
                     self.finish(calls, outcome, &mut waiting);
@@ -291,7 +291,7 @@ impl Desk {
                 Some(_) | None => u64::MAX,
             };
             if !has_acks && call.consume.claim.is_some() && claims == 0 && has_any && allowed > 0 {
-                let _ = call.reply.send(Answer::Consumed(self.figures(true)));
+                let _ = call.reply.send(CallOutcome::Consumed(self.figures(true)));
                 continue;
             }
             if call
@@ -299,7 +299,7 @@ impl Desk {
                 .claim
                 .is_some_and(|claim| claims > 0 && !has_acks && self.is_taken(&claim, status))
             {
-                let _ = call.reply.send(Answer::Consumed(self.figures(false)));
+                let _ = call.reply.send(CallOutcome::Consumed(self.figures(false)));
                 continue;
             }
             let has_some = allowed > 0 && (available > 0 || self.is_free(status));
@@ -388,7 +388,7 @@ impl Desk {
         let (over, left): (VecDeque<Call>, VecDeque<Call>) = waiting.drain(..).partition(is_over);
         *waiting = left;
         for call in over {
-            let _ = call.reply.send(Answer::Consumed(self.figures(false)));
+            let _ = call.reply.send(CallOutcome::Consumed(self.figures(false)));
         }
         if waiting.is_empty() {
             tokio::select! {
@@ -486,11 +486,11 @@ impl Desk {
         for claim in calls.iter().filter_map(|call| call.consume.claim) {
             self.claiming.remove(&claim.session);
         }
-        let answer: fn() -> Answer = match outcome {
+        let answer: fn() -> CallOutcome = match outcome {
             Ok(Applied::Command(GroupOutcome::Consumed(consumed))) => return self.answer(calls, consumed, waiting),
-            Ok(Applied::Command(GroupOutcome::NoConsumer)) => || Answer::NoConsumer,
-            Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || Answer::Elsewhere,
-            Ok(Applied::Done) | Err(_) => || Answer::Unknown,
+            Ok(Applied::Command(GroupOutcome::NoConsumer)) => || CallOutcome::NoConsumer,
+            Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || CallOutcome::Elsewhere,
+            Ok(Applied::Done) | Err(_) => || CallOutcome::Unknown,
         };
         answer_all(calls, answer);
     }
@@ -523,7 +523,10 @@ impl Desk {
         self.holder = holder;
         if let (Some(broker), Some(client)) = (self.broker.upgrade(), self.ranks.client(holder)) {
             let holder = (holder, client.to_owned());
-            broker.desks.known.note_holder(self.shared.shard, self.consumer, holder);
+            broker
+                .dispatchers
+                .known
+                .note_holder(self.shared.shard, self.consumer, holder);
         }
     }
 
@@ -532,7 +535,10 @@ impl Desk {
             && let Some(broker) = self.broker.upgrade()
         {
             broker.metrics().acknowledged(times);
-            broker.desks.known.note_times(self.shared.shard, self.consumer, times);
+            broker
+                .dispatchers
+                .known
+                .note_times(self.shared.shard, self.consumer, times);
         }
     }
 
@@ -564,12 +570,12 @@ impl Desk {
                 bytes: allowed.filter(|_| !claimed.is_empty()),
                 ..self.figures(!claimed.is_empty())
             };
-            let _ = call.reply.send(Answer::Consumed(answer));
+            let _ = call.reply.send(CallOutcome::Consumed(answer));
         }
     }
 }
 
-fn answer_all(calls: impl IntoIterator<Item = Call>, answer: impl Fn() -> Answer) {
+fn answer_all(calls: impl IntoIterator<Item = Call>, answer: impl Fn() -> CallOutcome) {
     for call in calls {
         let _ = call.reply.send(answer());
     }
