@@ -138,7 +138,7 @@ began=$(now_us)
 run pub PACKAGES --file "$dir/records" --record-separator "$records" 2>"$dir/pub.txt" || { cat "$dir/pub.txt" >&2; fail 'publishing failed'; }
 us=$(($(now_us) - began))
 sed 's/^/    /' "$dir/pub.txt" | tail -1
-good "published $(shown "$total") $what, each acknowledged after two of three nodes had it on disk: $(shown $((total * 1000000 / us))) a second, $((bytes / us)) MB/s, all told"
+good "published $(shown "$total") $what, each acknowledged after two of three nodes had it on disk: $(shown $((total * 1000000 / us))) a second, $((bytes / us)) MB/s, overall"
 began=$(now_us)
 run sub PACKAGES --from beginning --count "$total" --raw --delimiter "$separator" >"$dir/back" 2>"$dir/sub.txt" || { cat "$dir/sub.txt" >&2; fail 'reading failed'; }
 us=$(($(now_us) - began))

@@ -79,7 +79,7 @@ impl PublishLoad {
 /// What a turn gave: messages (or whatever is counted) a second, and what else there is to tell.
 pub struct Turn {
     pub rate: f64,
-    pub told: BTreeMap<String, String>,
+    pub details: BTreeMap<String, String>,
 }
 
 pub trait Publishes: Send + Sync {
@@ -88,17 +88,17 @@ pub trait Publishes: Send + Sync {
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>>;
 }
 
-/// Every contestant's rates, round by round, and what the last turn of each told.
+/// Every contestant's rates, round by round, and what the last turn of each reported.
 pub struct Outcome {
     pub rates: Vec<Vec<f64>>,
-    pub told: BTreeMap<String, String>,
+    pub details: BTreeMap<String, String>,
 }
 
 /// All contestants in turn, as many rounds as the lab says, each round beginning with another one.
 pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publishes]) -> Result<Outcome> {
     let mut outcome = Outcome {
         rates: vec![Vec::new(); contestants.len()],
-        told: BTreeMap::new(),
+        details: BTreeMap::new(),
     };
     for round in 0..lab.rounds {
         for place in 0..contestants.len() {
@@ -116,8 +116,8 @@ pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publis
                 number(turn.rate)
             );
             outcome.rates[which].push(turn.rate);
-            for (name, value) in turn.told {
-                outcome.told.insert(format!("{}.{name}", contestant.name()), value);
+            for (name, value) in turn.details {
+                outcome.details.insert(format!("{}.{name}", contestant.name()), value);
             }
         }
     }
@@ -125,10 +125,10 @@ pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publis
 }
 
 /// Processor time of a contestant's servers, per message, from the readings at both ends.
-pub fn tell_cpu(told: &mut BTreeMap<String, String>, readings: Vec<Result<Duration>>, messages: u64) {
+pub fn add_cpu(details: &mut BTreeMap<String, String>, readings: Vec<Result<Duration>>, messages: u64) {
     if let [Ok(before), Ok(after)] = readings.as_slice() {
         let micros = (*after - *before).as_secs_f64() * 1e6 / messages.max(1) as f64;
-        told.insert("server_cpu".to_owned(), format!("{micros:.2} µs per message"));
+        details.insert("server_cpu".to_owned(), format!("{micros:.2} µs per message"));
     }
 }
 

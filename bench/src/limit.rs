@@ -76,8 +76,8 @@ impl Publishes for Limit {
             });
             let mut turns: Vec<Turn> = futures_util::future::try_join_all(pairs).await?;
             let rate = turns.iter().map(|turn| turn.rate).sum::<f64>() / turns.len() as f64;
-            let told = turns.pop().context("a pair")?.told;
-            Ok(Turn { rate, told })
+            let details = turns.pop().context("a pair")?.details;
+            Ok(Turn { rate, details })
         })
     }
 }
@@ -125,24 +125,24 @@ fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
     let published =
         stored.load(Ordering::Relaxed) * shape.batch_messages * load.message_bytes as u64 * u64::from(load.replicas);
     let written = own_written_bytes()? - written_before;
-    let mut told = BTreeMap::new();
-    let mut tell = |name: &str, value: String| told.insert(name.to_owned(), value);
-    tell(
+    let mut details = BTreeMap::new();
+    let mut add_detail = |name: &str, value: String| details.insert(name.to_owned(), value);
+    add_detail(
         "batch",
         format!("{} bytes, {} messages", shape.batch_bytes, shape.batch_messages),
     );
-    tell("batches_in_sync", shape.group.to_string());
-    tell(
+    add_detail("batches_in_sync", shape.group.to_string());
+    add_detail(
         "sync",
         "of every write of the log, before its batches are put into the state".to_owned(),
     );
-    tell("indexes", "none".to_owned());
-    tell("measured_messages", messages.to_string());
-    tell(
+    add_detail("indexes", "none".to_owned());
+    add_detail("measured_messages", messages.to_string());
+    add_detail(
         "written_per_byte",
         format!("{:.2}", written as f64 / published.max(1) as f64),
     );
-    Ok(Turn { rate, told })
+    Ok(Turn { rate, details })
 }
 
 fn log_key(index: u64) -> [u8; 16] {
@@ -210,7 +210,7 @@ fn write_state(
         state.write_opt(write, &unlogged)?;
         stored.fetch_add(shape.group, Ordering::Relaxed);
         since_flush += shape.group * shape.batch_bytes as u64;
-        // Busy with the last flush: this one is told with the next write.
+        // Busy with the last flush: this one is reported with the next write.
         if since_flush >= STATE_WRITE_BUFFER_BYTES as u64 && to_purge.try_send(group.last).is_ok() {
             since_flush = 0;
         }

@@ -11,7 +11,7 @@ use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, Publishes, Turn, tell_cpu};
+use crate::contest::{Meter, PublishLoad, Publishes, Turn, add_cpu};
 use crate::lab::Lab;
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
@@ -401,11 +401,11 @@ impl Mainstem {
             meter.total()
         );
 
-        let mut told = BTreeMap::new();
-        let mut tell = |name: &str, value: String| told.insert(name.to_owned(), value);
-        tell("publishers", PUBLISHERS.to_string());
-        tell("batch", format!("{} KiB at most", load.batch_bytes >> 10));
-        tell(
+        let mut details = BTreeMap::new();
+        let mut add_detail = |name: &str, value: String| details.insert(name.to_owned(), value);
+        add_detail("publishers", PUBLISHERS.to_string());
+        add_detail("batch", format!("{} KiB at most", load.batch_bytes >> 10));
+        add_detail(
             "window",
             "the publisher's default: 64 MiB unacknowledged, and the server's".to_owned(),
         );
@@ -413,14 +413,14 @@ impl Mainstem {
             1 => "before each ack",
             _ => "on a quorum, before each ack",
         };
-        tell("sync", sync.to_owned());
-        tell("indexes", "all: subjects, message ids, time".to_owned());
+        add_detail("sync", sync.to_owned());
+        add_detail("indexes", "all: subjects, message ids, time".to_owned());
         if let Some((bytes, requests)) = server.per_sync().await {
             load.sync_bytes_seen(bytes as u64);
-            tell("per_sync", format!("{bytes:.0} bytes, {requests:.1} appends"));
+            add_detail("per_sync", format!("{bytes:.0} bytes, {requests:.1} appends"));
         }
-        tell_cpu(&mut told, cpu, messages);
-        Ok(Turn { rate, told })
+        add_cpu(&mut details, cpu, messages);
+        Ok(Turn { rate, details })
     }
 
     /// Messages to a new stream, one after the other: see [`one_at_a_time`].

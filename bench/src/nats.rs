@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, Publishes, Turn, tell_cpu};
+use crate::contest::{Meter, PublishLoad, Publishes, Turn, add_cpu};
 use crate::lab::Lab;
 use crate::nats_regions::placement;
 use crate::payload::{Payloads, Subjects};
@@ -433,9 +433,9 @@ impl Nats {
             "{stored} messages stored, {} acknowledged",
             meter.total()
         );
-        let mut told = BTreeMap::new();
-        told.insert("publishers".to_owned(), PUBLISHERS.to_string());
-        told.insert(
+        let mut details = BTreeMap::new();
+        details.insert("publishers".to_owned(), PUBLISHERS.to_string());
+        details.insert(
             "window".to_owned(),
             format!("{window} messages per publisher (best of {WINDOWS:?})"),
         );
@@ -444,9 +444,9 @@ impl Nats {
         } else {
             "its default: every 2 minutes"
         };
-        told.insert("sync".to_owned(), sync.to_owned());
-        tell_cpu(&mut told, cpu, messages);
-        Ok(Turn { rate, told })
+        details.insert("sync".to_owned(), sync.to_owned());
+        add_cpu(&mut details, cpu, messages);
+        Ok(Turn { rate, details })
     }
 
     /// Messages sent one after the other, each when the last was acknowledged: all times in microseconds.

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_child_that_ends_early_is_told() {
+    async fn a_child_that_ends_early_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.arg("-c").arg("echo why it died; exit 3");

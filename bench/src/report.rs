@@ -20,7 +20,7 @@ pub struct Row {
     pub against_value: Option<f64>,
     /// value / against_value.
     pub ratio: Option<f64>,
-    /// Such as "ratio >= 3". Absent: told, without a bar.
+    /// Such as "ratio >= 3". Absent: reported, without a bar.
     pub bar: Option<String>,
     pub stretch: Option<String>,
     /// Absent without a bar or without a value.

@@ -24,7 +24,7 @@ mod tests {
     struct Failed(&'static str, #[source] Option<Box<Failed>>);
 
     #[test]
-    fn nothing_is_told_twice() {
+    fn nothing_is_repeated() {
         let refused = Failed("refused", None);
         let connect = Failed("connect", Some(Box::new(refused)));
         let again = Failed("connect", Some(Box::new(connect)));

@@ -104,7 +104,7 @@ reasons! {
     NOT_READY: Unavailable, DidNotHappen, "the cluster's metadata is not ready on this node: retry";
     NOT_RETAINED: OutOfRange, CannotWork, "below the floor or at or above the tail; the text tells both";
     NOT_SETTLED: DeadlineExceeded, MayHaveHappened, "the change is committed, its effect is not yet everywhere: look again";
-    NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "the request names another cluster (`mainstem-cluster-id`), whose nodes told this address: use another one";
+    NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "this node does not belong to the cluster that the request names (`mainstem-cluster-id`): use another address";
     NO_MESSAGE: NotFound, CannotWork, "no such message is retained";
     NO_MESSAGES: InvalidArgument, CannotWork, "a publish without messages";
     NO_OPEN: InvalidArgument, CannotWork, "a session must begin with `open`";

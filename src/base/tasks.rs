@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vital_task_may_end_only_when_told_to() {
+    async fn a_vital_task_may_end_only_when_asked_to() {
         let tasks = Tasks::new("node");
         let token = tasks.token();
         tasks.spawn_vital("obedient", async move { token.cancelled().await });

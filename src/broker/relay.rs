@@ -338,7 +338,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
         }
-        // What has replaced a message that is told as deleted must be below the tail that is told.
+        // What has replaced a message that is reported as deleted must be below the tail that is reported.
         groups.directory().wait_for_apply(here.shared.shard);
         let (epochs, below) = here.shared.epochs();
         let (gathered, gathered_at) = here.shared.gathered_below();

@@ -255,7 +255,7 @@ fn print_outcome(status: &RemoteStatus, format: FormatArg) -> Result<(), Failure
     let text = match best(status) {
         Some(link) if link.state() == LinkState::Up => format!("up, {}", round_trip(link)),
         Some(link) => format!("{}: {}", state_name(link.state()), link.reason),
-        None => "no node has told yet".to_owned(),
+        None => "no node has reported yet".to_owned(),
     };
     output::line(format!("{}: {text}; it may do here: {}", remote.name, rights(&remote)))
 }

@@ -17,7 +17,7 @@ pub(super) fn reference(tree: &mut Command) -> String {
          | 5 | an expectation (`--expect-…`) did not hold |\n\
          | 6 | the server found damaged data |\n\
          | 10 | the cluster is not healthy (`mainstem cluster health`), or lacks what a drain needs (`mainstem node drain`) |\n\
-         | 130, 143 | SIGINT (Ctrl-C) or SIGTERM has stopped `mainstem pub`, which has told what is stored |\n\n\
+         | 130, 143 | SIGINT (Ctrl-C) or SIGTERM has stopped `mainstem pub`, which has reported what is stored |\n\n\
          Durations are written like `250ms`, `10m`, `1h30m`; sizes like `512`, `64KiB`, `1.5GiB`; counts like `1000`, `1,000`, `10k`, \
          `1M`. Times are written like `2026-01-31`, `2026-01-31T12:00:00Z`, `2026-01-31T17:30+05:30` (without an offset: UTC), \
          `@1769860800` (seconds since 1970), or `10m` for ten minutes ago by the server's clock.\n\n\

@@ -16,7 +16,7 @@ use crate::client::proto::{CreateMirrorRequest, GatheredSource, ListMirrorsRespo
 /// How often `failback` looks whether the mirror has caught up.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// `failback` tells this often how far it is.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// A mirror that is at most this far behind is handed the stream.
 const CAUGHT_UP_US: u64 = 1_000_000;
 
@@ -342,15 +342,15 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
 
 /// Waits until a mirror has everything but the last moment.
 async fn caught_up(client: &Client, stream: &str) -> Result<Mirror, Failure> {
-    let mut told = Instant::now();
+    let mut last_report = Instant::now();
     loop {
         let mirror = one(client, stream).await?;
         let is_late = |shard: &MirrorShard| shard.behind_us.is_none_or(|behind| behind > CAUGHT_UP_US);
         if mirror.role() != MirrorRole::Mirror || !mirror.shards.iter().any(is_late) {
             return Ok(mirror);
         }
-        if told.elapsed() >= TELL_EVERY {
-            told = Instant::now();
+        if last_report.elapsed() >= REPORT_EVERY {
+            last_report = Instant::now();
             let why = problem(&mirror);
             let why = if why.is_empty() {
                 String::new()

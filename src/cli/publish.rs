@@ -444,7 +444,7 @@ impl PubArgs {
                 (0, true) => "UTF-16BE",
                 _ => "UTF-16",
             };
-            let why = "the input is UTF-16, which has no lines that could be told by their bytes";
+            let why = "the input is UTF-16, which has no lines that could be split by their bytes";
             return Err(Failure::usage(why).hint(format!(
                 "convert it, as with `iconv -f {name} -t UTF-8`; --delimiter '' publishes it as one message, as it is"
             )));

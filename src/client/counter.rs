@@ -29,7 +29,7 @@ impl Client {
         };
         let answer = self.publish_response(request, Repeat::ById).await?;
         let total = answer.acks.first().and_then(|ack| ack.total);
-        total.ok_or_else(|| ClientError::bad_answer("the server has told no total".to_owned()))
+        total.ok_or_else(|| ClientError::bad_answer("the server has reported no total".to_owned()))
     }
 
     /// The total of a subject's counter; 0: nothing was ever added.

@@ -285,7 +285,7 @@ pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     }
 }
 
-/// What other clusters are told of a copy.
+/// The state of a copy, as it is announced to other clusters.
 pub fn told(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     let copy = copy.cloned().unwrap_or_default();
     CopyState {

@@ -16,7 +16,7 @@ use crate::broker::lookup::Consistency;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::machine::Epochs;
-use crate::machine::shard::PurgesTold;
+use crate::machine::shard::PurgesSent;
 use crate::model::{Sequence, StreamId};
 use crate::service::{Refusal, drained};
 use crate::wire::{internal as pb, v1};
@@ -43,17 +43,17 @@ struct Feed {
     first: Option<pb::FollowFrame>,
     /// The end of what the other side has.
     sent: Sequence,
-    /// The floor that it was told.
+    /// The floor that it was sent.
     floor: Sequence,
     removed: Option<Removed>,
     /// Which deletions were looked for: see `Positions::last_deletion`.
-    told: u64,
-    /// Deletions that are still to be told, from this batch on.
+    seen_deletion: u64,
+    /// Deletions that are still to be sent, from this batch on.
     deleted_from: Option<Sequence>,
-    /// More was deleted since these began to be told.
+    /// More was deleted since these began to be sent.
     deleted_more: bool,
     /// What the other side has heard of purged message ids. `None`: it stores none.
-    purges: Option<PurgesTold>,
+    purges: Option<PurgesSent>,
     /// Cancelled when the stream is removed, or set aside.
     removal: CancellationToken,
     draining: watch::Receiver<bool>,
@@ -82,12 +82,12 @@ pub(super) async fn follow(
         sent: from,
         floor: Sequence::FIRST,
         removed: None,
-        told: part.at.last_deletion,
+        seen_deletion: part.at.last_deletion,
         // Something of what the other side has may have been deleted while it did not listen.
         deleted_more: false,
         removal: stream.removal.clone(),
         deleted_from: (from > part.at.floor && part.at.last_deletion > 0).then_some(part.at.floor),
-        purges: (!is_over && !request.gathers).then(PurgesTold::default),
+        purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
         draining: gateway.draining.clone(),
         is_over,
@@ -112,7 +112,7 @@ pub(super) async fn follow(
 }
 
 impl Feed {
-    /// The next part, with what was removed before it was read, if the other side can be told by now.
+    /// The next part, with what was removed before it was read, if that can be sent by now.
     fn frame(&mut self, part: Part, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
         let Part { batches, epochs, at } = part;
         if self.removed.is_none() && (at.floor > self.floor || !deleted.is_empty()) {
@@ -129,12 +129,12 @@ impl Feed {
         if let Some(last) = batches.last() {
             self.sent = Sequence::new(last.base).plus(stored_count(last));
         }
-        let told = self.removed.take_if(|removed| removed.tail <= self.sent);
-        self.floor = told.as_ref().map_or(self.floor, |told| told.floor);
+        let removed = self.removed.take_if(|removed| removed.tail <= self.sent);
+        self.floor = removed.as_ref().map_or(self.floor, |removed| removed.floor);
         let (gathered, gathered_at) = self.parts.gathered();
         pb::FollowFrame {
             batches,
-            deleted: told.map(|told| told.deleted).unwrap_or_default(),
+            deleted: removed.map(|removed| removed.deleted).unwrap_or_default(),
             gathered: gathered.to_vec(),
             gathered_at: gathered_at.get(),
             epochs: epochs.stored().to_vec(),
@@ -151,8 +151,8 @@ impl Feed {
     /// A part of what was deleted since it was last looked for. Has to be read before the messages that it is sent with.
     async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let at = self.parts.positions();
-        if at.last_deletion > self.told {
-            self.told = at.last_deletion;
+        if at.last_deletion > self.seen_deletion {
+            self.seen_deletion = at.last_deletion;
             self.deleted_more = true;
         }
         if self.removed.is_some() {
@@ -173,10 +173,10 @@ impl Feed {
 
     /// Adds which message ids are remembered, if the other side needs to know.
     async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), Refusal> {
-        let Some(told) = &mut self.purges else { return Ok(()) };
-        if told.lacks(at.ids_purged, frame.batches.first()) {
+        let Some(purges) = &mut self.purges else { return Ok(()) };
+        if purges.lacks(at.ids_purged, frame.batches.first()) {
             let ids = self.broker.known_ids(&self.access).await?;
-            told.tell(&ids);
+            purges.note_sent(&ids);
             frame.ids = Some(ids);
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::wire::internal::MirroredBatch;
 
 /// Lists the streams through which a message has come, by their ids. A stream does not take its own messages back.
 const VIA: &str = "mainstem-via";
-/// The id by which the message was told from repetitions in the stream it comes from.
+/// The id by which the message was distinguished from repetitions in the stream it comes from.
 const MESSAGE_ID: &str = "mainstem-message-id";
 /// Bytes of a batch.
 const BATCH_BYTES: usize = 1 << 20;

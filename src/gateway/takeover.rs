@@ -193,9 +193,9 @@ impl Gateway {
         request: pb::CompareCopiesRequest,
     ) -> pb::CompareCopiesResponse {
         let mut copies = Vec::new();
-        let told = &request.copies[..request.copies.len().min(COPIES_MAX)];
-        self.hear_all(caller, told).await;
-        for theirs in told {
+        let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
+        self.hear_all(caller, announced).await;
+        for theirs in announced {
             let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {

@@ -58,7 +58,7 @@ struct Inner {
     started_us: u64,
     started_monotonic_us: u64,
     source: RwLock<Option<Arc<dyn StatusSource>>>,
-    /// As the metrics told them last.
+    /// As the metrics reported them last.
     copies: Mutex<Vec<CopyReport>>,
 }
 

@@ -446,7 +446,7 @@ fn meta_voters(nodes: usize) -> u32 {
 async fn healthy(members: &[Member], begun: Instant) -> Result<(), String> {
     let address = match members.first().and_then(|member| member.ports.as_ref()) {
         Some(ports) => ports.client,
-        None => return Err("no node has told where it listens".to_owned()),
+        None => return Err("no node has reported where it listens".to_owned()),
     };
     loop {
         let wrong = match look(address).await {

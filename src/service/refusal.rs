@@ -61,7 +61,7 @@ impl Refusal {
     /// The client got this address from another cluster.
     pub fn other_cluster(own: &str) -> Self {
         let message = format!(
-            "the address was told by another cluster; this is a node of cluster {own:?}. Nothing was done: use another address"
+            "the address was announced by another cluster; this is a node of cluster {own:?}. Nothing was done: use another address"
         );
         Self::new(reason::NOT_THIS_CLUSTER, message)
     }

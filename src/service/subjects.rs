@@ -31,7 +31,7 @@ impl Service {
             .iter()
             .map(|access| self.broker.subjects(access, &filters, &request.after, of_shard));
         let pages = try_join_all(pages).await?;
-        // Up to here, every shard has told all.
+        // Up to here, every shard has reported all.
         let mut upto = pages.iter().filter_map(|page| page.upto.clone()).min();
         let mut subjects: Vec<_> = pages.into_iter().flat_map(|page| page.subjects).collect();
         subjects.retain(|found| upto.as_ref().is_none_or(|upto| found.subject <= *upto));

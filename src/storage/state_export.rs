@@ -311,7 +311,7 @@ pub(super) fn check(
         let of_batches = matches!(key, Key::BatchFloor(_));
         let announced = shards.get(&of).map(|f| if of_batches { f.batches } else { f.ids });
         if take_u64(&mut payload).map(Sequence::new) != announced {
-            return refused(format!("a floor of {of} is not what was told before"));
+            return refused(format!("a floor of {of} is not what was announced before"));
         }
     }
     let right_family = (family == Family::Batches) == matches!(key, Key::Batch(..));

@@ -136,7 +136,7 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
     read_all(&here, false, MESSAGES + 10).await;
 }
 
-/// What a local read does not show is told by its size: a replica that was away has only begun to get the entries.
+/// What a local read does not show is reported by its size: a replica that was away has only begun to get the entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_read_tells_how_much_is_missing() {
     let (mut cluster, all) = forgetful().await;
@@ -148,14 +148,14 @@ async fn a_local_read_tells_how_much_is_missing() {
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
     let by = By::Sequence(proto::GetBySequence { shard: 0, sequence: 1 });
     let expected = (MESSAGES - 10) * SIZE as u64;
-    let mut told = 0;
+    let mut reported = 0;
     until("it tells what it lacks", async || {
         let fresh = here.get("s", by.clone()).await.unwrap().1.unwrap();
-        told = fresh.missing_bytes;
-        told > expected * 9 / 10
+        reported = fresh.missing_bytes;
+        reported > expected * 9 / 10
     })
     .await;
-    assert!(told < expected * 12 / 10, "{told} of {expected}");
+    assert!(reported < expected * 12 / 10, "{reported} of {expected}");
     until("it lacks nothing", async || {
         let fresh = here.get("s", by.clone()).await.unwrap().1.unwrap();
         (fresh.missing_bytes, fresh.tail) == (0, MESSAGES + 1)

@@ -276,13 +276,13 @@ async fn every_client_learns_every_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     for node in &cluster.nodes {
         let info = client(&[node.client_addr()]).server_info().await.unwrap();
-        let told: BTreeMap<_, _> = info
+        let advertised: BTreeMap<_, _> = info
             .nodes
             .iter()
             .map(|n| (n.name.clone(), n.client_address.clone()))
             .collect();
         let is = (1..).map(|i| format!("node-{i}")).zip(cluster.addresses()).collect();
-        assert_eq!(told, is);
+        assert_eq!(advertised, is);
         assert_eq!(info.cluster_version, CLUSTER_VERSION);
     }
     // Only what was given is used, if that is wanted.
@@ -371,7 +371,7 @@ async fn local_reads_need_nobody_and_tell_their_age() {
     assert!(error.is_unavailable(), "{error}");
     let local = alone.clone().with_consistency(Consistency::Local);
     let mut before = 0;
-    until("the silence of the others is told", async || {
+    until("the silence of the others is reported", async || {
         let (text, fresh) = get(&local, "s").await.unwrap();
         assert_eq!(text, "first");
         let ago = fresh.unwrap().heard_ago_us.expect("it has heard before");
@@ -396,18 +396,21 @@ async fn local_reads_need_nobody_and_tell_their_age() {
 
     // The same by the command line.
     let server = cluster[0].client_addr();
-    let (code, out, told) = run(&server, "stream get s 1 --consistency local --no-learn");
-    assert_eq!((code, out.trim_end()), (Some(0), "first"), "{told}");
-    assert!(told.contains("up to sequence 1, in touch with the leader"), "{told}");
-    let (code, out, told) = run(&server, "sub s --consistency local --no-learn");
+    let (code, out, stderr) = run(&server, "stream get s 1 --consistency local --no-learn");
+    assert_eq!((code, out.trim_end()), (Some(0), "first"), "{stderr}");
     assert!(
-        code == Some(0) && out.contains("first") && told.contains("in touch"),
-        "{out}{told}"
+        stderr.contains("up to sequence 1, in touch with the leader"),
+        "{stderr}"
     );
-    let (code, _, told) = run(&server, "stream view s --consistency local --no-learn");
-    assert!(code == Some(0) && told.contains("in touch"), "{told}");
-    let (code, _, told) = run(&server, "stream get s 1 --no-learn");
-    assert_eq!(code, Some(4), "{told}");
+    let (code, out, stderr) = run(&server, "sub s --consistency local --no-learn");
+    assert!(
+        code == Some(0) && out.contains("first") && stderr.contains("in touch"),
+        "{out}{stderr}"
+    );
+    let (code, _, stderr) = run(&server, "stream view s --consistency local --no-learn");
+    assert!(code == Some(0) && stderr.contains("in touch"), "{stderr}");
+    let (code, _, stderr) = run(&server, "stream get s 1 --no-learn");
+    assert_eq!(code, Some(4), "{stderr}");
     cluster[1].restart().await;
 }
 
@@ -476,12 +479,12 @@ async fn a_leader_that_slept_shows_nothing_old() {
         assert_eq!(last.await.unwrap().unwrap(), value, "last by subject");
         assert_eq!(by_sequence.await.unwrap().unwrap().sequence, round + 1);
         let page = page.await.unwrap().unwrap();
-        let told: Vec<_> = page
+        let payloads: Vec<_> = page
             .messages
             .iter()
             .map(|m| String::from_utf8_lossy(&m.payload).into_owned())
             .collect();
-        assert_eq!(told, [value.as_str()], "the last of a page");
+        assert_eq!(payloads, [value.as_str()], "the last of a page");
         assert_eq!(session.await.unwrap().unwrap(), value, "a session's end");
         until("it follows", async || {
             client(&cluster.addresses())

@@ -78,8 +78,11 @@ async fn a_wrong_clock_that_leads_ends_nothing_early() {
         };
         cluster[at].restart().await;
         until("the alarm", async || is_alarmed(&cluster[at]).await).await;
-        let told = cluster[at].monitor("/v1/status").await;
-        assert!(told.contains("2h") && told.contains("put its clock right"), "{told}");
+        let status = cluster[at].monitor("/v1/status").await;
+        assert!(
+            status.contains("2h") && status.contains("put its clock right"),
+            "{status}"
+        );
         assert!(cluster[at].has_logged(&["clock_off", "2h"]));
         lead(&mut cluster, at, &["s", "short"]).await;
         let api = cluster[at].api().await;

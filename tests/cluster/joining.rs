@@ -98,7 +98,7 @@ async fn three_nodes_form_a_cluster_and_hold_a_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_told() {
+async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     create(&cluster[0], "before", 3).await;
     // The founder leads the meta group until it goes.
@@ -324,7 +324,7 @@ async fn of_several_that_may_found_a_cluster_one_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_address_for_clients_is_told_from_one_for_peers() {
+async fn an_address_for_clients_is_distinguished_from_one_for_peers() {
     let cluster = Cluster::found(Options::plain()).await;
     let mut node = Node::new("misled", Options::plain().flag("--join", &cluster[0].client_addr()));
     node.set_peer_listen("127.0.0.1:0");

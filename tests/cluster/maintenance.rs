@@ -268,7 +268,7 @@ async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn settings_are_shown_changed_and_told() {
+async fn settings_are_shown_changed_and_announced() {
     let node = Node::start(Options::plain()).await;
     let server = node.client_addr();
     let here = client(vec![server.clone()]);
@@ -309,7 +309,7 @@ async fn settings_are_shown_changed_and_told() {
         moves_per_node_max: 4,
     };
     assert_eq!(here.cluster().await.unwrap().settings, Some(wanted));
-    let told = async {
+    let announced = async {
         loop {
             let event = events.next().await.unwrap().unwrap();
             if let Some(Kind::Settings(changed)) = event.kind {
@@ -317,7 +317,7 @@ async fn settings_are_shown_changed_and_told() {
             }
         }
     };
-    let (settings, text) = tokio::time::timeout(TIMEOUT, told).await.expect("it is told");
+    let (settings, text) = tokio::time::timeout(TIMEOUT, announced).await.expect("it is told");
     assert_eq!(settings, Some(wanted));
     assert!(
         text.contains("replace_after is 10m, was 5m") && text.contains("moves_per_node_max is 4, was 2"),

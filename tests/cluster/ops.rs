@@ -67,9 +67,9 @@ fn spec(name: &str, replicas: u32) -> StreamSpec {
     }
 }
 
-/// A replica that sleeps is told with what it lacks, in entries, bytes and time; health says so, and when it is over.
+/// A replica that sleeps is reported with what it lacks, in entries, bytes and time; health says so, and when it is over.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_lags_is_told_in_entries_bytes_and_time() {
+async fn what_lags_is_reported_in_entries_bytes_and_time() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, spec("s", 3)).await;
@@ -101,20 +101,24 @@ async fn what_lags_is_told_in_entries_bytes_and_time() {
             .find(|r| r.replica_id == sleeper.replica_id);
         found.unwrap().clone()
     };
-    let told = replica().await;
-    let (entries, bytes, us) = (told.lag_entries.unwrap(), told.lag_bytes.unwrap(), told.lag_us.unwrap());
-    let told_all = format!("{told:?}");
-    assert_eq!(told.state(), ReplicaState::Offline, "{told_all}");
+    let lagging = replica().await;
+    let (entries, bytes, us) = (
+        lagging.lag_entries.unwrap(),
+        lagging.lag_bytes.unwrap(),
+        lagging.lag_us.unwrap(),
+    );
+    let details = format!("{lagging:?}");
+    assert_eq!(lagging.state(), ReplicaState::Offline, "{details}");
     // A few may be on their way to it, taken by its kernel.
     let least = (messages - 64) as u64;
-    assert!(entries >= least && entries <= 2 * messages as u64, "{told_all}");
+    assert!(entries >= least && entries <= 2 * messages as u64, "{details}");
     assert!(
         bytes >= least * size as u64 && bytes <= 2 * (messages * size) as u64,
-        "{told_all}"
+        "{details}"
     );
-    assert!(us > 0 && told.last_ack_us.is_some(), "{told_all}");
+    assert!(us > 0 && lagging.last_ack_us.is_some(), "{details}");
     let later = replica().await;
-    assert!(later.lag_us.unwrap() > us, "time goes on: {told_all} {later:?}");
+    assert!(later.lag_us.unwrap() > us, "time goes on: {details} {later:?}");
 
     let out = run(&server, "cluster health");
     let said = String::from_utf8(out.stdout).unwrap();
@@ -162,7 +166,7 @@ async fn what_lags_is_told_in_entries_bytes_and_time() {
 
 /// One that counts as current may lack a little.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_little_lag_is_told_too() {
+async fn a_little_lag_is_reported_too() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     create(&client(&cluster.addresses()), spec("s", 3)).await;
     cluster.wait().settled().await;
@@ -181,11 +185,11 @@ async fn a_little_lag_is_told_too() {
             here.publish("s", vec![message], None).await.unwrap();
         }
     });
-    let told = format!("node-{} current, ", slow + 1);
+    let expected = format!("node-{} current, ", slow + 1);
     for line in ["cluster report", "stream report s", "stream info s"] {
         until(line, async || {
             let page = ok(&server, line);
-            page.contains(&told) && page.contains("behind")
+            page.contains(&expected) && page.contains("behind")
         })
         .await;
     }
@@ -253,11 +257,11 @@ async fn zones_and_tags_are_honoured() {
     }
     let all = client(&cluster.addresses());
     let nodes = all.nodes(false).await.unwrap();
-    let told: Vec<_> = nodes
+    let reported: Vec<_> = nodes
         .iter()
         .map(|n| (n.zone.as_str(), n.tags["disk"].as_str()))
         .collect();
-    assert_eq!(told, [("a", "ssd"), ("b", "ssd"), ("c", "hdd"), ("d", "ssd")]);
+    assert_eq!(reported, [("a", "ssd"), ("b", "ssd"), ("c", "hdd"), ("d", "ssd")]);
     let server = cluster.addresses().join(",");
     let nodes_of = async |stream: &str| {
         let report = all.cluster_report(Some(stream), Vec::new()).await.unwrap();
@@ -453,7 +457,7 @@ async fn nodes_show_each_other_certificates() {
     assert_eq!(here.nodes(false).await.unwrap().len(), 3, "none of them was let in");
 }
 
-/// What the next version waits for is told.
+/// What the next version waits for is reported.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_knows_more_waits_for_the_others() {
     let cluster = Cluster::found(Options::plain()).await;

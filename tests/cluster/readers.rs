@@ -34,14 +34,14 @@ async fn put(client: &Client, text: &str) {
 
 /// Reads on until it is caught up, and gives the tail.
 async fn caught_up(reader: &mut Reader) -> u64 {
-    let told = async {
+    let tail = async {
         loop {
             if let ReadEvent::CaughtUp { tails, .. } = reader.next_event().await.unwrap().unwrap() {
                 return tails[0].1;
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, told).await.expect("it is caught up")
+    tokio::time::timeout(TIMEOUT, tail).await.expect("it is caught up")
 }
 
 /// The nodes that have the stream's replicas.
@@ -84,7 +84,7 @@ async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
     })
     .await;
     put(&all, "2").await;
-    let told = async {
+    let tail = async {
         let mut is_read = false;
         loop {
             match session.next().await.unwrap() {
@@ -95,7 +95,7 @@ async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(TIMEOUT, told).await.expect("it is caught up"), 3);
+    assert_eq!(tokio::time::timeout(TIMEOUT, tail).await.expect("it is caught up"), 3);
 }
 
 /// What it is told of the tails would be old for as long as its node is cut off. A local reader wants just that.

@@ -71,9 +71,9 @@ impl Retained {
     }
 }
 
-/// What a reader was told, in order.
+/// What a reader received, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Told {
+pub enum Observed {
     Message {
         sequence: u64,
         subject: String,
@@ -86,11 +86,11 @@ pub enum Told {
 }
 
 /// Holds what a reader from the beginning was told against what there was: each message once and in order, none that was gone
-/// before the read began, and each gap told but for what was deleted by its subject or not asked for.
-pub fn check(shard: &Retained, filter: Option<&str>, told: &[Told]) {
+/// before the read began, and each gap reported but for what was deleted by its subject or not asked for.
+pub fn check(shard: &Retained, filter: Option<&str>, events: &[Observed]) {
     let mut next = 1;
     let message = |sequence: u64| &shard.messages[sequence as usize - 1];
-    let step_over = |range: Range<u64>, before: &Told| {
+    let step_over = |range: Range<u64>, before: &Observed| {
         for sequence in range {
             let message = message(sequence);
             let is_wanted = filter.is_none_or(|filter| filter == message.subject);
@@ -101,9 +101,9 @@ pub fn check(shard: &Retained, filter: Option<&str>, told: &[Told]) {
             );
         }
     };
-    for event in told {
+    for event in events {
         match event {
-            Told::Message {
+            Observed::Message {
                 sequence,
                 subject,
                 since,
@@ -122,7 +122,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, told: &[Told]) {
                 );
                 next = sequence + 1;
             }
-            Told::Truncated(range) => {
+            Observed::Truncated(range) => {
                 assert!(
                     next <= range.start && range.start < range.end,
                     "{event:?} came at {next}"
@@ -133,7 +133,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, told: &[Told]) {
                 }
                 next = range.end;
             }
-            Told::Tail(tail) => {
+            Observed::Tail(tail) => {
                 // One that is behind what the reader was told already says nothing new.
                 step_over(next..*tail, event);
                 next = next.max(*tail);

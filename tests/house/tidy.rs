@@ -210,7 +210,7 @@ fn layers_only_look_down() {
 }
 
 #[test]
-fn every_module_has_its_layer_and_is_told_of_in_lib_rs() {
+fn every_module_has_its_layer_and_is_listed_in_lib_rs() {
     let lib = std::fs::read_to_string(root().join("src/lib.rs")).unwrap();
     let declared: BTreeSet<&str> = lib
         .lines()
@@ -218,8 +218,8 @@ fn every_module_has_its_layer_and_is_told_of_in_lib_rs() {
         .chain(["client", "model"])
         .collect();
     assert_eq!(declared, modules());
-    let untold: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
-    assert!(untold.is_empty(), "not in the table of src/lib.rs: {untold:?}");
+    let unlisted: Vec<_> = declared.iter().filter(|m| !lib.contains(&format!("[`{m}`]"))).collect();
+    assert!(unlisted.is_empty(), "not in the table of src/lib.rs: {unlisted:?}");
 }
 
 #[test]

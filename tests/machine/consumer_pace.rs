@@ -50,7 +50,7 @@ fn new_messages_are_claimed_as_far_as_the_pace_allows() {
 }
 
 #[test]
-fn the_time_until_an_ack_is_told() {
+fn the_time_until_an_ack_is_reported() {
     for ack in [AckPolicy::Explicit, AckPolicy::None] {
         let mut replica = Replica::keeping(RetentionPolicy::Limits);
         replica.set(1, 1, 1, spec(ack));

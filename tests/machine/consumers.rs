@@ -16,7 +16,7 @@ pub const WAIT: u64 = 100;
 
 /// What the model knows of a message that was claimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum MessageState {
     Held { session: u64, due: u64, attempt: u32 },
     Waiting { from: u64, attempt: u32 },
     Dead,
@@ -45,55 +45,61 @@ struct Model {
     max_deliver: u32,
     max_pending: u64,
     next: u64,
-    told: BTreeMap<u64, Told>,
+    states: BTreeMap<u64, MessageState>,
     numbers: BTreeMap<u64, u64>,
 }
 
 impl Model {
-    fn failed(&self, attempt: u32, from: u64) -> Told {
+    fn failed(&self, attempt: u32, from: u64) -> MessageState {
         match self.max_deliver > 0 && attempt >= self.max_deliver {
-            true => Told::Dead,
-            false => Told::Waiting { from, attempt },
+            true => MessageState::Dead,
+            false => MessageState::Waiting { from, attempt },
         }
     }
 
     fn pass_time(&mut self, now: u64) {
         for sequence in 1..self.next {
-            if let Some(Told::Held { due, attempt, .. }) = self.told.get(&sequence).copied()
+            if let Some(MessageState::Held { due, attempt, .. }) = self.states.get(&sequence).copied()
                 && due <= now
             {
-                let told = self.failed(attempt, 0);
-                self.told.insert(sequence, told);
+                let state = self.failed(attempt, 0);
+                self.states.insert(sequence, state);
             }
         }
     }
 
     /// Messages that are with clients, or wait for one.
     fn pending(&self) -> u64 {
-        let is_pending = |told: &&Told| matches!(told, Told::Held { .. } | Told::Waiting { .. });
-        self.told.values().filter(is_pending).count() as u64
+        let is_pending =
+            |state: &&MessageState| matches!(state, MessageState::Held { .. } | MessageState::Waiting { .. });
+        self.states.values().filter(is_pending).count() as u64
     }
 
     /// Whether messages may be delivered that never were.
     fn has_room(&self) -> bool {
-        let was_delivered = |told: &&Told| matches!(told, Told::Held { .. } | Told::Waiting { attempt: 1.., .. });
-        (self.told.values().filter(was_delivered).count() as u64) < self.max_pending
+        let was_delivered = |state: &&MessageState| {
+            matches!(
+                state,
+                MessageState::Held { .. } | MessageState::Waiting { attempt: 1.., .. }
+            )
+        };
+        (self.states.values().filter(was_delivered).count() as u64) < self.max_pending
     }
 
     fn settle(&mut self, kind: SettledKind, range: std::ops::Range<u64>, now: u64) {
         for sequence in range {
-            let Some(told) = self.told.get(&sequence).copied() else {
+            let Some(state) = self.states.get(&sequence).copied() else {
                 continue;
             };
-            let new = match (kind, told) {
-                (SettledKind::Done, _) => Told::Done,
-                (_, Told::Done) => Told::Done,
-                (SettledKind::Returned, Told::Held { attempt, .. }) => self.failed(attempt, now),
-                (SettledKind::Dead, _) => Told::Dead,
-                (SettledKind::Revived, Told::Dead) => Told::Waiting { from: 0, attempt: 0 },
+            let new = match (kind, state) {
+                (SettledKind::Done, _) => MessageState::Done,
+                (_, MessageState::Done) => MessageState::Done,
+                (SettledKind::Returned, MessageState::Held { attempt, .. }) => self.failed(attempt, now),
+                (SettledKind::Dead, _) => MessageState::Dead,
+                (SettledKind::Revived, MessageState::Dead) => MessageState::Waiting { from: 0, attempt: 0 },
                 (_, other) => other,
             };
-            self.told.insert(sequence, new);
+            self.states.insert(sequence, new);
         }
     }
 
@@ -104,13 +110,13 @@ impl Model {
         for run in claims {
             for sequence in run.first.get()..run.first.get() + run.count {
                 count += 1;
-                let attempt = match self.told.get(&sequence) {
+                let attempt = match self.states.get(&sequence) {
                     None => {
                         assert_eq!(sequence, self.next, "new messages come in order");
                         self.next += 1;
                         1
                     }
-                    Some(Told::Waiting { from, attempt }) => {
+                    Some(MessageState::Waiting { from, attempt }) => {
                         assert!(*from <= now, "it was to wait");
                         attempt + 1
                     }
@@ -118,14 +124,14 @@ impl Model {
                 };
                 assert_eq!(run.attempt, attempt, "attempts count once");
                 let due = now + WAIT;
-                self.told.insert(sequence, Told::Held { session, due, attempt });
+                self.states
+                    .insert(sequence, MessageState::Held { session, due, attempt });
             }
         }
         assert!(count <= max && self.next <= tail);
         let has_room = had_room && self.has_room();
-        let is_waiting =
-            |told: &Told| matches!(told, Told::Waiting { from, attempt } if *from <= now && (*attempt > 0 || has_room));
-        let is_more = self.told.values().any(is_waiting) || (self.next < tail && has_room);
+        let is_waiting = |state: &MessageState| matches!(state, MessageState::Waiting { from, attempt } if *from <= now && (*attempt > 0 || has_room));
+        let is_more = self.states.values().any(is_waiting) || (self.next < tail && has_room);
         assert!(count == max || !is_more, "a client that takes {max} got {count}");
     }
 }
@@ -148,7 +154,7 @@ fn play(seed: u64, retention: RetentionPolicy) {
             max_deliver,
             max_pending: u64::from(max_pending),
             next: 1,
-            told: BTreeMap::new(),
+            states: BTreeMap::new(),
             numbers: BTreeMap::new(),
         });
     }
@@ -219,9 +225,9 @@ fn check_retained(replica: &Replica, models: &[Model], retention: RetentionPolic
     let tail = replica.shard().tail().get();
     let is_done = |sequence: &u64| match retention {
         RetentionPolicy::Unspecified | RetentionPolicy::Limits => false,
-        RetentionPolicy::WorkQueue | RetentionPolicy::Interest => {
-            models.iter().all(|model| model.told.get(sequence) == Some(&Told::Done))
-        }
+        RetentionPolicy::WorkQueue | RetentionPolicy::Interest => models
+            .iter()
+            .all(|model| model.states.get(sequence) == Some(&MessageState::Done)),
     };
     let expected: Vec<u64> = (1..tail).filter(|sequence| !is_done(sequence)).collect();
     let retained = replica.store.retained(replica.shard().floor());

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem::machine::shard::PurgesTold;
+use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, MirrorRefusal};
 use mainstem::model::{Sequence, Term, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
@@ -79,7 +79,7 @@ struct Pair {
     time: u64,
     /// By producer: its last number.
     numbers: [u64; 4],
-    told: PurgesTold,
+    purges_sent: PurgesSent,
     /// The messages that the mirror has got, deleted or not.
     sent: BTreeSet<u64>,
 }
@@ -141,7 +141,7 @@ impl Pair {
             }
             Step::Follow { batches } => self.follow(*batches, false),
             Step::Deleted => self.follow(0, true),
-            Step::Reconnect => self.told = PurgesTold::default(),
+            Step::Reconnect => self.purges_sent = PurgesSent::default(),
         }
     }
 
@@ -152,7 +152,7 @@ impl Pair {
         }
         // Only what comes with the last batches may say that nothing is left.
         part.is_empty &= part.batches.is_empty();
-        self.origin.add_ids(&mut part, &mut self.told);
+        self.origin.add_ids(&mut part, &mut self.purges_sent);
         for batch in &part.batches {
             self.sent
                 .extend(batch.base..batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64);
@@ -232,7 +232,7 @@ proptest! {
             mirror: Copy::new(config(true, max_messages)),
             time: 1_000,
             numbers: [0; 4],
-            told: PurgesTold::default(),
+            purges_sent: PurgesSent::default(),
             sent: BTreeSet::new(),
         };
         steps.iter().for_each(|step| pair.step(step));
@@ -363,13 +363,13 @@ fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
 fn removed(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy)) -> [Copy; 2] {
     let mut origin = Copy::new(config(false));
     let mut mirrors = [Copy::new(config(true)), Copy::new(config(true))];
-    let mut told = [PurgesTold::default(), PurgesTold::default()];
+    let mut purges_sent = [PurgesSent::default(), PurgesSent::default()];
     let ids = ["one", "two", "three", "four"].map(|id| Some(id.to_owned()));
     origin.publish(10, vec![item(&ids, None)]);
     let mut follow = |at: usize, origin: &Copy| {
         let mut part = origin.part(mirrors[at].machine.tail(), usize::MAX);
         part.deleted = origin.deleted();
-        origin.add_ids(&mut part, &mut told[at]);
+        origin.add_ids(&mut part, &mut purges_sent[at]);
         assert!(matches!(
             mirrors[at].mirror(&part),
             MirrorOutcome::Stored { more: false, .. }

@@ -234,7 +234,7 @@ fn a_move_that_was_given_up_is_none() {
         first_of(apply(&mut again, &store, publish(300, 1, 3, None)).unwrap()),
         (tail.plus(1), false)
     );
-    // The next move goes its way; what is told of the one before does not open it again.
+    // The next move goes its way; what is reported of the one before does not open it again.
     let (tail, digest, existed) = sealed(apply(&mut again, &store, seal(TO, 6)).unwrap());
     assert_eq!((tail, existed), (Sequence::new(4), false));
     assert_eq!(
@@ -470,7 +470,7 @@ fn a_shard_may_come_to_a_group_of_a_lower_term() {
     at(&mut to, 2, adopt(GROUP, 5, tail, digest));
     let (second, again) = first_of(at(&mut to, 2, publish(200, 1, 2, None)));
     assert!(second > first && !again);
-    // The answers are told again as they were, also from what was written.
+    // The answers are reported again as they were, also from what was written.
     assert_eq!(first_of(at(&mut to, 2, publish(300, 1, 1, None))), (first, true));
     let found = store.shard_state(SHARD).unwrap().unwrap();
     let producers = found.producers.iter().map(|(id, record)| (*id, record.as_ref()));
@@ -559,7 +559,7 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
     catalog.done(abort(second.move_id));
     assert_eq!(moving(&catalog), None);
     assert_eq!(catalog.group(from).shards, 1);
-    // Once its seal is told there is no way back.
+    // Once its seal is reported there is no way back.
     catalog.done(plan());
     let third = moving(&catalog).unwrap();
     catalog.form(third.to_group);

@@ -168,7 +168,7 @@ struct Story {
     programs: Vec<Program>,
     under_way: VecDeque<Sent>,
     tokens: u64,
-    /// Told that their number was used for another.
+    /// Refused because their number was used for another.
     never: HashSet<u64>,
 }
 
@@ -294,7 +294,7 @@ fn the_stories_find_acks_for_other_bytes() {
     }
 }
 
-fn told(outcome: &ItemOutcome) -> String {
+fn describe(outcome: &ItemOutcome) -> String {
     match outcome {
         ItemOutcome::Stored(stored) => format!("{} {}", stored.first, stored.whole_duplicate),
         ItemOutcome::AllDuplicates(_) => "duplicates".into(),
@@ -318,7 +318,7 @@ fn a_number_is_for_one_batch() {
         };
         encode(&[record], Codec::None)
     };
-    let ask = |shard: &mut Shard, number, batch: Bytes| told(&shard.publish(vec![item(1, 1, number, batch)])[0]);
+    let ask = |shard: &mut Shard, number, batch: Bytes| describe(&shard.publish(vec![item(1, 1, number, batch)])[0]);
     assert_eq!(ask(&mut shard, 1, batch(1)), "1 false");
     assert_eq!(ask(&mut shard, 2, large(1)), "MESSAGE_TOO_LARGE");
     for round in 0..3 {
@@ -342,7 +342,7 @@ fn an_empty_batch_stands_for_what_was_sent() {
         digest: Some(batch_digest(&batch(token))),
         ..item(1, 1, number, Bytes::new())
     };
-    let mut ask = |item| told(&shard.publish(vec![item])[0]);
+    let mut ask = |item| describe(&shard.publish(vec![item])[0]);
     assert_eq!(ask(item(1, 1, 1, batch(1))), "1 false");
     assert_eq!(ask(void(1, 1)), "1 true");
     assert_eq!(ask(void(1, 2)), "PRODUCER_SEQUENCE_REUSED");
@@ -356,7 +356,7 @@ fn an_empty_batch_stands_for_what_was_sent() {
 fn what_level_1_has_stored_is_answered_as_before() {
     let mut shard = Shard::new(1, Limits::default());
     let ask = |shard: &mut Shard, number, token| {
-        let outcome = told(&shard.publish(vec![item(1, 1, number, batch(token))])[0]);
+        let outcome = describe(&shard.publish(vec![item(1, 1, number, batch(token))])[0]);
         shard.restart();
         outcome
     };

@@ -31,7 +31,7 @@ impl Voters {
     }
 
     /// What the leader tells with a removal now.
-    fn told(&self) -> pb::MetaVoters {
+    fn to_pb(&self) -> pb::MetaVoters {
         let sets = self.sets.iter().map(|set| pb::VoterSet {
             replicas: set.iter().copied().collect(),
         });
@@ -81,9 +81,9 @@ fn remove(node_id: u64, meta_voters: Option<pb::MetaVoters>) -> Op {
 #[test]
 fn of_four_voters_two_do_not_go_at_once() {
     let mut voters = Voters::new(4, 4);
-    let first = remove(4, Some(voters.told()));
+    let first = remove(4, Some(voters.to_pb()));
     voters.catalog.done(first);
-    let second = remove(3, Some(voters.told()));
+    let second = remove(3, Some(voters.to_pb()));
     let broken = MetaRefusal::WouldBreakQuorum {
         what: "the meta group".into(),
         live: 2,
@@ -91,10 +91,10 @@ fn of_four_voters_two_do_not_go_at_once() {
     };
     assert_eq!(voters.catalog.refused(second), broken);
     voters.step();
-    let joint = remove(3, Some(voters.told()));
+    let joint = remove(3, Some(voters.to_pb()));
     assert_eq!(voters.catalog.refused(joint), broken, "the former set votes as well");
     voters.step();
-    let after = remove(3, Some(voters.told()));
+    let after = remove(3, Some(voters.to_pb()));
     voters.catalog.done(after);
     assert_eq!(voters.lost(), None);
 }
@@ -108,14 +108,14 @@ fn the_only_voter_stays_until_another_one_votes() {
         base_epoch: meta(&voters.catalog).epoch,
         voters: vec![successor],
     }));
-    let early = remove(1, Some(voters.told()));
+    let early = remove(1, Some(voters.to_pb()));
     assert!(matches!(
         voters.catalog.refused(early),
         MetaRefusal::WouldBreakQuorum { live: 0, needed: 1, .. }
     ));
     voters.step();
     voters.step();
-    let after = remove(1, Some(voters.told()));
+    let after = remove(1, Some(voters.to_pb()));
     voters.catalog.done(after);
     assert_eq!(voters.lost(), None);
 }
@@ -124,7 +124,7 @@ fn the_only_voter_stays_until_another_one_votes() {
 #[test]
 fn voters_that_were_read_too_early_do_not_count() {
     let mut voters = Voters::new(5, 5);
-    let early = voters.told();
+    let early = voters.to_pb();
     voters.catalog.done(remove(5, Some(early.clone())));
     let refusal = voters.catalog.refused(remove(4, Some(early)));
     assert!(matches!(refusal, MetaRefusal::StaleEpoch { .. }), "{refusal}");
@@ -150,10 +150,10 @@ fn live(seed: u64, tells: bool) -> Result<(), String> {
     for _ in 0..40 {
         let present: Vec<u64> = voters.catalog.machine.present_nodes().map(|n| n.node_id).collect();
         let one = present[chance(present.len() as u64) as usize];
-        let told = tells.then(|| voters.told());
+        let reported = tells.then(|| voters.to_pb());
         let op = match chance(12) {
             0..=2 => {
-                waiting.push(remove(one, told));
+                waiting.push(remove(one, reported));
                 continue;
             }
             3..=5 if !waiting.is_empty() => waiting.remove(chance(waiting.len() as u64) as usize),
@@ -164,7 +164,7 @@ fn live(seed: u64, tells: bool) -> Result<(), String> {
             7 => Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
                 node_id: one,
                 replica_id: voters.catalog.node(one).meta_replica_id,
-                meta_voters: told,
+                meta_voters: reported,
                 ..pb::ReplaceMetaReplica::default()
             }),
             8 => {

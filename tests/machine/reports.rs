@@ -61,12 +61,12 @@ fn a_hundred_thousand_shards_are_looked_through_once() {
         let picture = Picture::of(&gathered);
         for shard in 0..100_000 {
             let group = shard % groups;
-            let told = picture.shard(GroupId::new(group), shard).unwrap();
-            assert_eq!(told.tail, shard + group % 3, "as its leader has it");
+            let reported = picture.shard(GroupId::new(group), shard).unwrap();
+            assert_eq!(reported.tail, shard + group % 3, "as its leader has it");
         }
         for record in &records {
-            let told = picture.group(record, &|node| node.to_string(), &|_| None);
-            assert_eq!(told.leader_node, Some(record.group_id % 3));
+            let reported = picture.group(record, &|node| node.to_string(), &|_| None);
+            assert_eq!(reported.leader_node, Some(record.group_id % 3));
         }
         println!("{groups} groups: {:?}", begun.elapsed());
         assert!(begun.elapsed().as_secs() < 5);

@@ -310,7 +310,7 @@ impl Trio {
                 let outcome = self.all(|m, v, s| m.apply_update(v, s, level, revision, config.clone()).unwrap())?;
                 prop_assert_eq!(outcome, UpdateOutcome::Applied);
                 self.naive.update(config.clone());
-                // Told again, by a leader that does not know: nothing.
+                // Sent again, by a leader that does not know: nothing.
                 let late = pb::ShardConfig::default();
                 let outcome = self.all(|m, v, s| m.apply_update(v, s, level, revision, late.clone()).unwrap())?;
                 prop_assert_eq!(outcome, UpdateOutcome::Stale);

@@ -58,7 +58,7 @@ async fn undelete(api: &Api, request_id: &str) -> Result<v1::Stream, Failure> {
         .unwrap())
 }
 
-fn told(stream: &v1::Stream) -> (u64, String) {
+fn revision_and_description(stream: &v1::Stream) -> (u64, String) {
     (stream.revision, stream.spec.clone().unwrap().description)
 }
 
@@ -70,7 +70,7 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     let mut api = node.api().await;
     api.create_simple("s", 1).await;
     let first = update(&api, "one", Some(1), "r1").await.unwrap();
-    assert_eq!(told(&first), (2, "one".into()));
+    assert_eq!(revision_and_description(&first), (2, "one".into()));
     // Another request with the same expectation is refused …
     let e = update(&api, "two", Some(1), "r2").await.unwrap_err();
     assert_eq!(
@@ -79,24 +79,24 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     );
     // … the repeated one is answered as before; also after a restart, and when others have changed the stream since.
     assert_eq!(
-        told(&update(&api, "one", Some(1), "r1").await.unwrap()),
+        revision_and_description(&update(&api, "one", Some(1), "r1").await.unwrap()),
         (2, "one".into())
     );
     node.kill9().await;
     node.restart().await;
     api = node.api().await;
     assert_eq!(
-        told(&update(&api, "one", Some(1), "r1").await.unwrap()),
+        revision_and_description(&update(&api, "one", Some(1), "r1").await.unwrap()),
         (2, "one".into())
     );
     let later = update(&api, "three", Some(2), "r3").await.unwrap();
-    assert_eq!(told(&later), (3, "three".into()));
+    assert_eq!(revision_and_description(&later), (3, "three".into()));
     assert_eq!(
-        told(&update(&api, "one", Some(1), "r1").await.unwrap()),
+        revision_and_description(&update(&api, "one", Some(1), "r1").await.unwrap()),
         (2, "one".into())
     );
     assert_eq!(
-        told(&api.stream("s").await.unwrap()),
+        revision_and_description(&api.stream("s").await.unwrap()),
         (3, "three".into()),
         "nothing was done again"
     );
@@ -112,7 +112,7 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     assert_eq!(
         delete(&api, 3_600_000_000, Some(3), "d1").await.unwrap().revision,
         4,
-        "told as it was; it is not removed a second time"
+        "reported as it was; it is not removed a second time"
     );
     assert_eq!(api.stream("s").await.unwrap().state(), v1::StreamState::Active);
 
@@ -133,7 +133,7 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     })
     .await;
     assert_eq!(
-        told(&update(&api, "one", Some(1), "r1").await.unwrap()),
+        revision_and_description(&update(&api, "one", Some(1), "r1").await.unwrap()),
         (2, "one".into())
     );
     assert_eq!(undelete(&api, "u1").await.unwrap().revision, 5);

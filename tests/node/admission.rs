@@ -1,4 +1,4 @@
-//! What a server takes in hand, and what it refuses: all of a publish or nothing of it, and no more memory than told.
+//! What a server takes in hand, and what it refuses: all of a publish or nothing of it, and no more memory than configured.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

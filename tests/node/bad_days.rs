@@ -24,7 +24,7 @@ fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
     }
 }
 
-/// The n-th payload of a stream: told by its number alone.
+/// The n-th payload of a stream: determined by its number alone.
 fn payload(n: u64, size: usize) -> Vec<u8> {
     let mut state = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut out = n.to_le_bytes().to_vec();
@@ -117,9 +117,9 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
             }
             assert!(n < 5_000, "the disk should be full by now: {}", node.faults("stats"));
         };
-        let told = (refusal.code, refusal.reason.as_str(), refusal.retry.as_str());
+        let reported = (refusal.code, refusal.reason.as_str(), refusal.retry.as_str());
         assert_eq!(
-            told,
+            reported,
             (Code::ResourceExhausted, "DISK_LOW", "did_not_happen"),
             "{refusal:?}"
         );
@@ -161,7 +161,7 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
     publish(&api, n + 1, SIZE).await.unwrap();
 }
 
-/// A write that fails although free space was told stops the node; nothing that was acknowledged is lost.
+/// A write that fails although free space was reported stops the node; nothing that was acknowledged is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_sync_stops_the_node_and_loses_nothing() {
     for (what, fault) in [
@@ -337,7 +337,7 @@ fn damage(file: &Path, how: Damage) {
     }
 }
 
-/// Nobody else has what a lone node has: what is damaged is told as that, and nothing new is taken.
+/// Nobody else has what a lone node has: what is damaged is reported as that, and nothing new is taken.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_withholds_what_is_damaged() {
     const SIZE: usize = 20_000;
@@ -359,8 +359,8 @@ async fn a_node_alone_withholds_what_is_damaged() {
         match api.get("s", 0, n).await {
             Ok(m) => assert!(m.message.unwrap().payload == payload(n, SIZE), "{n} was changed"),
             Err(failure) => {
-                let told = (failure.code, failure.reason.as_str(), failure.retry.as_str());
-                assert_eq!(told, (Code::DataLoss, "DAMAGED", "cannot_work"), "{failure:?}");
+                let reported = (failure.code, failure.reason.as_str(), failure.retry.as_str());
+                assert_eq!(reported, (Code::DataLoss, "DAMAGED", "cannot_work"), "{failure:?}");
                 refused += 1;
             }
         }
@@ -791,7 +791,7 @@ async fn sigterm_under_load_says_go_away_and_keeps_everything() {
     let running = load.start(&node.client_addr());
     history.wait_acked(300).await;
     node.term();
-    let told = async {
+    let going_away = async {
         loop {
             match follower.next().await {
                 Ok(Some(Event::GoAway(away))) => return away,
@@ -800,7 +800,7 @@ async fn sigterm_under_load_says_go_away_and_keeps_everything() {
             }
         }
     };
-    let away = tokio::time::timeout(harness::TIMEOUT, told)
+    let away = tokio::time::timeout(harness::TIMEOUT, going_away)
         .await
         .expect("a reader is told");
     assert!(!away.cursor.is_empty(), "and where to go on: {away:?}");

@@ -82,23 +82,23 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
     );
     for count in [0, 4, 6, 100_001, u32::MAX] {
         add(
-            &format!("5 records, told as {count}"),
+            &format!("5 records, declared as {count}"),
             batch::seal(0, count, &plain, len, 0),
         );
     }
-    for told in [0, len - 1, len + 1, u32::MAX] {
+    for declared in [0, len - 1, len + 1, u32::MAX] {
         add(
-            &format!("a body of {len} bytes, told as {told}"),
-            batch::seal(0, 5, &plain, told, 0),
+            &format!("a body of {len} bytes, declared as {declared}"),
+            batch::seal(0, 5, &plain, declared, 0),
         );
     }
     let lz4 = lz4_flex::block::compress(&plain);
     let zstd = zstd::bulk::compress(&plain, 1).unwrap();
     for (codec, name, body) in [(1, "lz4", &lz4), (2, "zstd", &zstd)] {
-        for told in [0, len - 1, len + 1, 17 << 20, u32::MAX] {
+        for declared in [0, len - 1, len + 1, 17 << 20, u32::MAX] {
             add(
-                &format!("{name}: {len} bytes, told as {told}"),
-                batch::seal(codec, 5, body, told, 0),
+                &format!("{name}: {len} bytes, declared as {declared}"),
+                batch::seal(codec, 5, body, declared, 0),
             );
         }
         add(
@@ -186,13 +186,13 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
         c
     });
     // A record's own length may lie too.
-    for told in [0u32, 1, 1_000_000, u32::MAX] {
+    for declared in [0u32, 1, 1_000_000, u32::MAX] {
         let c = one().content();
-        let mut body = told.to_le_bytes().to_vec();
+        let mut body = declared.to_le_bytes().to_vec();
         body.extend(crc32fast::hash(&c).to_le_bytes());
         body.extend(&c);
         let sealed = batch::seal(0, 1, &body, body.len() as u32, 0);
-        all.push((format!("a record of {} bytes, told as {told}", c.len()), sealed));
+        all.push((format!("a record of {} bytes, declared as {declared}", c.len()), sealed));
     }
     all
 }

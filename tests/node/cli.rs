@@ -231,8 +231,8 @@ async fn nodes_and_streams_at_a_glance() {
     assert_eq!(rows.len(), 3, "a head and two streams: {page}");
     assert_eq!(rows[1][..7], ["logs", "1", "alpha*", "1", "of", "1", "1"], "{page}");
     assert_eq!(rows[2][..7], ["orders", "2", "alpha*", "1", "of", "1", "2"], "{page}");
-    let told = cli.json(&["stream", "report", "--format", "json"]);
-    assert_eq!(told["shards"].as_array().unwrap().len(), 3);
+    let report = cli.json(&["stream", "report", "--format", "json"]);
+    assert_eq!(report["shards"].as_array().unwrap().len(), 3);
     assert!(
         cli.text(&["stream", "report", "--namespace", "other"])
             .contains("hidden")
@@ -334,7 +334,10 @@ async fn publishing_keeps_its_conditions() {
     cli.ok(&["pub", "s", "two", "--expect-last-subject-sequence", "1"]);
     cli.ok(&["pub", "s", "x", "--msg-id", "i", "--subject", "s.ids"]);
     let again = cli.run(&["pub", "s", "x", "--msg-id", "i", "--subject", "s.ids"]);
-    assert!(String::from_utf8(again.stderr).unwrap().contains("duplicate"), "told");
+    assert!(
+        String::from_utf8(again.stderr).unwrap().contains("duplicate"),
+        "it is reported"
+    );
     assert_eq!(cli.text(&["sub", "s", "--raw", "--filter", "s.*"]), "x\n");
     cli.fails(2, &["pub", "s", "x", "--subject", "s..x"]);
     cli.fails(3, &["pub", "nowhere", "x"]);
@@ -431,8 +434,8 @@ async fn health_is_waited_for_from_before_the_first_start() {
     assert_eq!(run("cluster health").status.code(), Some(4));
     let out = run("cluster health --exit-when-healthy --within 0s --format json");
     assert_eq!(out.status.code(), Some(10), "it has given up");
-    let told: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
-    assert_eq!(told["healthy"], false);
+    let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
+    assert_eq!(report["healthy"], false);
 
     let mut waiting = ["--exit-when-healthy", "--watch --exit-when-healthy"]
         .map(|how| Going::start(&server, &format!("cluster health {how} --interval 50ms --within 60s")));

@@ -100,7 +100,7 @@ async fn a_view_shows_the_newest_messages() {
 }
 
 #[tokio::test]
-async fn who_looks_where_nothing_can_be_is_told() {
+async fn looking_where_nothing_can_be_is_reported() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -124,7 +124,7 @@ async fn who_looks_where_nothing_can_be_is_told() {
 }
 
 #[tokio::test]
-async fn a_sequence_beyond_the_end_is_told_and_hides_nothing() {
+async fn a_sequence_beyond_the_end_is_reported_and_hides_nothing() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);

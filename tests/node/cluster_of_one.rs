@@ -208,7 +208,7 @@ async fn a_node_is_drained_and_comes_back() {
     assert_eq!(back.state(), proto::NodeState::Active);
     // Both may be seen together; then nothing has changed.
     client.drain_node(&name).await.unwrap();
-    let told = async {
+    let announced = async {
         loop {
             let event = events.next().await.unwrap().unwrap();
             if let Some(proto::cluster_event::Kind::NodeState(state)) = event.kind
@@ -218,8 +218,10 @@ async fn a_node_is_drained_and_comes_back() {
             }
         }
     };
-    let told = tokio::time::timeout(harness::TIMEOUT, told).await.expect("it is told");
-    assert_eq!(told.name, name);
+    let announced = tokio::time::timeout(harness::TIMEOUT, announced)
+        .await
+        .expect("it is told");
+    assert_eq!(announced.name, name);
     client.undrain_node(&name).await.unwrap();
 }
 

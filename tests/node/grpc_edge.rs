@@ -392,7 +392,7 @@ async fn answers_fit_what_clients_take_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_finds_no_place_is_told_which_limit_it_is() {
+async fn a_refusal_names_the_limit_that_was_reached() {
     let node = Node::start(Options::plain().flag("--connections-max", "1")).await;
     let first = node.api().await;
     first.info().await.unwrap();

@@ -139,7 +139,7 @@ async fn start(mut config: Config) -> Node {
     let (ports_tx, ports_rx) = oneshot::channel();
     let closed = Arc::new(AtomicBool::new(false));
     let stop = CancellationToken::new();
-    let (told, is_closed, path) = (stop.clone(), Arc::clone(&closed), ports_file.clone());
+    let (stop_signal, is_closed, path) = (stop.clone(), Arc::clone(&closed), ports_file.clone());
     let end = tokio::spawn(async move {
         let start = move |context: Context| {
             async move {
@@ -155,7 +155,7 @@ async fn start(mut config: Config) -> Node {
             }
             .boxed()
         };
-        run(config, start, told, move |ports| ports_tx.send(*ports).unwrap()).await
+        run(config, start, stop_signal, move |ports| ports_tx.send(*ports).unwrap()).await
     });
     let ports = tokio::time::timeout(TIMEOUT, ports_rx).await.unwrap().unwrap();
     Node {
@@ -201,7 +201,7 @@ async fn http(address: SocketAddr, path: &str) -> (u16, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn serves_reports_and_stops_when_told() {
+async fn serves_reports_and_stops_on_request() {
     let node = start(config()).await;
     let written: serde_json::Value = serde_json::from_slice(&std::fs::read(&node.ports_file).unwrap()).unwrap();
     assert_eq!(written["client"], node.client.to_string());
@@ -246,7 +246,7 @@ async fn serves_reports_and_stops_when_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_have_a_listener_of_their_own_where_told() {
+async fn metrics_have_a_listener_of_their_own_if_configured() {
     let mut config = config();
     config.listen.prometheus = Some("127.0.0.1:0".parse().unwrap());
     let node = start(config).await;
@@ -571,7 +571,7 @@ async fn tls_with_required_client_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_tls_files_are_told_before_the_store_is_touched() {
+async fn wrong_tls_files_are_reported_before_the_store_is_touched() {
     let dir = tempfile::tempdir().unwrap();
     let (pki, text) = (Pki::new(), dir.path().join("text"));
     std::fs::write(&text, "no PEM").unwrap();

@@ -78,7 +78,7 @@ async fn a_hangup_renews_certificates_and_ends_nothing() {
 async fn a_second_start_does_not_touch_the_ports_file_of_the_first() {
     let node = Node::start(Options::plain()).await;
     let file = node.place().join("ports.json");
-    let told = std::fs::read(&file).unwrap();
+    let written = std::fs::read(&file).unwrap();
     // The addresses are taken; then only the data directory is.
     for listen in [node.client_addr(), "127.0.0.1:0".to_owned()] {
         let mut second = Command::new(env!("CARGO_BIN_EXE_mainstem"));
@@ -95,7 +95,7 @@ async fn a_second_start_does_not_touch_the_ports_file_of_the_first() {
             .await
             .unwrap();
         assert_eq!(out.status.code(), Some(1), "{out:?}");
-        assert_eq!(std::fs::read(&file).unwrap(), told, "{listen}");
+        assert_eq!(std::fs::read(&file).unwrap(), written, "{listen}");
     }
 }
 
@@ -105,8 +105,8 @@ async fn a_node_without_peers_says_where_it_is_to_be_found() {
     let mut config = ClientConfig::new([node.client_addr()]);
     config.learn_nodes = false;
     let nodes = Client::new(config).unwrap().nodes(false).await.unwrap();
-    let told: Vec<_> = nodes.iter().map(|node| node.client_address.as_str()).collect();
-    assert_eq!(told, ["example.test:17821"]);
+    let advertised: Vec<_> = nodes.iter().map(|node| node.client_address.as_str()).collect();
+    assert_eq!(advertised, ["example.test:17821"]);
 }
 
 /// Nobody reads what it says, and a signal comes that is not meant for it.

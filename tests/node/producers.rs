@@ -30,7 +30,7 @@ async fn payloads(api: &Api) -> Vec<String> {
 
 /// A program ends while its batch is on its way to the disk, and the next one goes on under the same id and epoch.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_comes_back_is_told_of_what_was_under_way() {
+async fn a_resuming_producer_learns_of_what_was_under_way() {
     let node = Node::start(Options::faulty()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -83,10 +83,10 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
         let gap = ("OUT_OF_ORDER".to_owned(), "did_not_happen".to_owned());
         for n in 2..4 {
             let refused = session.ask(n, batch("behind")).await.unwrap_err();
-            let told = (refused.reason, refused.retry);
+            let reported = (refused.reason, refused.retry);
             // The answer to the first one comes first.
             assert_eq!(
-                told,
+                reported,
                 if n == 2 {
                     (reason.to_owned(), gap.1.clone())
                 } else {

@@ -139,7 +139,7 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
     assert_eq!(run(program.env("PYTHONPATH", EXAMPLE)).unwrap(), "a b c d \n");
 }
 
-/// The line that generates the code works in the folder that it is told for.
+/// The line that generates the code works in the folder that it is documented for.
 #[test]
 fn the_line_that_generates_the_python_code_works() {
     let Some(python) = python() else { return };

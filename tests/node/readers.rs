@@ -79,7 +79,7 @@ async fn no_shard_has_every_page_to_itself() {
 
 /// Also where another stream has its name by then.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_messages_is_told_that_the_stream_is_removed() {
+async fn a_waiting_reader_learns_that_the_stream_is_removed() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -101,7 +101,7 @@ async fn who_waits_for_messages_is_told_that_the_stream_is_removed() {
     };
     api.streams().delete_stream(delete).await.unwrap();
     api.create_simple("s", 1).await;
-    let told = async {
+    let ended = async {
         loop {
             match reader.next().await {
                 // Its last heartbeat may have been on its way.
@@ -111,7 +111,7 @@ async fn who_waits_for_messages_is_told_that_the_stream_is_removed() {
             }
         }
     };
-    let failure = tokio::time::timeout(TIMEOUT, told).await.expect("it is told");
+    let failure = tokio::time::timeout(TIMEOUT, ended).await.expect("it is told");
     assert_eq!(
         (failure.reason.as_str(), failure.retry.as_str()),
         ("STREAM_REMOVED", "cannot_work")
@@ -126,7 +126,7 @@ async fn who_waits_for_messages_is_told_that_the_stream_is_removed() {
 
 /// A client that closes its side at once grants no more than it opens with, and still reads everything.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_grants_no_more_is_told_where_to_go_on() {
+async fn a_reader_without_credit_learns_where_to_go_on() {
     let mut node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;

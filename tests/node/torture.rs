@@ -26,19 +26,19 @@ async fn streams(node: &Node) -> Vec<v1::Stream> {
 /// Reads everything back and compares it with the history.
 async fn verify(node: &Node, history: &History) -> Result<String, Vec<String>> {
     let api = node.api().await;
-    let mut told = String::new();
+    let mut summary = String::new();
     for stream in STREAMS {
         let stored = api
             .read_all(stream)
             .await
             .map_err(|e| vec![format!("reading {stream}: {e:?}")])?;
         let tally = history.check(stream, &stored)?;
-        told += &format!(
+        summary += &format!(
             " {stream}: {} messages, {} batches known, {} unknown there, {} not",
             tally.messages, tally.acked_batches, tally.unknown_there, tally.unknown_absent
         );
     }
-    Ok(told)
+    Ok(summary)
 }
 
 fn shape_of_round(round: u64) -> Shape {
@@ -107,7 +107,7 @@ async fn kill_rounds() {
         node.restart().await;
         slowest = slowest.max(node.ready_in);
         match verify(&node, &history).await {
-            Ok(told) => println!("round {round}/{rounds}: ready in {:?},{told}", node.ready_in),
+            Ok(summary) => println!("round {round}/{rounds}: ready in {:?},{summary}", node.ready_in),
             Err(wrong) => panic!("SEED={seed} round {round}: {wrong:#?}"),
         }
     }
@@ -170,7 +170,7 @@ async fn power_rounds() {
             );
         }
         match verify(&node, &history).await {
-            Ok(told) => println!("round {round}/{rounds}: ready in {:?},{told}", node.ready_in),
+            Ok(summary) => println!("round {round}/{rounds}: ready in {:?},{summary}", node.ready_in),
             Err(wrong) => panic!("SEED={seed} round {round}: {wrong:#?}\n{accident}"),
         }
         node.faults("audit");

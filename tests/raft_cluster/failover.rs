@@ -34,10 +34,10 @@ async fn three_replicas_apply_the_same_and_outlive_their_leader() {
         while let Ok(event) = events.try_recv() {
             seen.push(event);
         }
-        let told = seen.iter().any(
+        let is_announced = seen.iter().any(
             |e| matches!(e, GroupEvent::Leader { leader: Some(l), .. } if *l == replica(GROUP, second as u64 + 1)),
         );
-        assert!(told, "nobody was told of the new leader: {seen:?}");
+        assert!(is_announced, "nobody was told of the new leader: {seen:?}");
     }
     lab.end().await;
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::lab::*;
 use super::relay::{OUTSIDER, Plane, end, lab, steady};
-use super::retained::{Retained, Told, check};
+use super::retained::{Observed, Retained, check};
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
 
@@ -91,14 +91,14 @@ async fn what_is_deleted_behind_a_fetch_is_not_delivered_at_a_node_without_a_rep
     assert_eq!(next(&mut reader, 2).await, [1, 2]);
     assert!(reader.ahead_bytes() > 0, "the others were fetched with them");
     purge(&lab, None, "a").await;
-    // It is told without being asked for, and before the poll ends by itself.
-    let told = async {
+    // It is reported without being asked for, and before the poll ends by itself.
+    let reported = async {
         while reader.positions().last_deletion < 4 {
             reader.changed().await;
         }
     };
-    let told = tokio::time::timeout(Duration::from_secs(8), told).await;
-    assert!(told.is_ok(), "the deletions were not told");
+    let reported = tokio::time::timeout(Duration::from_secs(8), reported).await;
+    assert!(reported.is_ok(), "the deletions were not reported");
     assert_eq!(next(&mut reader, 2).await, [4]);
     assert_eq!(next(&mut reader, 2).await, [6]);
     end(lab, planes).await;
@@ -133,7 +133,7 @@ async fn read(
     credit: u64,
     model: &Mutex<Retained>,
     over: &Mutex<bool>,
-) -> Vec<Told> {
+) -> Vec<Observed> {
     let access = plane.access();
     let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
     let mut reader = plane.broker.reader(&access, Sequence::FIRST, filters);
@@ -159,20 +159,20 @@ async fn read(
 }
 
 /// Takes a step. Breaks at the tail.
-async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<Told>) -> ControlFlow<()> {
+async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<Observed>) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
             for (sequence, record) in delivery.records().unwrap() {
-                heard.push(Told::Message {
+                heard.push(Observed::Message {
                     sequence: sequence.get(),
                     subject: record.subject,
                     since,
                 });
             }
         }
-        Ok(Step::Truncated { from, to }) => heard.push(Told::Truncated(from.get()..to.get())),
+        Ok(Step::Truncated { from, to }) => heard.push(Observed::Truncated(from.get()..to.get())),
         Ok(Step::AtTail(tail)) => {
-            heard.push(Told::Tail(tail.get()));
+            heard.push(Observed::Tail(tail.get()));
             return ControlFlow::Break(());
         }
         Ok(Step::Skipped) => {}
@@ -184,7 +184,7 @@ async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<
 
 /// Everywhere, with and without a replica, while messages come and go.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_at_every_node_are_told_what_a_plain_model_says() {
+async fn readers_at_every_node_get_what_a_plain_model_says() {
     use rand::{Rng, SeedableRng};
     let seed = match std::env::var("SEED") {
         Ok(seed) => seed.parse().unwrap(),
@@ -239,7 +239,7 @@ async fn readers_at_every_node_are_told_what_a_plain_model_says() {
             node + 1,
             heard.len()
         );
-        assert_eq!(heard.last(), Some(&Told::Tail(model.tail())));
+        assert_eq!(heard.last(), Some(&Observed::Tail(model.tail())));
         check(&model, *filter, &heard);
     }
     end(lab, planes).await;

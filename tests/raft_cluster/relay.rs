@@ -145,7 +145,7 @@ impl Plane {
         let begun = Instant::now();
         loop {
             match self.broker.producer_sequences(&self.stream(), producer, 1, false).await {
-                Ok(told) => return told.used.get(&0).copied().unwrap_or(0),
+                Ok(resumed) => return resumed.used.get(&0).copied().unwrap_or(0),
                 Err(e) => {
                     assert_eq!(e.retry_class(), RetryClass::DidNotHappen, "{e}");
                     assert!(begun.elapsed() < TIMEOUT, "{e}");
@@ -523,14 +523,14 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
             n += LEFT;
             tokio::time::sleep(Duration::from_micros(300 * (round % 4))).await;
             drop(session);
-            let told = plane.last_number(producer).await;
-            assert!((used..=used + LEFT).contains(&told), "{told} after {used}");
+            let reported = plane.last_number(producer).await;
+            assert!((used..=used + LEFT).contains(&reported), "{reported} after {used}");
             n += 1;
-            match numbered(plane, producer, told + 1, n).await {
+            match numbered(plane, producer, reported + 1, n).await {
                 ItemOutcome::Stored(stored) => acked.push((stored.first.get(), text(n))),
                 other @ (ItemOutcome::AllDuplicates(_) | ItemOutcome::Refused(_)) => panic!("{other:?}"),
             }
-            used = told + 1;
+            used = reported + 1;
         }
     }
     let plane = planes[OUTSIDER].as_ref().unwrap();

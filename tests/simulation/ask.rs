@@ -28,7 +28,7 @@ pub enum Ask {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub enum Told {
+pub enum AskResult {
     /// Index and leader of the entry, and what applying it answered.
     Applied(u64, Leader, Applied),
     /// It is said to be done; nobody knows where.
@@ -40,10 +40,10 @@ pub enum Told {
     Lost,
 }
 
-impl Told {
+impl AskResult {
     pub fn brief(&self) -> String {
         match self {
-            Told::Applied(index, term, Applied::Command(GroupOutcome::Published(items))) => {
+            AskResult::Applied(index, term, Applied::Command(GroupOutcome::Published(items))) => {
                 format!("#{index} of term {}, {} items", term.0, items.len())
             }
             other => format!("{other:?}"),
@@ -51,36 +51,36 @@ impl Told {
     }
 }
 
-pub type Answers = Arc<Mutex<Vec<(u64, Told)>>>;
+pub type Answers = Arc<Mutex<Vec<(u64, AskResult)>>>;
 
 /// How long a change of leaders may take.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Begins to work on it. Answered in `answers` under this id.
 pub async fn serve(id: u64, group: Group, groups: Arc<Groups>, ask: Ask, answers: Answers) {
-    let told = answer(&group, &groups, ask).await;
-    answers.lock().push((id, told));
+    let reply = answer(&group, &groups, ask).await;
+    answers.lock().push((id, reply));
 }
 
-async fn answer(group: &Group, groups: &Groups, ask: Ask) -> Told {
+async fn answer(group: &Group, groups: &Groups, ask: Ask) -> AskResult {
     match ask {
         Ask::Propose(command) => match propose(group, command).await {
-            Ok((index, term, applied)) => Told::Applied(index, term, applied),
+            Ok((index, term, applied)) => AskResult::Applied(index, term, applied),
             Err(e) => {
                 let leader = match &e {
                     ProposeError::NotLeader { leader, .. } => *leader,
                     ProposeError::Stopped { .. } | ProposeError::Unknown { .. } => None,
                 };
-                Told::Failed(e.retry_class(), leader, e.to_string())
+                AskResult::Failed(e.retry_class(), leader, e.to_string())
             }
         },
         Ask::ProposeCarelessly(command) => {
             if !group.status().is_leader {
-                return Told::Failed(RetryClass::DidNotHappen, group.status().leader, "does not lead".into());
+                return AskResult::Failed(RetryClass::DidNotHappen, group.status().leader, "does not lead".into());
             }
             match group.propose(command).await {
-                Ok(_) => Told::Early,
-                Err(e) => Told::Failed(e.retry_class(), None, e.to_string()),
+                Ok(_) => AskResult::Early,
+                Err(e) => AskResult::Failed(e.retry_class(), None, e.to_string()),
             }
         }
         Ask::Read(shard) => read(group, groups, shard).await.unwrap_or_else(failed),
@@ -92,27 +92,27 @@ async fn answer(group: &Group, groups: &Groups, ask: Ask) -> Told {
 }
 
 /// As the control plane does it (`control/executor/moves`).
-async fn flush(group: &Group, groups: &Groups, index: LogIndex) -> Told {
+async fn flush(group: &Group, groups: &Groups, index: LogIndex) -> AskResult {
     if !group.wait_applied(index, TIMEOUT).await {
         return failed("it has not applied so much");
     }
     match groups.state().flush() {
-        Ok(()) if groups.state().durable_applied(group.id) >= Some(index) => Told::Done,
+        Ok(()) if groups.state().durable_applied(group.id) >= Some(index) => AskResult::Done,
         Ok(()) => failed("not flushed so far"),
         Err(e) => failed(e),
     }
 }
 
 /// Removes what a removed replica has left.
-pub async fn clear_out(groups: Arc<Groups>, group: GroupId) -> Told {
+pub async fn clear_out(groups: Arc<Groups>, group: GroupId) -> AskResult {
     match groups.clear_out(group).await {
-        Ok(()) => Told::Done,
+        Ok(()) => AskResult::Done,
         Err(e) => failed(e),
     }
 }
 
 /// As the broker does it (`broker/lookup`), but that whoever asks has come to the node that leads.
-async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<Told, String> {
+async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<AskResult, String> {
     let shared = groups.directory().get(shard).ok_or("there is no such shard here")?;
     let mut group = group.clone();
     if shared.came_from(group.id) {
@@ -123,7 +123,7 @@ async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<Told, St
         // What the former group has applied, or the replica here has, shows that the shard went on: then the new one has the
         // last word.
         let Some(next) = shared.went_on_from(group.id) else {
-            return Ok(Told::Tail(shared.positions().tail));
+            return Ok(AskResult::Tail(shared.positions().tail));
         };
         group = groups.get(next).ok_or("the next group has no replica here")?;
     }
@@ -136,13 +136,13 @@ async fn propose(group: &Group, command: Bytes) -> Result<(u64, Leader, Applied)
     Ok((index.get(), (term.get(), by), applied))
 }
 
-fn failed(why: impl ToString) -> Told {
-    Told::Failed(RetryClass::MayHaveHappened, None, why.to_string())
+fn failed(why: impl ToString) -> AskResult {
+    AskResult::Failed(RetryClass::MayHaveHappened, None, why.to_string())
 }
 
-fn done<T>(result: Result<T, mainstem::raft::ChangeError>) -> Told {
+fn done<T>(result: Result<T, mainstem::raft::ChangeError>) -> AskResult {
     match result {
-        Ok(_) => Told::Done,
-        Err(e) => Told::Failed(e.retry_class(), None, e.to_string()),
+        Ok(_) => AskResult::Done,
+        Err(e) => AskResult::Failed(e.retry_class(), None, e.to_string()),
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use mainstem::model::{GroupId, ReplicaId};
 use mainstem::raft::{Members, Origin};
 
-use super::ask::{self, Ask, Told};
+use super::ask::{self, Ask, AskResult};
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::node::{Wanted, replica};
@@ -47,9 +47,9 @@ impl World {
     }
 
     /// The node has removed it. Once in a while it believes later, from an old copy of the catalog, that it has it still.
-    pub fn emptied(&mut self, old: ReplicaId, told: &Told) {
-        self.note(format_args!("{old} is removed: {told:?}"));
-        let Some((group, no)) = self.former.get(&old).copied().filter(|_| *told == Told::Done) else {
+    pub fn emptied(&mut self, old: ReplicaId, reply: &AskResult) {
+        self.note(format_args!("{old} is removed: {reply:?}"));
+        let Some((group, no)) = self.former.get(&old).copied().filter(|_| *reply == AskResult::Done) else {
             return;
         };
         self.former.remove(&old);

@@ -12,7 +12,7 @@ use mainstem::wire::v1::ConsumerSpec;
 use pb::SettledKind;
 use pb::group_command::Op;
 
-use super::ask::{Ask, Told};
+use super::ask::{Ask, AskResult};
 use super::invariants::{Verdict, broken};
 use super::load::command;
 use super::net::{MS, NodeNo};
@@ -204,12 +204,12 @@ impl World {
     }
 
     /// A client's request was answered, or not.
-    pub fn taker_told(&mut self, at: usize, told: &Told) -> Verdict {
+    pub fn on_claimer_reply(&mut self, at: usize, reply: &AskResult) -> Verdict {
         let claimer = &mut self.consumers.claimers[at];
         claimer.waiting = false;
-        let outcome = match told {
-            Told::Applied(_, _, Applied::Command(outcome)) => outcome,
-            Told::Failed(RetryClass::CannotWork, _, why) => return Err(broken("nothing is refused", why.clone())),
+        let outcome = match reply {
+            AskResult::Applied(_, _, Applied::Command(outcome)) => outcome,
+            AskResult::Failed(RetryClass::CannotWork, _, why) => return Err(broken("nothing is refused", why.clone())),
             _ if self.scene.planted == Some(Planted::AckMovesNext) => {
                 // The messages were sent, and that is not recorded.
                 claimer.request = None;

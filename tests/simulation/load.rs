@@ -10,7 +10,7 @@ use mainstem::raft::Applied;
 use mainstem::wire::internal as pb;
 use prost::Message as _;
 
-use super::ask::{Ask, Told};
+use super::ask::{Ask, AskResult};
 use super::invariants::acked_stays::Ack;
 use super::invariants::log_matching::Leader;
 use super::invariants::{Invariants, Violation, broken};
@@ -218,9 +218,9 @@ impl Client {
     }
 
     /// Takes an answer.
-    pub fn told(
+    pub fn on_reply(
         &mut self,
-        told: &Told,
+        reply: &AskResult,
         places: impl Fn(ReplicaId) -> Option<NodeNo>,
         nodes: usize,
         rng: &mut Rng,
@@ -232,29 +232,29 @@ impl Client {
             return Ok(Next::Wait(pause));
         }
         if let Some(late) = &self.late {
-            if late.is_replaced && is_stored(told) {
+            if late.is_replaced && is_stored(reply) {
                 let what = format!("{} of the removed {} ({})", self.shard, late.name, late.stream_id);
                 return Err(broken("a stream is closed before another one has its name", what));
             }
             return Ok(Next::LookUp(pause * 3));
         }
-        match told {
-            Told::Tail(seen) => {
+        match reply {
+            AskResult::Tail(seen) => {
                 invariants.acked_stays.read(self.shard, self.must_see, *seen)?;
                 return Ok(Next::Wait(pause * 3));
             }
-            Told::Early => {
+            AskResult::Early => {
                 self.acked(None, None, invariants);
                 return Ok(Next::Wait(pause));
             }
-            Told::Applied(index, term, applied) => {
+            AskResult::Applied(index, term, applied) => {
                 return Ok(match self.applied((*index, *term), applied, invariants)? {
                     true => Next::Wait(pause),
                     false => Next::LookUp(pause),
                 });
             }
-            Told::Done => {}
-            Told::Failed(class, leader, why) => {
+            AskResult::Done => {}
+            AskResult::Failed(class, leader, why) => {
                 match (class, self.kind) {
                     (RetryClass::CannotWork, _) => {
                         return Err(broken("nothing is refused", format!("{:?}: {why}", self.current)));
@@ -276,7 +276,7 @@ impl Client {
                 }
                 return Ok(Next::Wait(pause));
             }
-            Told::Lost => {
+            AskResult::Lost => {
                 if self.kind == Kind::Plain {
                     self.current = None;
                 }
@@ -323,9 +323,9 @@ impl Client {
     }
 }
 
-fn is_stored(told: &Told) -> bool {
-    match told {
-        Told::Applied(_, _, Applied::Command(GroupOutcome::Published(items))) => {
+fn is_stored(reply: &AskResult) -> bool {
+    match reply {
+        AskResult::Applied(_, _, Applied::Command(GroupOutcome::Published(items))) => {
             items.iter().any(|item| matches!(item, ItemOutcome::Stored(_)))
         }
         _ => false,

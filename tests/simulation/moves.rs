@@ -9,7 +9,7 @@ use mainstem::raft::Applied;
 use mainstem::wire::internal as pb;
 use pb::group_command::Op;
 
-use super::ask::{Ask, Told};
+use super::ask::{Ask, AskResult};
 use super::invariants::{Verdict, broken};
 use super::load::command;
 use super::net::{MS, NodeNo};
@@ -45,7 +45,7 @@ pub struct Moving {
 pub enum Step {
     Planned,
     /// Sealed; nodes of this set (bit by number) have not said that they have applied it and flushed that.
-    Told {
+    Flushing {
         seal: pb::Seal,
         lacks: u64,
         until: u64,
@@ -133,8 +133,8 @@ impl World {
     }
 
     /// It must be of no effect.
-    pub fn late_told(&mut self, shard: ShardId, move_id: u64, told: &Told) -> Verdict {
-        if let Told::Applied(index, _, Applied::Command(outcome)) = told
+    pub fn on_late_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
+        if let AskResult::Applied(index, _, Applied::Command(outcome)) = reply
             && matches!(outcome, GroupOutcome::Sealed { .. } | GroupOutcome::Adopted { .. })
             && self.catalog.moving.get(&shard).is_none_or(|m| m.id != move_id)
         {
@@ -145,10 +145,10 @@ impl World {
     }
 
     /// A node has said whether it has applied and flushed the seal.
-    pub fn flush_told(&mut self, shard: ShardId, move_id: u64, no: NodeNo, told: &Told) {
+    pub fn on_flush_reply(&mut self, shard: ShardId, move_id: u64, no: NodeNo, reply: &AskResult) {
         if let Some(moving) = self.catalog.moving.get_mut(&shard).filter(|m| m.id == move_id)
-            && let Step::Told { lacks, .. } = &mut moving.step
-            && *told == Told::Done
+            && let Step::Flushing { lacks, .. } = &mut moving.step
+            && *reply == AskResult::Done
         {
             *lacks &= !(1 << no);
         }
@@ -233,7 +233,7 @@ impl World {
                 }
                 (moving.from, seal(shard, &moving))
             }
-            Step::Told { seal, lacks, until } => return self.decide(shard, moving, seal, lacks, until),
+            Step::Flushing { seal, lacks, until } => return self.decide(shard, moving, seal, lacks, until),
             // A leader whose copy of the catalog is behind seals once more.
             Step::GivenUp if self.rng.one_in(3) => (moving.from, seal(shard, &moving)),
             Step::GivenUp => (moving.from, unseal(shard, &moving)),
@@ -281,9 +281,9 @@ impl World {
     }
 
     /// A seal or an adoption was answered.
-    pub fn move_told(&mut self, shard: ShardId, move_id: u64, told: &Told) -> Verdict {
-        let Told::Applied(index, _, applied) = told else {
-            self.note(format_args!("{shard} move {move_id}: {told:?}"));
+    pub fn on_move_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
+        let AskResult::Applied(index, _, applied) = reply else {
+            self.note(format_args!("{shard} move {move_id}: {reply:?}"));
             return Ok(());
         };
         self.note(format_args!("{shard} move {move_id}: #{index} {applied:?}"));
@@ -301,13 +301,13 @@ impl World {
                 if step == Step::Planned {
                     self.invariants.seal_before_adopt.sealed(shard, move_id, *tail, acked)?;
                     let nodes = self.nodes_of(moving.from);
-                    Step::Told {
+                    Step::Flushing {
                         seal: sealed,
                         lacks: nodes.iter().map(|no| 1u64 << no).sum(),
                         until: self.now + self.rng.range(200, 2_000) * MS,
                     }
                 } else {
-                    let (Step::Told { seal: first, .. } | Step::Sealed(first) | Step::Adopted(first)) = step else {
+                    let (Step::Flushing { seal: first, .. } | Step::Sealed(first) | Step::Adopted(first)) = step else {
                         return Ok(());
                     };
                     if (first.tail, first.digest) != (sealed.tail, sealed.digest) {

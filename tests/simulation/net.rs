@@ -85,8 +85,8 @@ struct Inner {
     lost_one_in: u64,
     delivered: u64,
     delivered_bytes: u64,
-    /// What is sent, if it is to be told.
-    told: Option<Vec<String>>,
+    /// What is sent, if it is traced.
+    trace: Option<Vec<String>>,
 }
 
 impl Inner {
@@ -118,9 +118,9 @@ impl Inner {
         let lane = &mut conn.lanes[to_side];
         let at = lane.last_at.max(now + delay);
         lane.last_at = at;
-        if let Some(told) = &mut self.told {
+        if let Some(trace) = &mut self.trace {
             let bytes = what.as_ref().map_or(0, Bytes::len);
-            told.push(format!("{bytes} bytes on {id} to n{}", conn.ends[to_side]));
+            trace.push(format!("{bytes} bytes on {id} to n{}", conn.ends[to_side]));
         }
         lane.bytes += what.as_ref().map_or(0, Bytes::len);
         lane.travelling.push_back((at, what));
@@ -245,7 +245,7 @@ impl Net {
             lost_one_in: 0,
             delivered: 0,
             delivered_bytes: 0,
-            told: None,
+            trace: None,
         })))
     }
 
@@ -280,11 +280,11 @@ impl Net {
 
     /// From now on tells what is sent.
     pub fn tell(&self) {
-        self.0.lock().told = Some(Vec::new());
+        self.0.lock().trace = Some(Vec::new());
     }
 
-    pub fn take_told(&self) -> Vec<String> {
-        self.0.lock().told.as_mut().map(std::mem::take).unwrap_or_default()
+    pub fn take_trace(&self) -> Vec<String> {
+        self.0.lock().trace.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     pub fn lose_one_in(&self, n: u64) {

@@ -14,7 +14,7 @@ use pb::meta_command::Op;
 use pb::meta_result::Outcome;
 use prost::Message as _;
 
-use super::ask::{self, Told};
+use super::ask::{self, AskResult};
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::world::{Asker, Due, Planted, World};
@@ -26,10 +26,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// As a node that is told to stop has it.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
-pub fn told<T>(result: Result<T, AdminError>) -> Told {
+pub fn reply_of<T>(result: Result<T, AdminError>) -> AskResult {
     match result {
-        Ok(_) => Told::Done,
-        Err(e) => Told::Failed(e.retry_class(), None, e.to_string()),
+        Ok(_) => AskResult::Done,
+        Err(e) => AskResult::Failed(e.retry_class(), None, e.to_string()),
     }
 }
 
@@ -108,7 +108,7 @@ impl World {
 
     pub fn ask_control<W>(&mut self, what: String, work: impl FnOnce(Arc<Control>) -> W) -> Verdict
     where
-        W: Future<Output = Told> + Send + 'static,
+        W: Future<Output = AskResult> + Send + 'static,
     {
         let Some(no) = self.any_node() else { return Ok(()) };
         self.note(format_args!("n{no} is asked: {what}"));
@@ -149,7 +149,7 @@ impl World {
             spec.name, spec.shards, spec.replicas
         );
         self.ask_control(what, |control| async move {
-            told(control.create_stream(spec, String::new()).await)
+            reply_of(control.create_stream(spec, String::new()).await)
         })
     }
 
@@ -164,7 +164,7 @@ impl World {
         let what = format!("{} replicas for {}", spec.replicas, spec.name);
         self.ask_control(what, |control| async move {
             let paths = ["replicas".to_owned()];
-            told(control.update_stream(spec, &paths, ("", None), String::new()).await)
+            reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
         })
     }
 
@@ -178,7 +178,7 @@ impl World {
             let (namespace, name) = stream.key();
             let removed =
                 control.remove_stream(&namespace, &name, Some(grace_us), (String::new(), None), String::new());
-            told(removed.await)
+            reply_of(removed.await)
         })
     }
 
@@ -188,7 +188,7 @@ impl World {
         };
         self.ask_control(format!("undelete {}", stream.spec.name), |control| async move {
             let (namespace, name) = stream.key();
-            told(control.undelete_stream(&namespace, &name, None, String::new()).await)
+            reply_of(control.undelete_stream(&namespace, &name, None, String::new()).await)
         })
     }
 
@@ -200,7 +200,7 @@ impl World {
             let control = run.plane.as_ref().expect("it has one").control.clone();
             async move {
                 control.hand_over(HAND_OVER).await;
-                Told::Done
+                AskResult::Done
             }
         })
     }
@@ -218,7 +218,7 @@ impl World {
                 let leader = groups.get(GroupId::META).and_then(|meta| meta.status().leader);
                 let (Some(leader), Some(peers)) = (leader.and_then(|leader| view.meta_node(leader)), groups.peers())
                 else {
-                    return Told::Failed(RetryClass::DidNotHappen, None, "it knows of no leader".into());
+                    return AskResult::Failed(RetryClass::DidNotHappen, None, "it knows of no leader".into());
                 };
                 let command = pb::MetaCommand {
                     op: Some(op),
@@ -227,14 +227,14 @@ impl World {
                 let proposal = pb::MetaProposal { command: Some(command) }.encode_to_vec();
                 let answer = peers.call(leader, PeerMethod::MetaPropose, proposal.into(), TIMEOUT);
                 match answer.await {
-                    Err(e) => Told::Failed(e.retry, None, e.message),
+                    Err(e) => AskResult::Failed(e.retry, None, e.message),
                     Ok(raw) => {
                         let answer = pb::MetaAnswer::decode(raw).expect("an answer can be read");
                         match answer.result.and_then(|result| result.outcome) {
                             Some(Outcome::Refused(refused)) => {
-                                Told::Failed(RetryClass::CannotWork, None, format!("{refused:?}"))
+                                AskResult::Failed(RetryClass::CannotWork, None, format!("{refused:?}"))
                             }
-                            Some(_) | None => Told::Done,
+                            Some(_) | None => AskResult::Done,
                         }
                     }
                 }

@@ -22,24 +22,24 @@ const POOL_GROUPS: u32 = 2;
 /// A node that is away for longer is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
 
-/// A node's picture of the cluster. What it is told is also noted, step by step.
+/// A node's picture of the cluster. The changes that it gets are also noted, step by step.
 #[derive(Default)]
 pub struct Picture {
     pub view: Arc<View>,
-    told: Mutex<Vec<Vec<MetaChange>>>,
+    changes: Mutex<Vec<Vec<MetaChange>>>,
 }
 
 impl MetaObserver for Picture {
     fn changed(&self, changes: &[MetaChange]) {
-        self.told.lock().push(changes.to_vec());
+        self.changes.lock().push(changes.to_vec());
         self.view.changed(changes);
     }
 }
 
 impl Picture {
-    /// What it was told since this was asked last.
-    pub fn take_told(&self) -> Vec<Vec<MetaChange>> {
-        std::mem::take(&mut *self.told.lock())
+    /// The changes since this was asked last.
+    pub fn take_changes(&self) -> Vec<Vec<MetaChange>> {
+        std::mem::take(&mut *self.changes.lock())
     }
 }
 

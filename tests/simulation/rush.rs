@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::ask::Ask;
 use super::invariants::{Verdict, broken};
 use super::net::{MS, NodeNo};
-use super::orders::told;
+use super::orders::reply_of;
 use super::world::{Asker, Planted, World};
 
 pub const NAME: &str = "what has a majority left goes on";
@@ -54,7 +54,7 @@ impl World {
                 ..StreamSpec::default()
             };
             self.ask_control(format!("create {}", spec.name), |control| async move {
-                told(control.create_stream(spec, String::new()).await)
+                reply_of(control.create_stream(spec, String::new()).await)
             })?;
         }
         self.run_until(self.now + 2_000 * MS)?;
@@ -73,7 +73,7 @@ impl World {
             };
             self.ask_control(format!("{replicas} replicas for {}", spec.name), |control| async move {
                 let paths = ["replicas".to_owned()];
-                told(control.update_stream(spec, &paths, ("", None), String::new()).await)
+                reply_of(control.update_stream(spec, &paths, ("", None), String::new()).await)
             })?;
         }
         Ok(())

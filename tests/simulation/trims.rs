@@ -13,7 +13,7 @@ use mainstem::wire::v1::{DiscardPolicy, Limits};
 use pb::group_command::Op;
 use prost::Message as _;
 
-use super::ask::{Ask, Told};
+use super::ask::{Ask, AskResult};
 use super::invariants::{Verdict, broken};
 use super::net::MS;
 use super::rng::Rng;
@@ -175,10 +175,10 @@ impl World {
     }
 
     /// A step was answered.
-    pub fn trim_told(&mut self, shard: ShardId, group: GroupId, told: &Told) -> Verdict {
+    pub fn on_trim_reply(&mut self, shard: ShardId, group: GroupId, reply: &AskResult) -> Verdict {
         self.set_waiting(shard, false);
         // What is not known to have been done is not carried on.
-        let Told::Applied(_, _, Applied::Command(outcome)) = told else {
+        let AskResult::Applied(_, _, Applied::Command(outcome)) = reply else {
             return Ok(());
         };
         let known = self.trims.shards.entry(shard).or_default();

@@ -50,7 +50,7 @@ impl World {
         std::iter::once(GroupId::META).chain(data).collect()
     }
 
-    /// Takes in what the catalog has told a node.
+    /// Takes in what the catalog has sent to a node.
     pub fn hear(&mut self, no: NodeNo) -> Verdict {
         let Some(plane) = self.nodes[no - 1].plane() else {
             return Ok(());
@@ -58,8 +58,8 @@ impl World {
         if let Some(failure) = plane.tasks.failures().borrow().as_ref() {
             return Err(broken("a control plane goes on", format!("node {no}: {failure:?}")));
         }
-        let told = plane.picture.take_told();
-        for changes in told {
+        let steps = plane.picture.take_changes();
+        for changes in steps {
             self.heard(&changes)?;
         }
         Ok(())

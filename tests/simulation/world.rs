@@ -13,7 +13,7 @@ use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, NodeId, ReplicaId, ShardId};
 use mainstem::raft::{Applied, LogKeep, Origin};
 
-use super::ask::{self, Answers, Ask, Told};
+use super::ask::{self, Answers, Ask, AskResult};
 use super::changes::Swap;
 use super::consumers::Consumers;
 use super::host;
@@ -271,7 +271,7 @@ impl World {
             .map(|(id, _)| *id)
             .collect();
         for id in lost {
-            self.told(id, Told::Lost)?;
+            self.on_reply(id, AskResult::Lost)?;
         }
         Ok(())
     }
@@ -345,7 +345,7 @@ impl World {
                 now,
                 format_args!("  n{no} until {deadline}, {drawn} random bytes so far"),
             );
-            for what in self.net.take_told() {
+            for what in self.net.take_trace() {
                 self.trace.note(now, format_args!("  {what}"));
             }
         }
@@ -370,8 +370,8 @@ impl World {
         self.look(no)?;
         self.hear(no)?;
         let answers = std::mem::take(&mut *self.answers.lock());
-        for (id, told) in answers {
-            self.told(id, told)?;
+        for (id, reply) in answers {
+            self.on_reply(id, reply)?;
         }
         Ok(())
     }
@@ -398,7 +398,7 @@ impl World {
                 Ok(())
             }
             Due::Client(at) => self.client(at),
-            Due::Late(id) => self.told(id, Told::Lost),
+            Due::Late(id) => self.on_reply(id, AskResult::Lost),
             Due::Make(group) => self.make_shard(group),
             Due::Fault => self.fault(),
             Due::Change => self.change(),
@@ -463,7 +463,7 @@ impl World {
     /// Lets a node that runs work on something, however long it takes.
     pub fn entrust<W>(&mut self, no: NodeNo, asker: Asker, work: impl FnOnce(&Run) -> W) -> Verdict
     where
-        W: Future<Output = Told> + Send + 'static,
+        W: Future<Output = AskResult> + Send + 'static,
     {
         let Some(run) = &self.nodes[no - 1].run else {
             return Ok(());
@@ -471,8 +471,8 @@ impl World {
         self.numbers += 1;
         let (id, work, answers) = (self.numbers, work(run), self.answers.clone());
         run.runtime.spawn(async move {
-            let told = work.await;
-            answers.lock().push((id, told));
+            let reply = work.await;
+            answers.lock().push((id, reply));
         });
         self.asked.insert(id, (no, asker));
         self.slice(no)
@@ -485,7 +485,7 @@ impl World {
     }
 
     /// Takes an answer to where it is waited for, unless it is late.
-    fn told(&mut self, id: u64, told: Told) -> Verdict {
+    fn on_reply(&mut self, id: u64, reply: AskResult) -> Verdict {
         let Some((no, asker)) = self.asked.remove(&id) else {
             return Ok(());
         };
@@ -496,9 +496,9 @@ impl World {
                 let before = self.invariants.acked_stays.count();
                 let nodes = self.nodes.len();
                 let place = |r: ReplicaId| places.get(&r).copied();
-                let next = client.told(&told, place, nodes, &mut self.rng, &mut self.invariants)?;
+                let next = client.on_reply(&reply, place, nodes, &mut self.rng, &mut self.invariants)?;
                 if self.invariants.acked_stays.count() > before {
-                    self.note(format_args!("c{at} acked by n{no}: {}", told.brief()));
+                    self.note(format_args!("c{at} acked by n{no}: {}", reply.brief()));
                 }
                 let wait = match next {
                     Next::Wait(wait) => wait,
@@ -513,8 +513,8 @@ impl World {
             }
             Asker::Shard(shard, group) => {
                 if matches!(
-                    told,
-                    Told::Applied(_, _, Applied::Command(GroupOutcome::Created { .. }))
+                    reply,
+                    AskResult::Applied(_, _, Applied::Command(GroupOutcome::Created { .. }))
                 ) {
                     self.made.insert(shard);
                     self.catalog.owners.entry(shard).or_insert(group);
@@ -523,15 +523,15 @@ impl World {
                     self.at(self.now + 20 * MS, Due::Make(group));
                 }
             }
-            Asker::Emptied(replica) => self.emptied(replica, &told),
-            Asker::Move(shard, id) => self.move_told(shard, id, &told)?,
-            Asker::LateSeal(shard, id) => self.late_told(shard, id, &told)?,
-            Asker::Flush(shard, id, no) => self.flush_told(shard, id, no, &told),
-            Asker::Trim(shard, group) => self.trim_told(shard, group, &told)?,
-            Asker::Claimer(at) => self.taker_told(at, &told)?,
-            Asker::Stopping(no) if told == Told::Done => self.end_and_start(no, false)?,
+            Asker::Emptied(replica) => self.emptied(replica, &reply),
+            Asker::Move(shard, id) => self.on_move_reply(shard, id, &reply)?,
+            Asker::LateSeal(shard, id) => self.on_late_reply(shard, id, &reply)?,
+            Asker::Flush(shard, id, no) => self.on_flush_reply(shard, id, no, &reply),
+            Asker::Trim(shard, group) => self.on_trim_reply(shard, group, &reply)?,
+            Asker::Claimer(at) => self.on_claimer_reply(at, &reply)?,
+            Asker::Stopping(no) if reply == AskResult::Done => self.end_and_start(no, false)?,
             Asker::Stopping(_) => {}
-            Asker::Change(what) => self.note(format_args!("{what}: {}", told.brief())),
+            Asker::Change(what) => self.note(format_args!("{what}: {}", reply.brief())),
         }
         Ok(())
     }

@@ -76,7 +76,7 @@ fn dropped_shards_give_their_space_back_by_themselves() {
 }
 
 #[test]
-fn little_space_is_told_before_it_is_measured() {
+fn little_space_is_reported_before_it_is_measured() {
     let dir = tempfile::tempdir().unwrap();
     let free = open(dir.path()).space().free;
     assert!(free > 0);

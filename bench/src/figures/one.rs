@@ -8,7 +8,7 @@ use crate::mainstem::Mainstem;
 use crate::nats::{Nats, missing};
 use crate::report::{Against, Bar, Row, Rows, number};
 
-/// Two rows: the median, with a bar (at most so many times nats-server's), and the 99th percentile, told.
+/// Two rows: the median, with a bar (at most so many times nats-server's), and the 99th percentile, reported.
 pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -> Result<Vec<Row>> {
     let load = PublishLoad {
         replicas,

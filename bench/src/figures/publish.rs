@@ -110,7 +110,7 @@ async fn against_rivals(lab: &Lab, name: &str, load: &PublishLoad, rivals: &[Riv
     for (what, value) in load.conditions() {
         rows.condition(&what, value);
     }
-    for (what, value) in &outcome.told {
+    for (what, value) in &outcome.details {
         rows.condition(what, value);
     }
     let own = rates_of(Mainstem.name());

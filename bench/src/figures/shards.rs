@@ -41,7 +41,7 @@ pub async fn sharing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             for (what, value) in load.conditions().into_iter().filter(|(what, _)| what != "shards") {
                 rows.condition(&what, value);
             }
-            for (what, value) in turn.told {
+            for (what, value) in turn.details {
                 rows.condition(&format!("mainstem-{}.{what}", load.shards), value);
             }
         }

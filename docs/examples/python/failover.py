@@ -61,8 +61,8 @@ class Cluster:
     def learn(self):
         """Takes the addresses of all nodes, after those that were given."""
         info = self.call(lambda c: admin_rpc.ServerServiceStub(c).GetServerInfo(admin.GetServerInfoRequest(), timeout=2))
-        told = [node.client_address for node in info.nodes if node.client_address]
-        self.addresses += [address for address in told if address not in self.addresses]
+        advertised = [node.client_address for node in info.nodes if node.client_address]
+        self.addresses += [address for address in advertised if address not in self.addresses]
 
     def follow(self, leader):
         """Goes to the leader's node next time."""

@@ -37,7 +37,7 @@ fn stamps_follow_the_monotonic_clock_through_a_jump_of_a_year_either_way() {
 
         hands.jump_wall_us(-jump);
         assert_eq!(clock.check(), ClockState::Agree { behind_us: 0 });
-        assert!(states.has_changed().unwrap(), "the end of the alarm is told");
+        assert!(states.has_changed().unwrap(), "the end of the alarm is reported");
         assert_eq!(expires(&clock), Some(START + 3_600_000_000));
     }
 }

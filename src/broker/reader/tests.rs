@@ -22,7 +22,7 @@ use crate::wire::v1;
 #[path = "../../../tests/harness/retained.rs"]
 mod retained;
 
-use retained::{Retained, Told};
+use retained::{Observed, Retained};
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);
@@ -212,11 +212,11 @@ impl Lab {
     }
 }
 
-fn events(step: Step, since: u64) -> Vec<Told> {
+fn events(step: Step, since: u64) -> Vec<Observed> {
     match step {
         Step::Deliver(delivery) => {
             let records = delivery.records().unwrap().into_iter();
-            let message = |(sequence, record): (Sequence, OwnedRecord)| Told::Message {
+            let message = |(sequence, record): (Sequence, OwnedRecord)| Observed::Message {
                 sequence: sequence.get(),
                 subject: record.subject,
                 since,
@@ -224,14 +224,14 @@ fn events(step: Step, since: u64) -> Vec<Told> {
             records.map(message).collect()
         }
         Step::Skipped => vec![],
-        Step::Truncated { from, to } => vec![Told::Truncated(from.get()..to.get())],
-        Step::AtTail(tail) => vec![Told::Tail(tail.get())],
+        Step::Truncated { from, to } => vec![Observed::Truncated(from.get()..to.get())],
+        Step::AtTail(tail) => vec![Observed::Tail(tail.get())],
     }
 }
 
-fn message(sequence: u64, subject: &str) -> Told {
+fn message(sequence: u64, subject: &str) -> Observed {
     let subject = subject.to_owned();
-    Told::Message {
+    Observed::Message {
         sequence,
         subject,
         since: 0,
@@ -239,7 +239,7 @@ fn message(sequence: u64, subject: &str) -> Told {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_that_opens_behind_the_look_at_the_positions_is_told() {
+async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
     let lab = Lab::start(0).await;
     for _ in 0..3 {
         lab.publish(&["a", "b"], 0).await;
@@ -248,7 +248,7 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_told() {
     lab.purge(Some(5), "").await;
     assert_eq!(
         events(reader.step(9, 1 << 20).await.unwrap(), 0),
-        [Told::Truncated(1..5)]
+        [Observed::Truncated(1..5)]
     );
     let next = events(reader.step(9, 1 << 20).await.unwrap(), 0);
     assert_eq!(next, [message(5, "a"), message(6, "b")]);
@@ -258,7 +258,7 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_told() {
     for gap in [1..5, 5..7] {
         assert_eq!(
             events(reader.step(9, 1 << 20).await.unwrap(), 0),
-            [Told::Truncated(gap)]
+            [Observed::Truncated(gap)]
         );
     }
     lab.end().await;
@@ -277,10 +277,10 @@ async fn what_was_deleted_stays_so_when_the_batch_that_was_read_is_trimmed() {
         lab.publish(&["b"], 0).await;
         let (mut reader, _shown) = lab.reader(None);
         // The floor is at the first message that was not deleted.
-        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Told::Truncated(1..2)]);
+        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Observed::Truncated(1..2)]);
         assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(2, "b")]);
         lab.purge(Some(7), "").await;
-        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Told::Truncated(3..7)]);
+        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Observed::Truncated(3..7)]);
         assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(8, "b")]);
         lab.end().await;
     }
@@ -326,7 +326,7 @@ async fn several_messages_are_read_only_as_far_as_there_is_room() {
 
 /// The entry that has removed a message may have put another one in its place.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_is_not_told_before_the_entry_that_removed_a_message_is_published() {
+async fn the_end_is_not_reported_before_the_entry_that_removed_a_message_is_published() {
     let lab = Lab::start(0).await;
     lab.publish(&["a", "b"], 0).await;
     lab.purge(None, "b").await;
@@ -409,7 +409,7 @@ async fn what_no_filter_matches_is_not_read() {
 
 /// Reads while messages are published, trimmed, deleted by subject and expired.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_are_told_what_a_plain_model_says() {
+async fn readers_get_what_a_plain_model_says() {
     const SUBJECTS: [&str; 3] = ["a", "b", "c"];
     for round in 0..4 {
         let seed = match std::env::var("SEED") {
@@ -462,7 +462,7 @@ async fn readers_are_told_what_a_plain_model_says() {
         }
         for ((mut reader, shown), filter, credit, _, mut received) in readers {
             shown.send_replace(lab.positions());
-            while received.last() != Some(&Told::Tail(model.tail())) {
+            while received.last() != Some(&Observed::Tail(model.tail())) {
                 received.extend(events(reader.step(credit, 1 << 20).await.unwrap(), model.changes()));
             }
             retained::check(&model, filter, &received);

@@ -107,7 +107,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// What operators are told of this client, at most 128 bytes. Default: the program, and the number of its process.
+    /// The name under which operators see this client, at most 128 bytes. Default: the program, and the number of its process.
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
         self.standing.client = name.into();
         self

@@ -11,7 +11,7 @@ use tonic::Code;
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::Ack;
 
-/// With so much waiting, messages that are only in progress are not told.
+/// With so much waiting, messages that are only in progress are not reported.
 const BUSY: usize = 100_000;
 /// A message that was settled too late comes again within this time, if at all.
 const LATE: Duration = Duration::from_secs(60);

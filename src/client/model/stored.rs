@@ -20,7 +20,7 @@ pub struct StoredBatch {
     pub rejected: Vec<u32>,
     /// The encoded batch (`docs/reference/batch.md`).
     pub batch: Bytes,
-    /// The number under which a producer sent it. `None`: none was told, or an older version stored the batch.
+    /// The number under which a producer sent it. `None`: none was given, or an older version stored the batch.
     pub producer: Option<ProducerNumber>,
 }
 

@@ -364,7 +364,7 @@ async fn when_timeout_ends_each_message_says_whether_it_may_have_happened() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_there_is_told_at_once() {
+async fn a_stream_that_is_not_there_is_reported_at_once() {
     let peer = Peer::start(1).await;
     peer.state.lock().refuse_open = Some((Code::NotFound, "no such stream"));
     let e = within(peer.client().publisher("s").open()).await.unwrap_err();

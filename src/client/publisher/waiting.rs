@@ -66,7 +66,7 @@ impl Session {
             return Ok(());
         }
         let message = format!(
-            "gave up after {:.1} s without progress; the last reason told: {}",
+            "gave up after {:.1} s without progress; the last reason given: {}",
             stuck.as_secs_f64(),
             error.message
         );

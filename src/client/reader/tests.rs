@@ -195,7 +195,7 @@ async fn damage_on_the_way_is_an_error() {
 }
 
 #[tokio::test]
-async fn what_was_trimmed_is_told_by_one_error_and_reading_goes_on() {
+async fn what_was_trimmed_is_reported_by_one_error_and_reading_goes_on() {
     let peer = filled(6, 10).await;
     // Each session delivers two batches.
     peer.state.lock().break_reads_after = Some(3);

@@ -305,7 +305,10 @@ impl Control {
         };
         let (_, answers) = self.ask_digests(group, &record, &[shard]).await?;
         let Some(answers) = answers else {
-            return Ok(Err(format!("not every replica of {} has told what it has", group.id)));
+            return Ok(Err(format!(
+                "not every replica of {} has reported what it has",
+                group.id
+            )));
         };
         if judge(&group.members().voters, &answers) == Verdict::Equal {
             return Ok(Ok(()));

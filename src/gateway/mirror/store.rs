@@ -24,7 +24,7 @@ impl Gateway {
         let is_new = |batch: &pb::MirroredBatch| batch.base + u64::from(batch.record_count) > tail;
         let mut batches = frame.batches.into_iter().filter(is_new).peekable();
         let mut deleted = Some(frame.deleted);
-        let mut is_told = frame.ids.is_none();
+        let mut are_ids_stored = frame.ids.is_none();
         loop {
             let mut some = Vec::new();
             let mut bytes = 0;
@@ -50,10 +50,10 @@ impl Gateway {
                 ours.is_none_or(|ours| ours.upto < stamp.upto)
             };
             let has_gathered = at.tail.get() >= frame.gathered_at && frame.gathered.iter().any(is_news);
-            if some.is_empty() && deleted.is_empty() && is_told && !has_trimmed && !jumps && !has_gathered {
+            if some.is_empty() && deleted.is_empty() && are_ids_stored && !has_trimmed && !jumps && !has_gathered {
                 return Ok(());
             }
-            is_told = true;
+            are_ids_stored = true;
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),
                 revision: 0,

@@ -121,7 +121,7 @@ pub struct ConsumerState {
     delivered: u64,
     acknowledged: u64,
     time: TimeUs,
-    /// What clients are told of the dead letters.
+    /// The dead letters, as they are listed for clients.
     letters: Arc<Vec<Claimed>>,
     /// Of its settings. Empty: all messages are for its clients.
     filters: Vec<Filter>,

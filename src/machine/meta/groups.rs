@@ -270,7 +270,7 @@ impl MetaMachine {
             let learners_gone = !membership.learners.iter().any(|id| change.add.contains(id));
             if !unchanged || !learners_gone {
                 return Err(bad(
-                    "the membership told does not show that the change cannot happen any more",
+                    "the membership reported does not show that the change cannot happen any more",
                 ));
             }
             group.membership_index = membership.index;

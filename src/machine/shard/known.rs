@@ -1,5 +1,5 @@
 //! Which message ids are remembered, for copies of a shard in other clusters. A purge makes ids new again, any other removal does not.
-//! A copy cannot tell the two apart by what is gone, so it is told what is still known.
+//! A copy cannot tell the two apart by what is gone, so it is sent what is still known.
 
 use std::ops::Range;
 
@@ -35,22 +35,22 @@ pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> R
 
 /// What another cluster's copy has heard of purged ids.
 #[derive(Debug, Default)]
-pub struct PurgesTold {
-    /// How many had been purged when it was last told.
+pub struct PurgesSent {
+    /// How many had been purged when ids were last sent to it.
     purged: u64,
-    /// They were of messages below this. When it gets these, it has to be told again.
+    /// They were of messages below this. When it gets these, the ids have to be sent again.
     below: u64,
 }
 
-impl PurgesTold {
-    /// Whether the other copy has to be told which ids are remembered, when the shard has purged so many, and with what begins with
+impl PurgesSent {
+    /// Whether the other copy has to be sent the ids that are remembered, when the shard has purged so many, and with what begins with
     /// this batch.
     pub fn lacks(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
         purged > self.purged || first.is_some_and(|first| first.base < self.below)
     }
 
-    /// It is told this.
-    pub fn tell(&mut self, ids: &pb::KnownIds) {
+    /// Records that these ids were sent to it.
+    pub fn note_sent(&mut self, ids: &pb::KnownIds) {
         if ids.purged > self.purged {
             (self.purged, self.below) = (ids.purged, ids.upto);
         }

@@ -77,7 +77,7 @@ impl ShardMachine {
         self.ids.forget(self.window, self.config.duplicate_window_us);
         let known = self.follow_ids(sink, mirror.ids.as_ref());
         let mut work = Work::of(level, &self.config);
-        // The other copy has removed them in the same entry, which is told later.
+        // The other copy has removed them in the same entry, which is sent later.
         let waited = self.follow_deliveries(&mirror.batches);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();

@@ -46,7 +46,7 @@ use crate::wire::v1::DiscardPolicy;
 pub use consumers::ConsumerConflict;
 pub use due::Due;
 pub use epochs::Epochs;
-pub use known::{PurgesTold, known_ids};
+pub use known::{PurgesSent, known_ids};
 pub use last::{last_of_subject_now, messages_of_subject};
 pub use moving::AdoptFault;
 pub use producers::batch_digest;

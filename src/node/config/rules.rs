@@ -171,7 +171,11 @@ fn gateway(config: &Config, wrong: &mut Vec<String>) {
     if given != 0 && given != files.len() {
         wrong.push("gateway.cert, gateway.key and gateway.ca belong together: give all three, or none".into());
     }
-    if gateway.advertise.as_ref().is_some_and(|told| told.0.len() != 1) {
+    if gateway
+        .advertise
+        .as_ref()
+        .is_some_and(|advertised| advertised.0.len() != 1)
+    {
         wrong.push("gateway.advertise names several addresses; allowed: one HOST:PORT".into());
     }
     let Some(listen) = gateway.listen else {

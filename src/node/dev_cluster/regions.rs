@@ -120,7 +120,7 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
     let begun = Instant::now();
     for region in regions {
         let Some(address) = clients(region, members).into_iter().next() else {
-            return Err(format!("no node of {region} has told where it listens"));
+            return Err(format!("no node of {region} has reported where it listens"));
         };
         let connected = GatewayServiceClient::connect(format!("http://{address}")).await;
         let mut client = connected.map_err(|e| format!("{address}: {e}"))?;
@@ -173,7 +173,7 @@ async fn is_linked(address: &str) -> Result<(), String> {
     let links = remotes.iter().flat_map(|remote| &remote.links);
     match links.clone().find(|link| link.state() != v1::LinkState::Up) {
         Some(link) => Err(link.reason.clone()),
-        None if links.count() == 0 => Err("no node has told of its links yet".into()),
+        None if links.count() == 0 => Err("no node has reported its links yet".into()),
         None => Ok(()),
     }
 }

@@ -91,7 +91,7 @@ fn refused(alert: Alert) -> String {
     } else if alert == Alert::DecryptError {
         "its signature is wrong: the authority there has the same name, but another key"
     } else if alert == Alert::CertificateUnknown || alert == Alert::AccessDenied {
-        "no reason is told"
+        "no reason is reported"
     } else {
         return format!("it ended the TLS handshake: {alert:?}");
     };

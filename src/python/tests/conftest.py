@@ -60,8 +60,8 @@ class Server:
             if self.process.poll() is not None:
                 break
             if ports.exists():
-                told = json.loads(ports.read_text())
-                self.address, self.peer = told["client"], told.get("peer", self.peer)
+                bound = json.loads(ports.read_text())
+                self.address, self.peer = bound["client"], bound.get("peer", self.peer)
                 return
             time.sleep(0.05)
         self.stop()

@@ -249,7 +249,7 @@ def test_administration(client: Client, stream: str) -> None:
     assert client.info().servers
 
 
-def test_bad_input_is_told(client: Client, stream: str) -> None:
+def test_bad_input_is_reported(client: Client, stream: str) -> None:
     client.create_stream(stream)
     for subject in ("", "a b", "a..b", ".a", "a.", "a.*", ">", "x" * 256, "a\n", "\ud800"):
         with pytest.raises(mainstem.InvalidArgument, match="subject"):
@@ -285,7 +285,7 @@ def test_bad_input_is_told(client: Client, stream: str) -> None:
     assert list(client.read(stream)) == []
 
 
-def test_bad_addresses_are_told() -> None:
+def test_bad_addresses_are_reported() -> None:
     wrong: list[Any] = ["localhost", "localhost:", "a:b", "http://localhost:1", "localhost:70000", [], 23011, None, [1]]
     for servers in wrong:
         with pytest.raises(mainstem.InvalidArgument, match=r"HOST:PORT|no server"):
@@ -423,7 +423,7 @@ def test_closing_a_client_ends_what_waits(client: Client, stream: str) -> None:
             publisher.publish(stream)
 
 
-def test_a_forked_process_is_told(client: Client) -> None:
+def test_use_in_a_forked_process_is_reported(client: Client) -> None:
     client.info()
     if (child := os.fork()) == 0:
         try:

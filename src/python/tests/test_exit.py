@@ -75,12 +75,12 @@ asyncio.run(main())
 )
 def test_a_publisher_that_is_not_closed_sends_the_rest(client: Client, stream: str, source: str) -> None:
     client.create_stream(stream)
-    told = run(HEAD + source, client.info().servers[0], stream)
-    assert "was not closed" in told
+    stderr = run(HEAD + source, client.info().servers[0], stream)
+    assert "was not closed" in stderr
     assert client.stream(stream).messages == 20_000
 
 
-def test_messages_that_are_lost_at_the_end_are_told(own_server: Server) -> None:
+def test_messages_that_are_lost_at_the_end_are_reported(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         source = f"""
@@ -89,11 +89,11 @@ publisher.publish(stream)
 os.kill({own_server.process.pid if own_server.process else 0}, signal.SIGKILL)
 publisher.send(stream)
 """
-        told = run(HEAD + source, own_server.address, "s")
-        assert "was not closed" in told and "may not be stored" in told
+        stderr = run(HEAD + source, own_server.address, "s")
+        assert "was not closed" in stderr and "may not be stored" in stderr
 
 
-def test_a_publisher_that_never_found_a_server_is_told() -> None:
+def test_a_publisher_that_never_found_a_server_is_reported() -> None:
     source = "Client(server, retry_for=0.1).publisher(stream).send(stream)"
     assert "may not be stored: no server answers" in run(HEAD + source, "127.0.0.1:1", "s")
 

@@ -122,13 +122,13 @@ def test_lost_connections_are_logged(own_server: Server, caplog: pytest.LogCaptu
             own_server.start()
             publisher.publish("s", "1")
             assert next(reader).payload == b"1"
-    told = [(record.levelname, record.getMessage()) for record in caplog.records]
+    logged = [(record.levelname, record.getMessage()) for record in caplog.records]
     for session in ("PublishSession of s", "ReadSession of s"):
-        mine = [level for level, text in told if text.startswith(session)]
+        mine = [level for level, text in logged if text.startswith(session)]
         assert mine == ["INFO", "WARNING", "INFO"]
 
 
-def test_a_stream_that_is_replaced_is_told(own_server: Server) -> None:
+def test_a_stream_that_is_replaced_is_reported(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         with client.publisher("s") as publisher, client.read("s", follow=True) as reader:

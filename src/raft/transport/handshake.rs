@@ -537,7 +537,7 @@ mod tests {
         let first = KnownPeers::new(kept.clone());
         shake((&one, &first), (&two, &known()), 2).0.unwrap();
         shake((&one, &first), (&two, &known()), 2).0.unwrap();
-        assert_eq!(kept.0.lock().len(), 1, "told only of what is new");
+        assert_eq!(kept.0.lock().len(), 1, "only what is new is reported");
         two.identity.incarnation = 9;
         let second = KnownPeers::new(kept);
         assert!(shake((&one, &second), (&two, &known()), 2).0.is_err());

@@ -1,5 +1,5 @@
 //! Claims messages of one shard for a client, and reads them. The shard's leader only knows sequences: what does not match the
-//! consumer's filters, or was removed meanwhile, is told to it here.
+//! consumer's filters, or was removed meanwhile, is reported to it here.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub(super) struct Claimer {
     ack_wait: Duration,
     /// After so many deliveries, a message is dead; 0: never. Without filters, the shard's leader decides that.
     max_deliver: u32,
-    /// Ranges that are not for the client, and dead letters, to be told with the next claim.
+    /// Ranges that are not for the client, and dead letters, to be reported with the next claim.
     passed: Vec<u64>,
     dead: Vec<u64>,
     /// What was not delivered, if the leader may not know that.
@@ -416,12 +416,12 @@ impl Claimer {
             settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
         }
         if !settled.is_empty() {
-            let told = self.call(settled, None, Duration::ZERO).await;
+            let returned = self.call(settled, None, Duration::ZERO).await;
             // A single call has no name: said again, it could take them from another client.
-            if told.is_ok() || self.session == 0 {
+            if returned.is_ok() || self.session == 0 {
                 self.unused.clear();
             }
-            told?;
+            returned?;
         }
         self.forget_passed();
         Ok(())

@@ -70,11 +70,11 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
         cluster.kill(i).await;
     }
     let killed = Instant::now();
-    let (mut told, mut times) = (Vec::new(), Vec::new());
+    let (mut failures, mut times) = (Vec::new(), Vec::new());
     // Long enough to see a leader that does not know it yet, one that does, and no leader.
     while killed.elapsed() < Duration::from_secs(8) {
         let begun = Instant::now();
-        let text = format!("without a quorum {}", told.len());
+        let text = format!("without a quorum {}", failures.len());
         let failure = publish(&api, &text).await.expect_err("there is no quorum");
         let took = begun.elapsed();
         println!(
@@ -97,11 +97,11 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
             "it has the numbers: {failure:?}"
         );
         times.push(took);
-        told.push((text, failure));
+        failures.push((text, failure));
     }
     in_time("publishes", times);
     assert!(
-        told.last().is_some_and(|(_, f)| f.retry == "did_not_happen"),
+        failures.last().is_some_and(|(_, f)| f.retry == "did_not_happen"),
         "a lost quorum is known after a while"
     );
     let failure = api.get("own", 0, 1).await.expect_err("nobody can confirm it");
@@ -112,7 +112,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
     }
     acknowledged(&api, "after").await;
     let stored = api.read_all("own").await.unwrap();
-    for (text, failure) in told {
+    for (text, failure) in failures {
         let times = stored.iter().filter(|m| m.record.payload == text.as_bytes()).count();
         match failure.retry.as_str() {
             "did_not_happen" => assert_eq!(times, 0, "{text}: {failure:?}"),
@@ -123,7 +123,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
 
 /// So does every batch of a session; and what ended as unknown is to be sent again before what was behind it is taken.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_a_session_is_told_in_time() {
+async fn without_a_quorum_a_session_gets_its_errors_in_time() {
     const FIRST: u64 = 2;
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
@@ -138,8 +138,8 @@ async fn without_a_quorum_a_session_is_told_in_time() {
         cluster.kill(i).await;
     }
     let killed = Instant::now();
-    let (mut sent, mut told) = (Vec::new(), BTreeMap::new());
-    while killed.elapsed() < Duration::from_secs(4) || told.len() < sent.len() {
+    let (mut sent, mut failures) = (Vec::new(), BTreeMap::new());
+    while killed.elapsed() < Duration::from_secs(4) || failures.len() < sent.len() {
         if killed.elapsed() < Duration::from_secs(4) {
             let number = FIRST + sent.len() as u64;
             sent.push(Instant::now());
@@ -161,7 +161,7 @@ async fn without_a_quorum_a_session_is_told_in_time() {
             match frame {
                 Frame::Error(error) => {
                     let begun = sent[usize::try_from(error.producer_sequence - FIRST).unwrap()];
-                    told.insert(error.producer_sequence, (begun.elapsed(), Failure::from(error)));
+                    failures.insert(error.producer_sequence, (begun.elapsed(), Failure::from(error)));
                 }
                 Frame::Ack(ack) => panic!("there is no quorum: {ack:?}"),
                 Frame::Opened(_)
@@ -175,13 +175,13 @@ async fn without_a_quorum_a_session_is_told_in_time() {
         assert!(
             killed.elapsed() < TIMEOUT,
             "{} of {} are answered",
-            told.len(),
+            failures.len(),
             sent.len()
         );
     }
-    in_time("batches", told.values().map(|(took, _)| *took).collect());
+    in_time("batches", failures.values().map(|(took, _)| *took).collect());
     let mut unknown = Vec::new();
-    for (number, (_, failure)) in &told {
+    for (number, (_, failure)) in &failures {
         match failure.retry.as_str() {
             "did_not_happen" => {}
             "may_have_happened" => unknown.push(*number),

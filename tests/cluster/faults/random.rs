@@ -224,8 +224,11 @@ pub async fn run(seed: u64) {
     for (step, pause) in &schedule.steps {
         let at = begun.elapsed();
         let acked = history.acked_batches();
-        let told = take(&mut cluster, step, &streams, &mut victims, &mut rng).await;
-        println!("SEED={seed} {:6.2} s, {acked} acked: {step:?} {told}", at.as_secs_f64());
+        let outcome = take(&mut cluster, step, &streams, &mut victims, &mut rng).await;
+        println!(
+            "SEED={seed} {:6.2} s, {acked} acked: {step:?} {outcome}",
+            at.as_secs_f64()
+        );
         tokio::time::sleep(*pause).await;
         for i in 0..cluster.nodes.len() {
             let node = &mut cluster[i];

@@ -69,7 +69,7 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
     cluster[i].retire();
     let name = format!("node-{}", i + 1);
     let begun = Instant::now();
-    let mut told = String::new();
+    let mut last_error = String::new();
     let awake = cluster.awake();
     until("the node is removed", async || {
         for at in &awake {
@@ -84,9 +84,9 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
             };
             match tokio::time::timeout(Duration::from_secs(10), asked).await {
                 Ok(Some(Ok(_))) => return true,
-                Ok(Some(Err(e))) if told != e.message() => {
+                Ok(Some(Err(e))) if last_error != e.message() => {
                     println!("{name} is not removed: {}", e.message());
-                    told = e.message().to_string();
+                    last_error = e.message().to_string();
                 }
                 Ok(Some(Err(_)) | None) | Err(_) => {}
             }

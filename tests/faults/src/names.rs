@@ -112,7 +112,7 @@ impl Names {
     /// Which names are lost. Also tells, per directory, how many of how many.
     pub fn power_failure(&self, rng: &mut Rng) -> (Vec<Undo>, Vec<(PathBuf, usize, usize)>) {
         let mut undo = Vec::new();
-        let mut told = Vec::new();
+        let mut losses = Vec::new();
         // The deepest first: their paths hold as long as nothing above them was taken back.
         let mut dirs: Vec<_> = self.dirs.iter().collect();
         dirs.sort_by_key(|(d, _)| (std::cmp::Reverse(d.components().count()), d.as_path().to_path_buf()));
@@ -122,7 +122,7 @@ impl Names {
                 3..6 => 0,
                 _ => rng.below(ops.len() as u64 + 1) as usize,
             };
-            told.push((dir.clone(), lost, ops.len()));
+            losses.push((dir.clone(), lost, ops.len()));
             for op in ops.iter().rev().take(lost) {
                 let path = dir.join(&op.name);
                 match &op.what {
@@ -137,7 +137,7 @@ impl Names {
                 }
             }
         }
-        (undo, told)
+        (undo, losses)
     }
 }
 
@@ -162,9 +162,9 @@ mod tests {
         );
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..200 {
-            let (undo, told) = n.power_failure(&mut Rng::new(seed));
+            let (undo, losses) = n.power_failure(&mut Rng::new(seed));
             assert!(!undo.contains(&Undo::Unlink("/d/a".into())));
-            let d = told.iter().find(|t| t.0 == Path::new("/d")).unwrap();
+            let d = losses.iter().find(|t| t.0 == Path::new("/d")).unwrap();
             assert_eq!(d.2, 2);
             if d.1 == 2 {
                 let of_d: Vec<_> = undo.iter().filter(|u| **u != Undo::Unlink("/e/x".into())).collect();

@@ -28,12 +28,12 @@ enum Step {
 pub fn fail(world: Held, seed: u64, step: u64) -> ! {
     let mut rng = Rng::new(seed);
     let mut steps = Vec::new();
-    let mut told = format!("faults: power failure, seed {seed}, step {step}\n");
+    let mut report = format!("faults: power failure, seed {seed}, step {step}\n");
     for t in world.files.values().filter(|t| t.shadow >= 0 && !t.journal.is_clean()) {
         let size = stat_fd(t.shadow).map_or(0, |s| s.st_size as u64);
         let o = t.journal.power_failure(size, &mut rng);
         let _ = writeln!(
-            told,
+            report,
             "faults:   {}: {}, {} of {} blocks lost, {size} bytes before, {} after",
             t.path.display(),
             o.what,
@@ -53,10 +53,10 @@ pub fn fail(world: Held, seed: u64, step: u64) -> ! {
     steps.extend(failures.map(|file| Step::Unlink(paths::c(file))));
     let (undo, dirs) = world.names.power_failure(&mut rng);
     for (dir, lost, of) in dirs {
-        let _ = writeln!(told, "faults:   {}: {lost} of {of} names lost", dir.display());
+        let _ = writeln!(report, "faults:   {}: {lost} of {of} names lost", dir.display());
     }
     for (i, u) in undo.iter().enumerate() {
-        let _ = writeln!(told, "faults:     {u:?}");
+        let _ = writeln!(report, "faults:     {u:?}");
         steps.push(match u {
             Undo::Rename(from, to) => Step::Rename(paths::c(from), paths::c(to)),
             Undo::Unlink(path) => Step::Unlink(paths::c(path)),
@@ -90,7 +90,7 @@ pub fn fail(world: Held, seed: u64, step: u64) -> ! {
                 Step::MakeDir(path) => drop(real::mkdirat(libc::AT_FDCWD, path.as_ptr(), 0o755)),
             }
         }
-        real::write(2, told.as_ptr().cast(), told.len());
+        real::write(2, report.as_ptr().cast(), report.len());
         loop {
             libc::kill(libc::getpid(), libc::SIGKILL);
         }

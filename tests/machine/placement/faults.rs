@@ -34,8 +34,8 @@ fn what_only_a_lost_replica_may_have_is_kept() {
     let change = planned(&reports);
     assert!(change.blocked.is_none(), "{change}");
     assert!(matches!(&change.step, Step::ChangeReplicas { remove, .. } if remove == &[lost]));
-    let told = reports.groups.get_mut(&group).unwrap();
-    told.current = [told.leader].into();
+    let report = reports.groups.get_mut(&group).unwrap();
+    report.current = [report.leader].into();
     let held = planned(&reports);
     let why = held.blocked.clone().unwrap_or_default();
     assert!(why.contains("1 of 3 voters have everything"), "{held}");

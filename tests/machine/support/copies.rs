@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mainstem::machine::port::{ShardSink, ShardView as _};
-use mainstem::machine::shard::{PurgesTold, known_ids};
+use mainstem::machine::shard::{PurgesSent, known_ids};
 use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, ShardMachine};
 use mainstem::model::{Revision, Sequence, StoredBatch, Term, TimeUs};
 use mainstem::wire::internal::v1 as pb;
@@ -77,9 +77,9 @@ impl Copy {
     }
 
     /// Adds to a part what has to come with it for a copy that was told so much of purges.
-    pub fn add_ids(&self, part: &mut pb::Mirror, told: &mut PurgesTold) {
+    pub fn add_ids(&self, part: &mut pb::Mirror, purges_sent: &mut PurgesSent) {
         let (purged, tail) = (self.machine.ids_purged(), self.machine.tail());
-        if told.lacks(purged, part.batches.first()) {
+        if purges_sent.lacks(purged, part.batches.first()) {
             let state = self.store.0.borrow();
             let blocks: Vec<_> = state
                 .ids
@@ -87,7 +87,7 @@ impl Copy {
                 .map(|(at, block)| (*at, block.clone().into()))
                 .collect();
             let ids = known_ids(&blocks, tail, purged).unwrap();
-            told.tell(&ids);
+            purges_sent.note_sent(&ids);
             part.ids = Some(ids);
         }
     }

@@ -100,7 +100,7 @@ async fn a_full_stream_takes_what_fits_and_the_next_record_is_named() {
 
 /// An option that is taken is used, for lines as for one message; and what is not stored is told to whoever asks for no more.
 #[tokio::test]
-async fn options_hold_for_lines_of_json_and_duplicates_are_told() {
+async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);
@@ -307,7 +307,7 @@ async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
 }
 
 #[tokio::test]
-async fn what_is_odd_about_an_input_is_told() {
+async fn what_is_odd_about_an_input_is_reported() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
     cli.ok(&["stream", "create", "s"]);

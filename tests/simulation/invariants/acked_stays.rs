@@ -145,20 +145,20 @@ mod tests {
 
     /// Message 1 was acknowledged at sequence 5, as entry #9 of term (2, 701); message 2 did not happen.
     fn acked() -> AckedStays {
-        let mut told = AckedStays::default();
+        let mut checker = AckedStays::default();
         let ack = Ack {
             group: GROUP,
             shard: SHARD,
             sequence: Some(Sequence::new(5)),
             entry: Some((9, (2, 701))),
         };
-        told.acked(1, ack);
-        told.did_not_happen(2);
-        told
+        checker.acked(1, ack);
+        checker.did_not_happen(2);
+        checker
     }
 
     #[test]
-    fn what_is_not_there_in_the_end_as_it_was_answered_is_told() {
+    fn what_is_not_there_in_the_end_as_it_was_answered_is_caught() {
         let holds = |found: &[(u64, &[u64])]| {
             let all = |at: &[u64]| at.iter().copied().map(Sequence::new).collect();
             let found = found.iter().map(|(token, at)| (*token, all(at))).collect();
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_without_what_was_acknowledged_is_told() {
+    fn a_leader_without_what_was_acknowledged_is_caught() {
         let leads = |in_term, has| acked().leads(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
         assert_eq!(leads((3, 702), Some((2, 701))), Ok(()));
         assert_eq!(leads((3, 702), Some(PURGED)), Ok(()));
@@ -183,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_misses_what_was_acknowledged_or_read_is_told() {
-        let mut told = acked();
-        let before = told.tail(SHARD);
+    fn a_read_that_misses_what_was_acknowledged_or_read_is_caught() {
+        let mut checker = acked();
+        let before = checker.tail(SHARD);
         assert_eq!(before, Sequence::new(6));
-        assert!(told.read(SHARD, before, Sequence::new(5)).is_err());
-        assert_eq!(told.read(SHARD, before, Sequence::new(8)), Ok(()));
+        assert!(checker.read(SHARD, before, Sequence::new(5)).is_err());
+        assert_eq!(checker.read(SHARD, before, Sequence::new(8)), Ok(()));
         assert!(
-            told.read(SHARD, told.tail(SHARD), Sequence::new(7)).is_err(),
+            checker.read(SHARD, checker.tail(SHARD), Sequence::new(7)).is_err(),
             "it goes back"
         );
     }

@@ -36,7 +36,7 @@ impl Alike {
 }
 
 #[test]
-fn a_replica_that_has_removed_less_is_told() {
+fn a_replica_that_has_removed_less_is_caught() {
     let (shard, group) = (ShardId::new(73), GroupId::new(7));
     let record = |floor| pb::ShardRecord {
         floor,

@@ -5,7 +5,7 @@
 //! * it is said to be gone only when it is, and until then its node gets no other replica of the group;
 //! * a shard belongs to one stream and one group; and to another group only once that has adopted it.
 //!
-//! Told from outside: every version of the catalog's records, in order, and what the nodes have on disk.
+//! Observed from outside: every version of the catalog's records, in order, and what the nodes have on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -228,74 +228,75 @@ mod tests {
     }
 
     /// What a node has on disk; #9 was applied somewhere, and these vote.
-    fn has(told: &mut Catalog, node: NodeNo, log: Option<(u64, u64)>, voters: &[u64]) -> Verdict {
+    fn has(checker: &mut Catalog, node: NodeNo, log: Option<(u64, u64)>, voters: &[u64]) -> Verdict {
         let log = log.map(|(replica, last)| (GROUP, (ReplicaId::new(replica), last)));
         let members = Members {
             index: 5,
             term: (1, 1),
             voters: vec![voters.iter().copied().map(ReplicaId::new).collect()],
         };
-        told.has(node, log.into_iter().collect(), |_| 9, |_| Some(members.clone()))
+        checker
+            .has(node, log.into_iter().collect(), |_| 9, |_| Some(members.clone()))
             .map(drop)
     }
 
     /// Replicas 1, 2 and 3 have everything; 4 comes for 3, and has this much.
     fn replaced(last: u64) -> Catalog {
-        let mut told = Catalog::default();
-        assert_eq!(told.group(&record(&[1, 2, 3, 4], &[])), Ok(()));
+        let mut checker = Catalog::default();
+        assert_eq!(checker.group(&record(&[1, 2, 3, 4], &[])), Ok(()));
         for (id, last) in [(1, 9), (2, 5), (3, 9), (4, last)] {
-            assert_eq!(has(&mut told, id as NodeNo, Some((id, last)), &[1, 2, 3]), Ok(()));
+            assert_eq!(has(&mut checker, id as NodeNo, Some((id, last)), &[1, 2, 3]), Ok(()));
         }
-        told
+        checker
     }
 
     #[test]
-    fn a_replica_that_goes_without_the_word_of_the_catalog_is_told() {
-        let mut told = replaced(9);
-        assert!(has(&mut told, 3, None, &[1, 2, 4]).is_err());
-        let mut told = replaced(9);
-        assert_eq!(told.group(&record(&[1, 2, 4], &[3])), Ok(()));
-        assert_eq!(has(&mut told, 3, None, &[1, 2, 4]), Ok(()));
-        assert_eq!(told.group(&record(&[1, 2, 4], &[])), Ok(()));
-        assert!(told.group(&record(&[1, 2, 3], &[])).is_err(), "it is back");
+    fn a_replica_that_goes_without_the_word_of_the_catalog_is_caught() {
+        let mut checker = replaced(9);
+        assert!(has(&mut checker, 3, None, &[1, 2, 4]).is_err());
+        let mut checker = replaced(9);
+        assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
+        assert_eq!(has(&mut checker, 3, None, &[1, 2, 4]), Ok(()));
+        assert_eq!(checker.group(&record(&[1, 2, 4], &[])), Ok(()));
+        assert!(checker.group(&record(&[1, 2, 3], &[])).is_err(), "it is back");
     }
 
     #[test]
-    fn a_replica_that_goes_before_others_have_everything_is_told() {
-        let mut told = replaced(8);
-        assert_eq!(told.group(&record(&[1, 2, 4], &[3])), Ok(()));
-        assert!(has(&mut told, 3, None, &[1, 2, 4]).is_err());
-        let mut told = replaced(8);
-        told.groups(|_| false);
-        assert_eq!(has(&mut told, 3, None, &[1, 2, 4]), Ok(()), "there is no such group");
+    fn a_replica_that_goes_before_others_have_everything_is_caught() {
+        let mut checker = replaced(8);
+        assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
+        assert!(has(&mut checker, 3, None, &[1, 2, 4]).is_err());
+        let mut checker = replaced(8);
+        checker.groups(|_| false);
+        assert_eq!(has(&mut checker, 3, None, &[1, 2, 4]), Ok(()), "there is no such group");
     }
 
     #[test]
-    fn a_replica_that_is_said_to_be_gone_and_is_there_is_told() {
+    fn a_replica_that_is_said_to_be_gone_and_is_there_is_caught() {
         let gone = |node_removed: bool| {
-            let mut told = replaced(9);
-            assert_eq!(told.group(&record(&[1, 2, 4], &[3])), Ok(()));
+            let mut checker = replaced(9);
+            assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
             if node_removed {
-                told.node_removed(3);
+                checker.node_removed(3);
             }
-            told.group(&record(&[1, 2, 4], &[]))
+            checker.group(&record(&[1, 2, 4], &[]))
         };
         assert!(gone(false).is_err());
         assert_eq!(gone(true), Ok(()), "nobody waits for a node that was removed");
     }
 
     #[test]
-    fn two_replicas_on_a_node_are_told() {
-        let told = |replicas: &[u64], removed: &[u64]| Catalog::default().group(&record(replicas, removed));
-        assert_eq!(told(&[1, 2, 3], &[]), Ok(()));
-        assert!(told(&[1, 2, 12], &[]).is_err());
-        assert!(told(&[1, 12], &[2]).is_err(), "the former one is not gone yet");
+    fn two_replicas_on_a_node_are_caught() {
+        let check = |replicas: &[u64], removed: &[u64]| Catalog::default().group(&record(replicas, removed));
+        assert_eq!(check(&[1, 2, 3], &[]), Ok(()));
+        assert!(check(&[1, 2, 12], &[]).is_err());
+        assert!(check(&[1, 12], &[2]).is_err(), "the former one is not gone yet");
     }
 
     #[test]
     fn a_successor_on_the_same_node_comes_when_a_majority_has_everything() {
         for (second, is_enough) in [(9, true), (5, false)] {
-            let mut told = Catalog::default();
+            let mut checker = Catalog::default();
             let replaced = pb::GroupRecord {
                 change: Some(pb::ReplicaChange {
                     add: vec![13],
@@ -304,17 +305,17 @@ mod tests {
                 }),
                 ..record(&[1, 2, 3, 13], &[])
             };
-            assert_eq!(told.group(&replaced), Ok(()));
+            assert_eq!(checker.group(&replaced), Ok(()));
             for (id, last) in [(1, 9), (2, second), (3, 9)] {
-                assert_eq!(has(&mut told, id as NodeNo, Some((id, last)), &[1, 2, 3]), Ok(()));
+                assert_eq!(has(&mut checker, id as NodeNo, Some((id, last)), &[1, 2, 3]), Ok(()));
             }
-            assert_eq!(has(&mut told, 3, Some((13, 0)), &[1, 2, 3]).is_ok(), is_enough);
-            assert_eq!(told.group(&record(&[1, 2, 13], &[3])), Ok(()));
+            assert_eq!(has(&mut checker, 3, Some((13, 0)), &[1, 2, 3]).is_ok(), is_enough);
+            assert_eq!(checker.group(&record(&[1, 2, 13], &[3])), Ok(()));
         }
     }
 
     #[test]
-    fn a_shard_that_changes_its_owner_without_an_adoption_is_told() {
+    fn a_shard_that_changes_its_owner_without_an_adoption_is_caught() {
         let stream = |id: &str, group_id| pb::StreamRecord {
             stream_id: id.into(),
             shards: vec![pb::ShardPlacement {
@@ -324,10 +325,13 @@ mod tests {
             }],
             ..pb::StreamRecord::default()
         };
-        let (mut told, shards) = (Catalog::default(), SealBeforeAdopt::default());
-        assert_eq!(told.stream(&stream("a", 7), &shards), Ok(()));
-        assert_eq!(told.stream(&stream("a", 7), &shards), Ok(()));
-        assert!(told.stream(&stream("a", 8), &shards).is_err(), "nobody has adopted it");
-        assert!(told.stream(&stream("b", 8), &shards).is_err(), "of two streams");
+        let (mut checker, shards) = (Catalog::default(), SealBeforeAdopt::default());
+        assert_eq!(checker.stream(&stream("a", 7), &shards), Ok(()));
+        assert_eq!(checker.stream(&stream("a", 7), &shards), Ok(()));
+        assert!(
+            checker.stream(&stream("a", 8), &shards).is_err(),
+            "nobody has adopted it"
+        );
+        assert!(checker.stream(&stream("b", 8), &shards).is_err(), "of two streams");
     }
 }

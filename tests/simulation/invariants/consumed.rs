@@ -68,7 +68,7 @@ impl Consumed {
 }
 
 #[test]
-fn repetitions_and_gaps_are_told() {
+fn repetitions_and_gaps_are_caught() {
     let shard = ShardId::new(73);
     let mut seen = Consumed::default();
     assert_eq!(seen.done_below(shard, 1), Ok(()));

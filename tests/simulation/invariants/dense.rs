@@ -33,7 +33,7 @@ impl Dense {
 }
 
 #[test]
-fn gaps_and_changes_are_told() {
+fn gaps_and_changes_are_caught() {
     use mainstem::model::{Term, TimeUs};
     let (shard, one, other) = (ShardId::new(73), ReplicaId::new(701), ReplicaId::new(702));
     let batch = |base: u64, content: &'static [u8]| StoredBatch {

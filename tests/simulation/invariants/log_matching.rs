@@ -65,7 +65,7 @@ impl LogMatching {
 }
 
 #[test]
-fn logs_that_differ_where_they_must_not_are_told() {
+fn logs_that_differ_where_they_must_not_are_caught() {
     let (group, one, other) = (GroupId::new(7), ReplicaId::new(701), ReplicaId::new(702));
     let log = |entries: &[(u64, Entry)]| entries.iter().copied().collect::<BTreeMap<u64, Entry>>();
     let (first, second) = ((1, 701), (2, 702));
@@ -82,8 +82,8 @@ fn logs_that_differ_where_they_must_not_are_told() {
         compare(&[(4, (second, 41)), (5, (second, 50))]).is_err(),
         "another entry before one that is the same"
     );
-    let mut told = LogMatching::default();
-    assert_eq!(told.applied(group, 4, first, one), Ok(()));
-    assert_eq!(told.applied(group, 4, first, other), Ok(()));
-    assert!(told.applied(group, 4, second, other).is_err(), "applied otherwise");
+    let mut checker = LogMatching::default();
+    assert_eq!(checker.applied(group, 4, first, one), Ok(()));
+    assert_eq!(checker.applied(group, 4, first, other), Ok(()));
+    assert!(checker.applied(group, 4, second, other).is_err(), "applied otherwise");
 }

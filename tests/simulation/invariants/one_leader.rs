@@ -146,14 +146,14 @@ mod tests {
     }
 
     /// A group whose members were committed, and the votes that were stored since, all in the first start of every node.
-    struct Told(OneLeader);
+    struct Elections(OneLeader);
 
-    impl Told {
+    impl Elections {
         /// Replicas 1, 2 and 3 vote, as entry #5 says.
         fn three() -> Self {
-            let mut told = Self(OneLeader::default());
-            told.0.committed(GROUP, members(5, &[&[1, 2, 3]]));
-            told
+            let mut history = Self(OneLeader::default());
+            history.0.committed(GROUP, members(5, &[&[1, 2, 3]]));
+            history
         }
 
         fn stored(mut self, (term, leader): Leader, committed: bool, voters: &[u64]) -> Self {
@@ -179,31 +179,31 @@ mod tests {
 
     #[test]
     fn whoever_was_elected_leads() {
-        let mut told = Told::three().voted((4, 2), &[2, 3]).voted((4, 3), &[3, 1]);
-        assert_eq!(told.leads((4, 2)), Ok(()));
-        assert!(told.0.is_latest(GROUP, (4, 2)));
-        assert_eq!(told.leads((4, 3)), Ok(()), "of the same number, and later");
-        assert!(told.0.is_latest(GROUP, (4, 3)) && !told.0.is_latest(GROUP, (4, 2)));
+        let mut history = Elections::three().voted((4, 2), &[2, 3]).voted((4, 3), &[3, 1]);
+        assert_eq!(history.leads((4, 2)), Ok(()));
+        assert!(history.0.is_latest(GROUP, (4, 2)));
+        assert_eq!(history.leads((4, 3)), Ok(()), "of the same number, and later");
+        assert!(history.0.is_latest(GROUP, (4, 3)) && !history.0.is_latest(GROUP, (4, 2)));
         // Its own vote may be seen only when it is committed.
-        let mut told = Told::three().stored((4, 2), true, &[2]).voted((4, 2), &[1]);
-        assert_eq!(told.leads((4, 2)), Ok(()));
+        let mut history = Elections::three().stored((4, 2), true, &[2]).voted((4, 2), &[1]);
+        assert_eq!(history.leads((4, 2)), Ok(()));
     }
 
     #[test]
-    fn a_leader_without_a_majority_of_votes_is_told() {
-        assert!(Told::three().leads((4, 2)).is_err(), "no vote at all");
-        assert!(Told::three().voted((4, 2), &[2]).leads((4, 2)).is_err(), "its own");
-        let mut others = Told::three().voted((4, 2), &[1, 3]);
+    fn a_leader_without_a_majority_of_votes_is_caught() {
+        assert!(Elections::three().leads((4, 2)).is_err(), "no vote at all");
+        assert!(Elections::three().voted((4, 2), &[2]).leads((4, 2)).is_err(), "its own");
+        let mut others = Elections::three().voted((4, 2), &[1, 3]);
         assert!(others.leads((4, 2)).is_err(), "all but its own");
-        let mut elsewhere = Told::three().voted((4, 2), &[2]).voted((4, 3), &[1, 3]);
+        let mut elsewhere = Elections::three().voted((4, 2), &[2]).voted((4, 3), &[1, 3]);
         assert!(elsewhere.leads((4, 2)).is_err(), "another one's, of the same number");
-        let mut heard = Told::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
+        let mut heard = Elections::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
         assert!(heard.leads((4, 2)).is_err(), "of those who heard that it leads");
     }
 
     #[test]
-    fn votes_of_those_who_do_not_vote_are_told() {
-        let learners = || Told::three().voted((4, 2), &[2, 4, 5]);
+    fn votes_of_those_who_do_not_vote_are_caught() {
+        let learners = || Elections::three().voted((4, 2), &[2, 4, 5]);
         assert!(learners().leads((4, 2)).is_err());
         let believed = members(5, &[&[1, 2, 3, 4, 5]]);
         let led = learners().0.leads(GROUP, (4, 2), 1, 5, Some(&believed));
@@ -217,8 +217,8 @@ mod tests {
     fn a_change_under_way_needs_both_majorities() {
         let joint = members(9, &[&[1, 2, 3], &[3, 4, 5]]);
         let led = |voters: &[u64]| {
-            let mut told = Told::three().voted((4, 3), voters);
-            told.0.leads(GROUP, (4, 3), 1, 9, Some(&joint))
+            let mut history = Elections::three().voted((4, 3), voters);
+            history.0.leads(GROUP, (4, 3), 1, 9, Some(&joint))
         };
         assert!(led(&[1, 2, 3]).is_err(), "only of those before");
         assert!(led(&[3, 4, 5]).is_err(), "only of those after");
@@ -226,20 +226,20 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_goes_by_former_members_is_told() {
+    fn a_leader_that_goes_by_former_members_is_caught() {
         let after = members(9, &[&[3, 4, 5]]);
-        let mut told = Told::three();
-        told.0.committed(GROUP, after.clone());
-        assert!(told.voted((4, 2), &[1, 2]).leads((4, 2)).is_err());
-        let mut told = Told::three().voted((4, 2), &[1, 2]);
-        told.0.committed(GROUP, after);
-        assert_eq!(told.leads((4, 2)), Ok(()), "it had asked before, and is seen late");
+        let mut history = Elections::three();
+        history.0.committed(GROUP, after.clone());
+        assert!(history.voted((4, 2), &[1, 2]).leads((4, 2)).is_err());
+        let mut history = Elections::three().voted((4, 2), &[1, 2]);
+        history.0.committed(GROUP, after);
+        assert_eq!(history.leads((4, 2)), Ok(()), "it had asked before, and is seen late");
     }
 
     #[test]
-    fn a_leader_that_goes_on_after_a_restart_is_told() {
-        let mut told = Told::three().voted((4, 2), &[2, 3]);
-        assert_eq!(told.leads((4, 2)), Ok(()));
-        assert!(told.0.leads(GROUP, (4, 2), 2, 5, None).is_err());
+    fn a_leader_that_goes_on_after_a_restart_is_caught() {
+        let mut history = Elections::three().voted((4, 2), &[2, 3]);
+        assert_eq!(history.leads((4, 2)), Ok(()));
+        assert!(history.0.leads(GROUP, (4, 2), 2, 5, None).is_err());
     }
 }

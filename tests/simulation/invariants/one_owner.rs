@@ -40,7 +40,7 @@ impl OneOwner {
 }
 
 #[test]
-fn a_replica_id_that_runs_elsewhere_or_again_is_told() {
+fn a_replica_id_that_runs_elsewhere_or_again_is_caught() {
     let (a, b) = (ReplicaId::new(701), ReplicaId::new(702));
     let mut owners = OneOwner::default();
     assert_eq!(owners.runs(a, 1), Ok(()));

@@ -1,7 +1,7 @@
 //! A shard is open in one group at a time: its seal is committed in the one before the other adopts it, with all that was
 //! stored before; and after its seal the one stores nothing of it any more.
 //!
-//! Told from outside: what each group has committed, in order; what each replica's records say; what was acknowledged where.
+//! Observed from outside: what each group has committed, in order; what each replica's records say; what was acknowledged where.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ struct Seal {
     from: GroupId,
     to: GroupId,
     index: u64,
-    /// Once anybody has told it.
+    /// Once anybody has reported it.
     tail: Option<Sequence>,
     /// The move was given up.
     undone: bool,
@@ -159,19 +159,19 @@ impl SealBeforeAdopt {
             // Again.
             return Ok(());
         }
-        let (from, told) = (GroupId::new(adopt.from_group), adopt.seal.unwrap_or_default());
+        let (from, claimed) = (GroupId::new(adopt.from_group), adopt.seal.unwrap_or_default());
         let Some(seal) = shard.seals.get_mut(&adopt.move_id) else {
             return wrong(format!("no seal of move {} is committed", adopt.move_id));
         };
         if seal.undone {
             return wrong(format!("move {} was given up", adopt.move_id));
         }
-        if (seal.from, seal.to) != (from, group) || told.index < seal.index {
-            return wrong(format!("its seal is another: {seal:?}, not {told:?} of {from}"));
+        if (seal.from, seal.to) != (from, group) || claimed.index < seal.index {
+            return wrong(format!("its seal is another: {seal:?}, not {claimed:?} of {from}"));
         }
-        let tail = *seal.tail.get_or_insert(Sequence::new(told.tail));
-        if tail.get() != told.tail {
-            return wrong(format!("it was sealed at {tail}, not at {}", told.tail));
+        let tail = *seal.tail.get_or_insert(Sequence::new(claimed.tail));
+        if tail.get() != claimed.tail {
+            return wrong(format!("it was sealed at {tail}, not at {}", claimed.tail));
         }
         if let Some(open) = shard.terms.values().find(|term| term.until.is_none()) {
             return wrong(format!("it is open in {} since #{}", open.group, open.from));
@@ -280,11 +280,11 @@ mod tests {
     const SHARD: ShardId = ShardId::new(73);
     const BY: ReplicaId = ReplicaId::new(701);
 
-    /// A history told step by step, where every replica has applied everything.
+    /// A history built step by step, where every replica has applied everything.
     #[derive(Default)]
-    struct Told(SealBeforeAdopt);
+    struct MoveHistory(SealBeforeAdopt);
 
-    impl Told {
+    impl MoveHistory {
         fn entry(&mut self, group: GroupId, index: u64, op: Op) -> Verdict {
             let command = pb::GroupCommand {
                 feature_level: 1,
@@ -294,29 +294,29 @@ mod tests {
         }
 
         fn created() -> Self {
-            let mut told = Self::default();
+            let mut history = Self::default();
             let create = pb::CreateShard {
                 shard_id: SHARD.get(),
                 config: None,
             };
-            assert_eq!(told.entry(A, 2, Op::CreateShard(create)), Ok(()));
-            told
+            assert_eq!(history.entry(A, 2, Op::CreateShard(create)), Ok(()));
+            history
         }
 
         /// Created in the one group, sealed there at #10 with the tail 5.
         fn sealed() -> Self {
-            let mut told = Self::created();
-            assert_eq!(told.entry(A, 10, seal(B, 1)), Ok(()));
+            let mut history = Self::created();
+            assert_eq!(history.entry(A, 10, seal(B, 1)), Ok(()));
             let (tail, acked) = (Sequence::new(5), Sequence::new(4));
-            assert_eq!(told.0.sealed(SHARD, 1, tail, acked), Ok(()));
-            told
+            assert_eq!(history.0.sealed(SHARD, 1, tail, acked), Ok(()));
+            history
         }
 
         /// And adopted by the other at #20.
         fn adopted() -> Self {
-            let mut told = Self::sealed();
-            assert_eq!(told.entry(B, 20, adopt(A, 1, 10, 5)), Ok(()));
-            told
+            let mut history = Self::sealed();
+            assert_eq!(history.entry(B, 20, adopt(A, 1, 10, 5)), Ok(()));
+            history
         }
     }
 
@@ -354,102 +354,114 @@ mod tests {
 
     #[test]
     fn a_shard_goes_there_and_back() {
-        let mut told = Told::adopted();
-        assert_eq!(told.entry(B, 21, adopt(A, 1, 12, 5)), Ok(()), "again");
-        assert_eq!(told.0.acked(SHARD, A, 9), Ok(()));
-        assert_eq!(told.0.acked(SHARD, B, 22), Ok(()));
-        assert_eq!(told.entry(B, 30, seal(A, 2)), Ok(()));
-        assert_eq!(told.entry(A, 40, adopt(B, 2, 30, 9)), Ok(()));
-        assert_eq!(told.0.acked(SHARD, A, 41), Ok(()));
-        assert_eq!(told.0.holds(SHARD, A, &record(9, Some(2), None), "n", 40), Ok(()));
+        let mut history = MoveHistory::adopted();
+        assert_eq!(history.entry(B, 21, adopt(A, 1, 12, 5)), Ok(()), "again");
+        assert_eq!(history.0.acked(SHARD, A, 9), Ok(()));
+        assert_eq!(history.0.acked(SHARD, B, 22), Ok(()));
+        assert_eq!(history.entry(B, 30, seal(A, 2)), Ok(()));
+        assert_eq!(history.entry(A, 40, adopt(B, 2, 30, 9)), Ok(()));
+        assert_eq!(history.0.acked(SHARD, A, 41), Ok(()));
+        assert_eq!(history.0.holds(SHARD, A, &record(9, Some(2), None), "n", 40), Ok(()));
     }
 
     #[test]
-    fn what_a_group_takes_after_its_seal_is_told() {
-        let mut told = Told::adopted();
-        assert!(told.0.acked(SHARD, A, 11).is_err(), "after the seal");
-        assert!(told.0.acked(SHARD, B, 19).is_err(), "before the adoption");
+    fn what_a_group_takes_after_its_seal_is_caught() {
+        let mut history = MoveHistory::adopted();
+        assert!(history.0.acked(SHARD, A, 11).is_err(), "after the seal");
+        assert!(history.0.acked(SHARD, B, 19).is_err(), "before the adoption");
         assert!(
-            told.0.holds(SHARD, A, &record(6, None, Some(1)), "n", 11).is_err(),
+            history.0.holds(SHARD, A, &record(6, None, Some(1)), "n", 11).is_err(),
             "it grew"
         );
         assert!(
-            told.0.holds(SHARD, A, &record(5, None, None), "n", 11).is_err(),
+            history.0.holds(SHARD, A, &record(5, None, None), "n", 11).is_err(),
             "it is open"
         );
         assert_eq!(
-            told.0.holds(SHARD, A, &record(4, None, None), "n", 9),
+            history.0.holds(SHARD, A, &record(4, None, None), "n", 9),
             Ok(()),
             "not yet sealed"
         );
     }
 
     #[test]
-    fn an_adoption_without_its_seal_is_told() {
-        assert!(Told::created().entry(B, 20, adopt(A, 1, 10, 5)).is_err(), "no seal");
-        assert!(Told::sealed().entry(B, 20, adopt(A, 1, 10, 6)).is_err(), "another tail");
+    fn an_adoption_without_its_seal_is_caught() {
         assert!(
-            Told::sealed().entry(B, 20, adopt(A, 1, 9, 5)).is_err(),
+            MoveHistory::created().entry(B, 20, adopt(A, 1, 10, 5)).is_err(),
+            "no seal"
+        );
+        assert!(
+            MoveHistory::sealed().entry(B, 20, adopt(A, 1, 10, 6)).is_err(),
+            "another tail"
+        );
+        assert!(
+            MoveHistory::sealed().entry(B, 20, adopt(A, 1, 9, 5)).is_err(),
             "before the seal"
         );
-        assert!(Told::sealed().entry(B, 20, adopt(A, 2, 10, 5)).is_err(), "another move");
         assert!(
-            Told::sealed().entry(A, 20, adopt(A, 1, 10, 5)).is_err(),
+            MoveHistory::sealed().entry(B, 20, adopt(A, 2, 10, 5)).is_err(),
+            "another move"
+        );
+        assert!(
+            MoveHistory::sealed().entry(A, 20, adopt(A, 1, 10, 5)).is_err(),
             "another group"
         );
         let command = pb::GroupCommand {
             feature_level: 1,
             op: Some(adopt(A, 1, 10, 5)),
         };
-        let early = Told::sealed().0.applied(B, 20, &command, BY, |_| 9);
+        let early = MoveHistory::sealed().0.applied(B, 20, &command, BY, |_| 9);
         assert!(early.is_err(), "this node has not applied the seal");
     }
 
     #[test]
     fn a_move_that_was_given_up_is_none() {
         let unsealed = || {
-            let mut told = Told::sealed();
+            let mut history = MoveHistory::sealed();
             let unseal = pb::UnsealShard {
                 shard_id: SHARD.get(),
                 move_id: 1,
             };
-            assert_eq!(told.entry(A, 15, Op::UnsealShard(unseal)), Ok(()));
-            told
+            assert_eq!(history.entry(A, 15, Op::UnsealShard(unseal)), Ok(()));
+            history
         };
-        let mut told = unsealed();
-        assert!(told.0.acked(SHARD, A, 12).is_err(), "between the seal and its end");
-        assert_eq!(told.0.acked(SHARD, A, 16), Ok(()));
+        let mut history = unsealed();
+        assert!(history.0.acked(SHARD, A, 12).is_err(), "between the seal and its end");
+        assert_eq!(history.0.acked(SHARD, A, 16), Ok(()));
         assert_eq!(
-            told.0.holds(SHARD, A, &record(5, None, Some(1)), "n", 12),
+            history.0.holds(SHARD, A, &record(5, None, Some(1)), "n", 12),
             Ok(()),
             "behind"
         );
-        assert_eq!(told.0.holds(SHARD, A, &record(7, None, None), "n", 18), Ok(()));
-        assert_eq!(told.entry(A, 19, seal(B, 1)), Ok(()), "it comes late");
-        assert_eq!(told.0.acked(SHARD, A, 20), Ok(()), "and is of no effect");
+        assert_eq!(history.0.holds(SHARD, A, &record(7, None, None), "n", 18), Ok(()));
+        assert_eq!(history.entry(A, 19, seal(B, 1)), Ok(()), "it comes late");
+        assert_eq!(history.0.acked(SHARD, A, 20), Ok(()), "and is of no effect");
         assert!(unsealed().entry(B, 20, adopt(A, 1, 10, 5)).is_err(), "given up");
         let late = pb::UnsealShard {
             shard_id: SHARD.get(),
             move_id: 1,
         };
-        assert!(Told::adopted().entry(A, 30, Op::UnsealShard(late)).is_err(), "adopted");
-        assert_eq!(told.entry(A, 21, seal(B, 2)), Ok(()));
-        assert_eq!(told.entry(B, 22, adopt(A, 2, 21, 8)), Ok(()), "another move");
+        assert!(
+            MoveHistory::adopted().entry(A, 30, Op::UnsealShard(late)).is_err(),
+            "adopted"
+        );
+        assert_eq!(history.entry(A, 21, seal(B, 2)), Ok(()));
+        assert_eq!(history.entry(B, 22, adopt(A, 2, 21, 8)), Ok(()), "another move");
     }
 
     #[test]
-    fn what_was_lost_on_the_way_is_told() {
-        let mut told = Told::created();
-        assert_eq!(told.entry(A, 10, seal(B, 1)), Ok(()));
+    fn what_was_lost_on_the_way_is_caught() {
+        let mut history = MoveHistory::created();
+        assert_eq!(history.entry(A, 10, seal(B, 1)), Ok(()));
         let acked = Sequence::new(6);
         assert!(
-            told.0.sealed(SHARD, 1, Sequence::new(5), acked).is_err(),
+            history.0.sealed(SHARD, 1, Sequence::new(5), acked).is_err(),
             "acknowledged"
         );
-        let mut told = Told::adopted();
+        let mut history = MoveHistory::adopted();
         let short = record(4, Some(1), None);
-        assert!(told.0.holds(SHARD, B, &short, "n", 20).is_err(), "it is shorter");
+        assert!(history.0.holds(SHARD, B, &short, "n", 20).is_err(), "it is shorter");
         let unknown = record(5, Some(3), None);
-        assert!(told.0.holds(SHARD, B, &unknown, "n", 20).is_err(), "it never came");
+        assert!(history.0.holds(SHARD, B, &unknown, "n", 20).is_err(), "it never came");
     }
 }

@@ -308,7 +308,7 @@ async fn nothing_is_stored_behind_a_failure_where_that_is_asked_for() {
         assert_eq!(all, (0..1_500).collect::<Vec<_>>());
         assert_eq!(reported.lock()[0], (1_500, 1_500));
         let lost: u64 = reported.lock().iter().map(|(first, last)| last + 1 - first).sum();
-        assert_eq!(lost, publisher.taken() - 1_500, "each that was taken is told");
+        assert_eq!(lost, publisher.taken() - 1_500, "each that was taken is reported");
     }
 }
 

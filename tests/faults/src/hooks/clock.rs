@@ -61,7 +61,7 @@ unsafe extern "C" fn time(out: *mut time_t) -> time_t {
     now
 }
 
-/// A deadline by our wall clock, told by the kernel's. Times this small are of the monotonic clock.
+/// A deadline by our wall clock, expressed in the kernel's. Times this small are of the monotonic clock.
 unsafe fn deadline(at: *const timespec) -> timespec {
     let at = unsafe { *at };
     if at.tv_sec < 1_000_000_000 {
