@@ -75,7 +75,7 @@ struct Args {
 pub fn main() -> ExitCode {
     match run(Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
-        // A missed bar is a result, reported in the table and the report; it is not a failure of the run.
+        // A missed bar is a result, shown in the table and the report; it is not a failure of the run.
         Ok(false) => ExitCode::from(1),
         Err(error) => {
             eprintln!("error: {error:#}");

@@ -98,7 +98,7 @@ enum GatewayCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Let nothing through in either direction, and keep the link
+    /// Block traffic in both directions, but keep the link
     Pause {
         /// The other cluster's name
         name: String,

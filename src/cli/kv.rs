@@ -13,7 +13,7 @@ use super::output::{self, Format, FormatArg, printable};
 use super::units::{self, show_time_us};
 use crate::client::{BucketSettings, ClientError, Entry};
 
-/// Keys and values, each change of which is kept as long as you say
+/// Key-value buckets, with a history of each key
 #[derive(Debug, Args)]
 pub struct KvArgs {
     #[command(subcommand)]
@@ -46,10 +46,10 @@ enum KvCommand {
         /// Shards, over which the keys are distributed
         #[arg(long, value_name = "N", default_value_t = 1)]
         shards: u32,
-        /// Values go after this time [default: they stay]
+        /// Values expire after this time [default: they stay]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         max_age: Option<Duration>,
-        /// For so long it can be seen that a key has expired, also by watchers that were away
+        /// How long a key's expiry stays visible, also to watchers that were disconnected
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = units::duration)]
         marker_ttl: Duration,
     },
@@ -78,7 +78,7 @@ enum KvCommand {
         /// Only if the key still has this revision
         #[arg(long, value_name = "N")]
         revision: Option<u64>,
-        /// The value goes after this time, unless it is set again
+        /// The value expires after this time, unless it is set again
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         ttl: Option<Duration>,
     },
@@ -89,14 +89,14 @@ enum KvCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Print changes as they come, after what there is
+    /// Print the current values, then changes as they happen
     Watch {
         /// The bucket
         bucket: String,
         /// A key, or a filter such as `shop.*`
         #[arg(default_value = ">")]
         keys: String,
-        /// Not what there is already
+        /// Skip the current values
         #[arg(long)]
         new: bool,
         /// Print each change as a line of JSON

@@ -37,13 +37,13 @@ pub struct LockArgs {
     /// The bucket that has the lock; it is created if it is not there
     #[arg(long, default_value = "locks")]
     bucket: String,
-    /// After so long without a sign of life another machine gets the lock
+    /// Another machine gets the lock when it was not renewed for this time
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = units::duration)]
     lease: Duration,
-    /// SIGTERM and Ctrl-C are passed on to the command as SIGTERM; after so long it is killed
+    /// SIGTERM and Ctrl-C are passed on to the command as SIGTERM; after this time it is killed
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = units::duration)]
     grace: Duration,
-    /// Wait for the lock for so long; 0s: do not wait [default: until it is free]
+    /// How long to wait for the lock; 0s: do not wait [default: until it is free]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     wait: Option<Duration>,
     #[command(flatten)]

@@ -20,7 +20,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// A mirror that is at most this far behind is handed the stream.
 const CAUGHT_UP_US: u64 = 1_000_000;
 
-/// Copy streams of other clusters, and let this one go on when their cluster is gone
+/// Copy streams of other clusters, and fail over to this cluster when theirs is lost
 #[derive(Debug, Args)]
 pub struct MirrorArgs {
     #[command(subcommand)]
@@ -63,7 +63,7 @@ enum MirrorCommand {
     Promote {
         /// The stream
         stream: String,
-        /// Do not ask the other cluster: it is gone. What it has and this one has not stays there
+        /// Do not ask the other cluster: it is gone. Messages that were not mirrored yet stay there
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
@@ -94,7 +94,7 @@ enum MirrorCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Make a mirror a stream of its own. The other cluster goes on with its one
+    /// Turn a mirror into an independent stream. The other cluster keeps its own
     Detach {
         /// The stream
         stream: String,

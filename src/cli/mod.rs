@@ -54,15 +54,15 @@ pub enum Command {
     Lock(lock::LockArgs),
     /// Get the messages of a consumer, and acknowledge them
     Consume(consume::ConsumeArgs),
-    /// Look at the cluster: nodes, leaders, replicas, quorums, and what is on its way
+    /// Inspect the cluster: nodes, leaders, replicas, quorums, and changes in progress
     Cluster(cluster::ClusterArgs),
-    /// Look at shards, and tell their leaders and replicas where to be
+    /// List shards, and move their leaders and replicas
     Shard(shard::ShardArgs),
     /// List nodes, take them out of use, and back in
     Node(node::NodeArgs),
     /// Link this cluster to others, so that their streams are reached from here
     Gateway(gateway::GatewayArgs),
-    /// Copy streams of other clusters, and let this one go on when their cluster is gone
+    /// Copy streams of other clusters, and fail over to this cluster when theirs is lost
     Mirror(mirror::MirrorArgs),
     /// Make certificates to try gateways with TLS
     Certs(certs::CertsArgs),
@@ -71,7 +71,7 @@ pub enum Command {
     /// Keep the addresses of clusters, so that they are typed once
     #[command(visible_alias = "ctx")]
     Context(context::ContextArgs),
-    /// Show what a server says of itself: version, features, limits, alarms
+    /// Show a server's version, features, limits and alarms
     Info(info::InfoArgs),
     /// Print a completion script for a shell
     Completions {

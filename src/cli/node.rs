@@ -35,7 +35,7 @@ enum NodeCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Take a node out of the cluster for good
+    /// Take a node out of the cluster permanently
     #[command(visible_alias = "rm")]
     Remove {
         /// Its name, or its id (2)

@@ -89,7 +89,7 @@ pub struct PubArgs {
     #[arg(long, conflicts_with_all = ["from_record", "codec", "batch_bytes", "linger", "retry_for", "acks"])]
     atomic: bool,
 
-    /// Likewise: only if this is the sequence of the last message with that subject (0: there is none); can be repeated
+    /// With --atomic: only if this is the sequence of the last message with that subject (0: there is none); can be repeated
     #[arg(long, value_name = "SUBJECT=SEQ", requires = "atomic", value_parser = atomic::expectation)]
     expect_subject: Vec<(String, u64)>,
 
@@ -146,7 +146,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "FILE")]
     acks: Option<PathBuf>,
 
-    /// Print no progress and no summary; messages that were not stored because their ids were known are told all the same
+    /// Print no progress and no summary; messages that were skipped as duplicates are still reported
     #[arg(long, short = 'q')]
     quiet: bool,
 

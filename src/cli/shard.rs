@@ -10,7 +10,7 @@ use super::output::{self, Format, FormatArg};
 use crate::client::proto::Node;
 use crate::client::{Client, Target};
 
-/// Look at shards, and tell their leaders and replicas where to be
+/// List shards, and move their leaders and replicas
 #[derive(Debug, Args)]
 pub struct ShardArgs {
     #[command(subcommand)]

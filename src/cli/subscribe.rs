@@ -21,7 +21,7 @@ pub struct SubArgs {
     /// The stream
     stream: String,
 
-    /// Where to begin: beginning, new, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or so long ago
+    /// Where to begin: beginning, new, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a duration ago
     /// (10m)
     #[arg(long, value_name = "WHERE", default_value = "beginning", value_parser = units::begin)]
     from: Begin,
@@ -35,7 +35,7 @@ pub struct SubArgs {
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
 
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "N", value_parser = units::count)]
     count: Option<u64>,
 
@@ -76,7 +76,7 @@ type Bytes = std::vec::Vec<u8>;
 /// `--consistency`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ConsistencyArg {
-    /// `local`: what a replica has applied, even without a leader or a quorum; how recent that is, is told
+    /// `local`: what a replica has applied, even without a leader or a quorum; its freshness is reported
     #[arg(long, value_enum, value_name = "WHICH", default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
 }

@@ -17,13 +17,13 @@ use crate::raft::Left;
 use crate::storage::{ClusterHints, Store, StoreOptions};
 use crate::wire::internal as pb;
 
-/// Make the catalog of a stopped node the cluster's, when most nodes that vote on it are gone for good
+/// Recover the cluster's catalog from a stopped node, when most of the catalog's voters are permanently lost
 #[derive(Debug, Args)]
 pub struct RescueArgs {
     /// The data directory of the node, which must not run
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The nodes that are gone for good: their names or ids, with commas between them. They must never be started again with the
+    /// The permanently lost nodes: their names or ids, separated by commas. They must never be started again with the
     /// data that they had
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     gone: Vec<String>,

@@ -73,7 +73,7 @@ impl Retained {
 
 /// What a reader received, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Observed {
+pub enum ReceivedEvent {
     Message {
         sequence: u64,
         subject: String,
@@ -87,10 +87,10 @@ pub enum Observed {
 
 /// Holds what a reader from the beginning was told against what there was: each message once and in order, none that was gone
 /// before the read began, and each gap reported but for what was deleted by its subject or not asked for.
-pub fn check(shard: &Retained, filter: Option<&str>, events: &[Observed]) {
+pub fn check(shard: &Retained, filter: Option<&str>, events: &[ReceivedEvent]) {
     let mut next = 1;
     let message = |sequence: u64| &shard.messages[sequence as usize - 1];
-    let step_over = |range: Range<u64>, before: &Observed| {
+    let step_over = |range: Range<u64>, before: &ReceivedEvent| {
         for sequence in range {
             let message = message(sequence);
             let is_wanted = filter.is_none_or(|filter| filter == message.subject);
@@ -103,7 +103,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[Observed]) {
     };
     for event in events {
         match event {
-            Observed::Message {
+            ReceivedEvent::Message {
                 sequence,
                 subject,
                 since,
@@ -122,7 +122,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[Observed]) {
                 );
                 next = sequence + 1;
             }
-            Observed::Truncated(range) => {
+            ReceivedEvent::Truncated(range) => {
                 assert!(
                     next <= range.start && range.start < range.end,
                     "{event:?} came at {next}"
@@ -133,7 +133,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[Observed]) {
                 }
                 next = range.end;
             }
-            Observed::Tail(tail) => {
+            ReceivedEvent::Tail(tail) => {
                 // One that is behind what the reader was told already says nothing new.
                 step_over(next..*tail, event);
                 next = next.max(*tail);

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::lab::*;
 use super::relay::{OUTSIDER, Plane, end, lab, steady};
-use super::retained::{Observed, Retained, check};
+use super::retained::{ReceivedEvent, Retained, check};
 
 const SUBJECTS: [&str; 3] = ["a", "b", "c"];
 
@@ -133,7 +133,7 @@ async fn read(
     credit: u64,
     model: &Mutex<Retained>,
     over: &Mutex<bool>,
-) -> Vec<Observed> {
+) -> Vec<ReceivedEvent> {
     let access = plane.access();
     let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
     let mut reader = plane.broker.reader(&access, Sequence::FIRST, filters);
@@ -159,20 +159,20 @@ async fn read(
 }
 
 /// Takes a step. Breaks at the tail.
-async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<Observed>) -> ControlFlow<()> {
+async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<ReceivedEvent>) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
             for (sequence, record) in delivery.records().unwrap() {
-                heard.push(Observed::Message {
+                heard.push(ReceivedEvent::Message {
                     sequence: sequence.get(),
                     subject: record.subject,
                     since,
                 });
             }
         }
-        Ok(Step::Truncated { from, to }) => heard.push(Observed::Truncated(from.get()..to.get())),
+        Ok(Step::Truncated { from, to }) => heard.push(ReceivedEvent::Truncated(from.get()..to.get())),
         Ok(Step::AtTail(tail)) => {
-            heard.push(Observed::Tail(tail.get()));
+            heard.push(ReceivedEvent::Tail(tail.get()));
             return ControlFlow::Break(());
         }
         Ok(Step::Skipped) => {}
@@ -239,7 +239,7 @@ async fn readers_at_every_node_get_what_a_plain_model_says() {
             node + 1,
             heard.len()
         );
-        assert_eq!(heard.last(), Some(&Observed::Tail(model.tail())));
+        assert_eq!(heard.last(), Some(&ReceivedEvent::Tail(model.tail())));
         check(&model, *filter, &heard);
     }
     end(lab, planes).await;

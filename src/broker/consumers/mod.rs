@@ -303,7 +303,7 @@ fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayCo
     }
 }
 
-/// `is_list`: where it began in a thousand shards is not reported of each of a thousand consumers.
+/// `is_list`: where it began in a thousand shards is not reported for each of a thousand consumers.
 fn figures(status: &ConsumerStatus, tail: u64, is_list: bool) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
     if is_list {

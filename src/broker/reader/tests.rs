@@ -22,7 +22,7 @@ use crate::wire::v1;
 #[path = "../../../tests/harness/retained.rs"]
 mod retained;
 
-use retained::{Observed, Retained};
+use retained::{ReceivedEvent, Retained};
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);
@@ -212,11 +212,11 @@ impl Lab {
     }
 }
 
-fn events(step: Step, since: u64) -> Vec<Observed> {
+fn events(step: Step, since: u64) -> Vec<ReceivedEvent> {
     match step {
         Step::Deliver(delivery) => {
             let records = delivery.records().unwrap().into_iter();
-            let message = |(sequence, record): (Sequence, OwnedRecord)| Observed::Message {
+            let message = |(sequence, record): (Sequence, OwnedRecord)| ReceivedEvent::Message {
                 sequence: sequence.get(),
                 subject: record.subject,
                 since,
@@ -224,14 +224,14 @@ fn events(step: Step, since: u64) -> Vec<Observed> {
             records.map(message).collect()
         }
         Step::Skipped => vec![],
-        Step::Truncated { from, to } => vec![Observed::Truncated(from.get()..to.get())],
-        Step::AtTail(tail) => vec![Observed::Tail(tail.get())],
+        Step::Truncated { from, to } => vec![ReceivedEvent::Truncated(from.get()..to.get())],
+        Step::AtTail(tail) => vec![ReceivedEvent::Tail(tail.get())],
     }
 }
 
-fn message(sequence: u64, subject: &str) -> Observed {
+fn message(sequence: u64, subject: &str) -> ReceivedEvent {
     let subject = subject.to_owned();
-    Observed::Message {
+    ReceivedEvent::Message {
         sequence,
         subject,
         since: 0,
@@ -248,7 +248,7 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
     lab.purge(Some(5), "").await;
     assert_eq!(
         events(reader.step(9, 1 << 20).await.unwrap(), 0),
-        [Observed::Truncated(1..5)]
+        [ReceivedEvent::Truncated(1..5)]
     );
     let next = events(reader.step(9, 1 << 20).await.unwrap(), 0);
     assert_eq!(next, [message(5, "a"), message(6, "b")]);
@@ -258,7 +258,7 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
     for gap in [1..5, 5..7] {
         assert_eq!(
             events(reader.step(9, 1 << 20).await.unwrap(), 0),
-            [Observed::Truncated(gap)]
+            [ReceivedEvent::Truncated(gap)]
         );
     }
     lab.end().await;
@@ -277,10 +277,16 @@ async fn what_was_deleted_stays_so_when_the_batch_that_was_read_is_trimmed() {
         lab.publish(&["b"], 0).await;
         let (mut reader, _shown) = lab.reader(None);
         // The floor is at the first message that was not deleted.
-        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Observed::Truncated(1..2)]);
+        assert_eq!(
+            events(reader.step(1, 1).await.unwrap(), 0),
+            [ReceivedEvent::Truncated(1..2)]
+        );
         assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(2, "b")]);
         lab.purge(Some(7), "").await;
-        assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [Observed::Truncated(3..7)]);
+        assert_eq!(
+            events(reader.step(1, 1).await.unwrap(), 0),
+            [ReceivedEvent::Truncated(3..7)]
+        );
         assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(8, "b")]);
         lab.end().await;
     }
@@ -462,7 +468,7 @@ async fn readers_get_what_a_plain_model_says() {
         }
         for ((mut reader, shown), filter, credit, _, mut received) in readers {
             shown.send_replace(lab.positions());
-            while received.last() != Some(&Observed::Tail(model.tail())) {
+            while received.last() != Some(&ReceivedEvent::Tail(model.tail())) {
                 received.extend(events(reader.step(credit, 1 << 20).await.unwrap(), model.changes()));
             }
             retained::check(&model, filter, &received);

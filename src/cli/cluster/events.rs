@@ -17,10 +17,10 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// Follow what happens: leaders, nodes, changes, problems
 #[derive(Debug, Args)]
 pub(super) struct EventsArgs {
-    /// How often to look at other nodes
+    /// How often to poll other nodes
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
-    /// End after so many events
+    /// Exit after this many events
     #[arg(long, value_name = "N", value_parser = units::count)]
     count: Option<u64>,
     /// As it does in any case

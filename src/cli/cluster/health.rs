@@ -15,22 +15,22 @@ use crate::client::{Client, ClientError};
 const LOOK_CLOSER: &str = "`mainstem cluster report --problems` shows the shards concerned";
 const LOOK_ELSEWHERE: &str = "look whether the servers run; --server ADDRESS names others";
 
-/// Say whether all is well: exits with 0, or with 10 and what is wrong
+/// Check the cluster's health: exits with 0, or with 10 and a list of problems
 #[derive(Debug, Args)]
 pub(super) struct HealthArgs {
-    /// Look again and again, and tell what changes
+    /// Keep checking, and print changes
     #[arg(long)]
     watch: bool,
-    /// Look again and again, and end when all is well; can begin before there is a server
+    /// Keep checking, and exit when the cluster is healthy; may be started before any server
     #[arg(long)]
     exit_when_healthy: bool,
-    /// With --exit-when-healthy: at least so many nodes must be there, too
+    /// With --exit-when-healthy: also wait for at least this many nodes
     #[arg(long, value_name = "N", requires = "exit_when_healthy")]
     nodes: Option<u32>,
-    /// How often to look
+    /// How often to check
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
-    /// Give up after so long, with 10; without --watch the same as with --exit-when-healthy [default: never]
+    /// Give up after this time, with exit code 10; without --watch it implies --exit-when-healthy [default: never]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
     #[command(flatten)]

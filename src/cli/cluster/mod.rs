@@ -19,7 +19,7 @@ pub(super) use json::{groups_json, node_json, shards_json};
 pub(super) use nodes::NodesArgs;
 pub(super) use show::{last_quorum_ack, led_for, quorum, shard_page};
 
-/// Look at the cluster: nodes, leaders, replicas, quorums, and what is on its way
+/// Inspect the cluster: nodes, leaders, replicas, quorums, and changes in progress
 #[derive(Debug, Args)]
 pub struct ClusterArgs {
     #[command(subcommand)]
@@ -30,7 +30,7 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show who the cluster is, and who leads its catalog
+    /// Show the cluster's identity and the leader of its catalog
     Info {
         #[command(flatten)]
         format: FormatArg,
@@ -38,23 +38,23 @@ enum ClusterCommand {
     /// List the nodes and what they hold
     #[command(visible_alias = "ls")]
     Nodes(NodesArgs),
-    /// Say whether all is well: exits with 0, or with 10 and what is wrong
+    /// Check the cluster's health: exits with 0, or with 10 and a list of problems
     Health(health::HealthArgs),
-    /// Show leaders, replicas and quorums of every shard, and what is on its way
+    /// Show leaders, replicas and quorums of every shard, and changes in progress
     Report(report::ReportArgs),
     /// Follow what happens: leaders, nodes, changes, problems; after a break it begins with `watching` again
     Events(events::EventsArgs),
     /// Show what the planner would do to heal, drain and balance, and why
     Balance {
-        /// Only show it. The cluster does it by itself, so there is no other way to call this
+        /// Only show the plan. Required, because the cluster balances itself
         #[arg(long, required = true)]
         dry_run: bool,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show what the cluster as a whole is set to, with the defaults and what it means
+    /// Show the cluster-wide settings, with their defaults and meanings
     Settings(settings::SettingsArgs),
-    /// Change what the cluster as a whole is set to
+    /// Change cluster-wide settings
     Set(settings::SetArgs),
 }
 

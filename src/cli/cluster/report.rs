@@ -11,16 +11,16 @@ use crate::cli::units;
 use crate::client::proto::{GetReportResponse, PlanResponse};
 use crate::client::{Client, ClientError};
 
-/// Show leaders, replicas and quorums of every shard, and what is on its way
+/// Show leaders, replicas and quorums of every shard, and changes in progress
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// Only shards with a problem, or with something on its way
+    /// Only shards with a problem, or with a change in progress
     #[arg(long)]
     problems: bool,
     /// Also groups without shards
     #[arg(long)]
     groups: bool,
-    /// Show it again and again, until interrupted; while no server answers, the last one stays
+    /// Refresh until interrupted; while no server answers, the last report stays
     #[arg(long)]
     watch: bool,
     /// With --watch: how often

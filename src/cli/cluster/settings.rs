@@ -16,17 +16,17 @@ const REPLACE_AFTER: &str = "replace-after";
 const MOVES_PER_NODE: &str = "moves-per-node";
 const META_VOTERS: &str = "meta-voters";
 
-/// Show what the cluster as a whole is set to, with the defaults and what it means
+/// Show the cluster-wide settings, with their defaults and meanings
 #[derive(Debug, Args)]
 pub(super) struct SettingsArgs {
     #[command(flatten)]
     format: FormatArg,
 }
 
-/// Change what the cluster as a whole is set to
+/// Change cluster-wide settings
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
-    /// Such as `replace-after=10m`; of several all are changed, or none. `mainstem cluster settings` lists them
+    /// Such as `replace-after=10m`; several are changed atomically. `mainstem cluster settings` lists them
     #[arg(value_name = "KEY=VALUE", required = true, value_parser = change)]
     changes: Vec<Change>,
     #[command(flatten)]

@@ -40,7 +40,7 @@ pub struct ConsumeArgs {
     /// in its environment
     #[arg(long, value_name = "COMMAND", conflicts_with = "ack", value_parser = command)]
     exec: Option<String>,
-    /// With --exec: after a failure, deliver the message again after so long
+    /// With --exec: after a failure, deliver the message again after this time
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     retry_after: Duration,
     /// Wait for more messages
@@ -49,14 +49,14 @@ pub struct ConsumeArgs {
     /// With --follow: clients with a lower number come first. This one gets messages only while none of those takes any [default: 0]
     #[arg(long, value_name = "N", requires = "follow")]
     priority: Option<u32>,
-    /// With --follow: help out. Get messages of a shard only while there are at least so many that no client has got yet
+    /// With --follow: act as overflow. Get messages of a shard only while at least this many are undelivered
     #[arg(long, alias = "min-pending", value_name = "N", value_parser = units::count, requires = "follow")]
     min_behind: Option<u64>,
-    /// With --follow: help out. Get messages of a shard only while at least so many are not acknowledged. With --min-behind, one of the two
-    /// is enough
+    /// With --follow: act as overflow. Get messages of a shard only while at least this many are unacknowledged. With --min-behind, one
+    /// of the two is enough
     #[arg(long, value_name = "N", value_parser = units::count, requires = "follow")]
     min_ack_pending: Option<u64>,
-    /// End after so many messages
+    /// Exit after this many messages
     #[arg(long, short = 'n', value_name = "N", value_parser = units::count)]
     count: Option<u64>,
     /// Print each message as a line of JSON

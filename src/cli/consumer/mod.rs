@@ -69,7 +69,7 @@ enum ConsumerCommand {
     Pause {
         #[command(flatten)]
         which: Which,
-        /// For so long [default: until `resume`]
+        /// How long [default: until `resume`]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         r#for: Option<Duration>,
     },
@@ -88,7 +88,7 @@ enum ConsumerCommand {
     Reset {
         #[command(flatten)]
         which: Which,
-        /// Where: beginning, new, a sequence, last-N, a time, or so long ago; not for a consumer that was created with last-per-subject
+        /// Where: beginning, new, a sequence, last-N, a time, or a duration ago; not for a consumer that was created with last-per-subject
         /// [default: where the consumer began]
         #[arg(long, value_name = "WHERE", value_parser = units::begin)]
         from: Option<Begin>,
@@ -96,7 +96,7 @@ enum ConsumerCommand {
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
-    /// Look after messages that were delivered as often as allowed, or given up by a client
+    /// Manage dead letters: messages that reached the delivery limit, or that a client gave up
     #[command(subcommand)]
     Dlq(DlqCommand),
 }
@@ -212,26 +212,26 @@ struct Settings {
     /// Free text
     #[arg(long)]
     description: Option<String>,
-    /// A message that is not acknowledged for so long is delivered again [default: 30s]
+    /// A message that is not acknowledged for this time is delivered again [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     ack_wait: Option<Duration>,
     /// The same for each delivery of a message, e.g. `1s,10s,1m`; the last one is for all further ones. `none`: --ack-wait counts
     #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
     backoff: Vec<OrNone>,
-    /// Deliver a message so often at most; then it is a dead letter. 0: without a limit [default: 0]
+    /// Maximum deliveries of a message; then it is a dead letter. 0: without a limit [default: 0]
     #[arg(long, value_name = "N")]
     max_deliver: Option<u32>,
-    /// Deliver no new messages of a shard while so many are not acknowledged [default: 10000]
+    /// Deliver no new messages of a shard while this many are not acknowledged [default: 10000]
     #[arg(long, alias = "max-pending", value_name = "N")]
     max_ack_pending: Option<u32>,
-    /// Deliver so many bytes a second at most, to all its clients together, e.g. `10MB`; each shard has an equal part. 0: without a limit
+    /// Deliver this many bytes a second at most, to all its clients together, e.g. `10MB`; each shard has an equal part. 0: without a limit
     /// [default: 0]
     #[arg(long, value_name = "SIZE", value_parser = units::size)]
     rate_limit: Option<u64>,
     /// How fast messages are delivered [default: instant]
     #[arg(long, value_enum)]
     replay: Option<Replay>,
-    /// Remove the consumer when nobody has used it for so long; `none`: it stays [default: none]
+    /// Remove the consumer when nobody has used it for this time; `none`: it stays [default: none]
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none)]
     inactive: Option<OrNone>,
     /// A pair of free text; can be repeated
@@ -245,8 +245,8 @@ struct CreateArgs {
     which: Which,
     #[command(flatten)]
     settings: Settings,
-    /// Where it begins: beginning, new, last-per-subject, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or
-    /// so long ago (10m)
+    /// Where it begins: beginning, new, last-per-subject, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a
+    /// duration ago (10m)
     #[arg(long, value_name = "WHERE", default_value = "beginning", value_parser = from)]
     from: From,
     /// Only messages whose subject matches, e.g. `orders.*.eu`; several with commas between them, or repeated

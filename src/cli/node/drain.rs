@@ -35,7 +35,7 @@ pub(super) struct DrainArgs {
     /// Do not wait until it is done
     #[arg(long, conflicts_with = "within")]
     no_wait: bool,
-    /// Wait for so long, also while nothing can be done, which without this ends the command with 10; the drain goes on
+    /// Wait this long, even while the drain is blocked (which otherwise exits with 10); the drain continues afterwards
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
     #[command(flatten)]

@@ -16,17 +16,16 @@ pub(super) struct Timed {
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     ttl: Option<Duration>,
 
-    /// Deliver the messages so much later: until then, consumers do not get them. The stream must allow it (`mainstem stream create
+    /// Delay the messages by this time: until then, consumers do not get them. The stream must allow it (`mainstem stream create
     /// --allow-schedules`)
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     delay: Option<Duration>,
 
-    /// Likewise: deliver them at this time, as 2026-12-24T18:00:00Z
+    /// Like --delay, but deliver the messages at this time, e.g. 2026-12-24T18:00:00Z
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
     at: Option<u64>,
 
-    /// Likewise: deliver the message again and again, each time that so much has passed, until it is removed or another one takes its
-    /// place
+    /// Like --delay, but deliver the message repeatedly at this interval, until it is removed or replaced
     #[arg(long, value_name = "DURATION", value_parser = units::duration, conflicts_with_all = ["delay", "at"], requires = "target")]
     every: Option<Duration>,
 

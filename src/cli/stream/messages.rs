@@ -16,13 +16,13 @@ use crate::client::{Client, ClientError, Start, StoredMessage};
 /// Maximum size of payloads in memory: larger results come in several pages.
 pub(super) const HELD_MAX: usize = 64 << 20;
 
-/// Look at a page of messages
+/// Show a page of messages
 #[derive(Debug, Args)]
 pub(super) struct ViewArgs {
     /// The stream
     name: String,
-    /// Where to begin: beginning, a sequence, last-N (of each shard), a time, so long ago, or what the page before has told [default:
-    /// the newest messages, of all shards together]
+    /// Where to begin: beginning, a sequence, last-N (of each shard), a time, a duration ago, or the position that the previous page
+    /// printed [default: the newest messages, of all shards together]
     #[arg(long, value_name = "WHERE", value_parser = units::begin)]
     from: Option<Begin>,
     /// How many messages, at most 1,000

@@ -45,7 +45,7 @@ enum StreamCommand {
     /// List the streams
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those whose name begins so
+        /// Only streams whose name has this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
         /// Also removed ones that `undelete` can bring back
@@ -66,8 +66,8 @@ enum StreamCommand {
     Report(report::ReportArgs),
     /// Change a stream; only what is named is changed
     ///
-    /// Tighter limits remove the stored messages that are beyond them. On a terminal that is asked about first. Where nobody can
-    /// answer it goes on, and the standard error tells how many messages go.
+    /// Tighter limits remove the stored messages that are beyond them. On a terminal it asks first. Otherwise it proceeds, and prints
+    /// the number of removed messages to the standard error.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Remove a stream; for a while, `undelete` brings it back
@@ -78,7 +78,7 @@ enum StreamCommand {
         /// How long it can be brought back [default: 1h]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         grace: Option<Duration>,
-        /// Remove it without a way back
+        /// Remove it irreversibly
         #[arg(long, conflicts_with = "grace")]
         now: bool,
         /// Do not ask
@@ -122,11 +122,11 @@ enum StreamCommand {
     /// Remove a single message
     #[command(visible_alias = "rmm")]
     DeleteMessage(removal::DeleteMessageArgs),
-    /// Keep the messages of a stream as they are, for good: none is added or removed any more
+    /// Keep the messages of a stream as they are, permanently: none is added or removed any more
     Seal(removal::SealArgs),
     /// List the subjects of a stream, and how many messages each has
     Subjects(subjects::SubjectsArgs),
-    /// Look at a page of messages
+    /// Show a page of messages
     View(messages::ViewArgs),
     /// Get one message: its payload on the standard output, the rest on the standard error
     Get(messages::GetArgs),

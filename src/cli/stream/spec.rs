@@ -43,10 +43,10 @@ struct Settings {
     /// What happens when a limit is reached
     #[arg(long, value_enum)]
     discard: Option<Discard>,
-    /// Do not allow the removal of single messages; holds for good
+    /// Do not allow the removal of single messages; cannot be undone
     #[arg(long)]
     deny_delete: bool,
-    /// Do not allow purges; holds for good
+    /// Do not allow purges; cannot be undone
     #[arg(long)]
     deny_purge: bool,
     /// Messages may replace earlier ones: `mainstem pub --rollup`
@@ -158,10 +158,10 @@ pub(super) struct CreateArgs {
     /// Give every shard a Raft group of its own
     #[arg(long)]
     dedicated: bool,
-    /// When messages go, besides the limits; cannot be changed
+    /// When messages are removed, apart from the limits; cannot be changed
     #[arg(long, value_enum, default_value_t = Retention::Limits)]
     retention: Retention,
-    /// Keep only so many messages of each subject, the newest: 1 to 64; cannot be changed
+    /// Keep only this many messages of each subject, the newest: 1 to 64; cannot be changed
     #[arg(
         long,
         alias = "max-msgs-per-subject",
@@ -202,7 +202,7 @@ pub(super) struct EditArgs {
     name: String,
     #[command(flatten)]
     settings: Settings,
-    /// Replicas of each shard; messages are taken all the while
+    /// Replicas of each shard; publishing continues during the change
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
     /// Whoever looks for it is told why there is none.
@@ -216,11 +216,11 @@ pub(super) struct EditArgs {
     /// Only if the stream has this revision
     #[arg(long, value_name = "REVISION")]
     expected_revision: Option<u64>,
-    /// Of a change of replicas or placement: do not wait until it is made
+    /// Do not wait for a change of replicas or placement to finish
     #[arg(long)]
     no_wait: bool,
-    /// Likewise: give up waiting after so long; the change goes on [default: when for 30s no server answers or nobody leads
-    /// the stream]
+    /// Stop waiting for a change of replicas or placement after this time; the change continues [default: when for 30s no server
+    /// answers or nobody leads the stream]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
     /// Do not ask before new limits remove stored messages
@@ -240,7 +240,7 @@ enum Discard {
     Old,
     /// New messages are refused
     New,
-    /// Likewise, and also those whose subject has --max-per-subject messages
+    /// Like `new`, and also refuse messages whose subject has --max-per-subject messages
     NewPerSubject,
 }
 

@@ -11,7 +11,7 @@ pub(super) struct Timed {
     /// Messages may have a time to live: `mainstem pub --ttl`. With `false`, those that are there stay
     #[arg(long, alias = "allow-msg-ttl", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_ttl: Option<bool>,
-    /// When the last message of a subject goes for its time to live or its age, a marker takes its place for so long, so that readers
+    /// When the last message of a subject expires, a marker takes its place for this time, so that readers
     /// learn of it; `none`: no markers
     #[arg(long, alias = "subject-del-markers-ttl", value_name = "DURATION", value_parser = maybe_duration)]
     delete_marker_ttl: Option<Maybe>,

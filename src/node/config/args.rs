@@ -47,7 +47,7 @@ impl Args for ServerArgs {
 fn flag(setting: &'static Setting) -> Arg {
     let help = format!(
         "{} [env: {}] [default: {}]",
-        setting.help.trim_end_matches('.').replace(" …", ""),
+        setting.help.trim_end_matches('.'),
         setting.env,
         setting.default_text()
     );

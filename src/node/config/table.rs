@@ -95,7 +95,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ),
     (
         "limits",
-        "What bounds memory and connections. Overload is refused early, as not processed.",
+        "Limits on memory and connections. Overload is refused early, as not processed.",
     ),
     (
         "storage",
@@ -136,44 +136,44 @@ use std::time::Duration;
 
 settings! {
     node.name: String, "name", "MAINSTEM_NAME", None,
-        "The node's name, for people.";
+        "The node's name, shown in reports and logs.";
     node.data_dir: PathBuf, "data-dir", "MAINSTEM_DATA_DIR", None,
-        "Where the data is. Created if it is missing; one process at a time. With --bootstrap or --join it may be left out: then it is mainstem-data in the folder where the node is started.";
+        "The data directory. Created if it is missing; only one process may use it at a time. With --bootstrap or --join it defaults to mainstem-data in the working directory.";
     node.drain_timeout: Duration, "drain-timeout", "MAINSTEM_DRAIN_TIMEOUT", Some(("0s", "1h")),
-        "How long a node that is told to stop waits for its clients to leave and for publishes to be acknowledged.";
+        "How long a stopping node waits for its clients to leave and for publishes to be acknowledged.";
     node.zone: Option<String>, "zone", "MAINSTEM_ZONE", None,
-        "What fails together with this node: a rack, a room, a data centre. Replicas are spread over zones.";
+        "The node's failure domain, such as a rack, a room or a data centre. Replicas are spread over zones.";
 
     node.tags: Option<Tags>, "tags", "MAINSTEM_TAGS", None,
-        "What placement may ask of this node, KEY=VALUE with commas between, such as disk=ssd,rack=7: `stream create --placement tag:disk=ssd`.";
+        "Labels for placement, as comma-separated KEY=VALUE pairs, such as disk=ssd,rack=7. Streams select them with `stream create --placement tag:disk=ssd`.";
 
     cluster.name: String, "cluster-name", "MAINSTEM_CLUSTER_NAME", None,
-        "The cluster's name; `--cluster` is the same flag. Nodes of another name are refused.";
+        "The cluster's name; `--cluster` is the same flag. Nodes with another cluster name are refused.";
     cluster.bootstrap: bool, "bootstrap", "MAINSTEM_BOOTSTRAP", None,
-        "Found a cluster with this node as its first. With --join as well it is founded only when this node is named there, and every node named there has said that there is none: then both can stay in a unit file for good, and a node whose disk was emptied does not found a second one. On a data directory that is in a cluster already: just a restart.";
+        "Create a new cluster with this node as its first member. Together with --join, it is created only if this node is listed there and every listed node confirms that no cluster exists: both flags can then stay in a unit file, and a node whose disk was emptied does not create a second cluster. Has no effect if the data directory already belongs to a cluster.";
     cluster.join: Option<Addresses>, "join", "MAINSTEM_JOIN", None,
-        "Join a cluster through any of these nodes: HOST:PORT of their peer listeners, with commas between; this node may be among them. On a data directory that is in a cluster already: just a restart, and where to look for nodes that are not where they were.";
+        "Join a cluster through any of these nodes: the comma-separated HOST:PORT of their peer listeners; this node may be among them. If the data directory already belongs to a cluster, the addresses are only used to find nodes that have moved.";
     cluster.token_file: Option<PathBuf>, "token-file", "MAINSTEM_TOKEN_FILE", None,
-        "A file with the cluster's token, the same on every node: who holds it is let in. It is proven, never sent. Only nodes that all listen on loopback may go without.";
+        "A file with the cluster's shared secret, the same on every node. Any node that has it may join. Nodes prove that they have it and never send it. Required unless all nodes listen on loopback.";
     cluster.replace_after: Duration, "replace-after", "MAINSTEM_REPLACE_AFTER", Some(("1s", "30days")),
-        "With --bootstrap: how long a node may be gone before its replicas are rebuilt on others. Read once, when the cluster is founded; then `mainstem cluster set replace-after=DURATION` changes it.";
+        "With --bootstrap: how long a node may be unreachable before its replicas are rebuilt on others. Read once, when the cluster is created; change it later with `mainstem cluster set replace-after=DURATION`.";
 
     listen.client: SocketAddr, "listen", "MAINSTEM_LISTEN", None,
-        "For clients: gRPC.";
+        "The gRPC address for clients.";
     listen.peer: Option<SocketAddr>, "peer-listen", "MAINSTEM_PEER_LISTEN", None,
-        "For the other nodes of the cluster. Not set: a node without peers, or, with --bootstrap or --join, 127.0.0.1:7412.";
+        "The address for the other nodes of the cluster. Not set: 127.0.0.1:7412 with --bootstrap or --join; otherwise the node has no peers.";
     listen.advertise_client: Option<Addresses>, "advertise-client", "MAINSTEM_ADVERTISE_CLIENT", None,
         "Where clients find this node, HOST:PORT. Not set: the address it listens on.";
     listen.advertise_peer: Option<Addresses>, "advertise-peer", "MAINSTEM_ADVERTISE_PEER", None,
         "Where the other nodes find this one, HOST:PORT. Not set: the address it listens on.";
     listen.monitor: SocketAddr, "monitor-listen", "MAINSTEM_MONITOR_LISTEN", None,
-        "For health checks and reports: plain HTTP.";
+        "The plain HTTP address for health checks and reports.";
     listen.prometheus: Option<SocketAddr>, "prometheus-listen-on", "MAINSTEM_PROMETHEUS_LISTEN_ON", None,
-        "For metrics alone: plain HTTP. Not set: the monitor listener serves them.";
+        "A separate plain HTTP address for metrics. Not set: the monitor listener serves them.";
     listen.ports_file: Option<PathBuf>, "ports-file", "MAINSTEM_PORTS_FILE", None,
         "A JSON file with the addresses in use and the process id, written when the node is ready, removed when it stops.";
     listen.insecure: bool, "insecure", "MAINSTEM_INSECURE", None,
-        "Allow addresses that others can reach without TLS.";
+        "Allow listening on non-loopback addresses without TLS.";
 
     tls.cert: Option<PathBuf>, "tls-cert", "MAINSTEM_TLS_CERT", None,
         "The server's certificate chain. Switches TLS on.";
@@ -187,7 +187,7 @@ settings! {
         "The authority that signs the nodes' certificates. Switches TLS between nodes on: each shows tls.cert to the others.";
 
     gateway.listen: Option<SocketAddr>, "gateway-listen", "MAINSTEM_GATEWAY_LISTEN", None,
-        "For nodes of other clusters. Not set: this node calls them, and is not called.";
+        "The address for nodes of other clusters. Not set: this node only makes outgoing connections to them.";
     gateway.advertise: Option<Addresses>, "gateway-advertise", "MAINSTEM_GATEWAY_ADVERTISE", None,
         "Where nodes of other clusters find this one, HOST:PORT. Not set: the address it listens on.";
     gateway.cert: Option<PathBuf>, "gateway-cert", "MAINSTEM_GATEWAY_CERT", None,
@@ -200,7 +200,7 @@ settings! {
         "Clusters to link to. Each link is added once; after that `mainstem gateway` changes or removes it. The own cluster's entry is skipped, so all regions can have the same list.";
 
     limits.publish_memory: ByteSize, "publish-memory", "MAINSTEM_PUBLISH_MEMORY", Some(("16MiB", "3GiB")),
-        "Bytes of publishes in the node, from their arrival to their acknowledgement.";
+        "Memory for publishes, from their arrival to their acknowledgement.";
     limits.read_memory: ByteSize, "read-memory", "MAINSTEM_READ_MEMORY", Some(("16MiB", "3GiB")),
         "Bytes of messages read for clients and not yet sent; docs/reference/memory.md says how it is shared.";
     limits.connections_max: u32, "connections-max", "MAINSTEM_CONNECTIONS_MAX", Some(("1", "100000")),
@@ -223,46 +223,46 @@ settings! {
     storage.flush_interval: Duration, "storage-flush-interval", "MAINSTEM_STORAGE_FLUSH_INTERVAL", Some(("100ms", "1h")),
         "The state is also flushed when this has passed since its last flush, so that an idle stream does not pin the log.";
     storage.flush_min: ByteSize, "storage-flush-min", "MAINSTEM_STORAGE_FLUSH_MIN", Some(("0", "1GiB")),
-        "Less than this is flushed only after sixty such intervals.";
+        "A state with fewer unflushed bytes than this is flushed only after sixty flush intervals.";
     storage.min_free: ByteSize, "storage-min-free", "MAINSTEM_STORAGE_MIN_FREE", Some(("1MiB", "1TiB")),
-        "Below this much free space the node hands over what it leads; where no other node can lead, publishes are refused as not processed, until a quarter more is free. Reads go on.";
+        "Below this much free space the node transfers its leaderships; where no other node can lead, publishes are refused as not processed until free space is a quarter above this value. Reads continue.";
     storage.commit_batch_max: ByteSize, "storage-commit-batch-max", "MAINSTEM_STORAGE_COMMIT_BATCH_MAX", Some(("64KiB", "64MiB")),
-        "Most bytes in one synced write; a single larger request still goes alone.";
+        "Maximum size of one synced write; a larger request is written on its own.";
     storage.min_blob: ByteSize, "storage-min-blob", "MAINSTEM_STORAGE_MIN_BLOB", Some(("0", "64MiB")),
         "Batches of at least this size go to blob files, which compaction does not rewrite.";
     storage.blob_file: ByteSize, "storage-blob-file", "MAINSTEM_STORAGE_BLOB_FILE", Some(("1MiB", "16GiB")),
         "A blob file is closed at this size.";
     storage.space_interval: Duration, "storage-space-interval", "MAINSTEM_STORAGE_SPACE_INTERVAL", Some(("10ms", "1m")),
-        "How often free space is looked at.";
+        "How often free disk space is checked.";
     storage.reclaim_interval: Duration, "storage-reclaim-interval", "MAINSTEM_STORAGE_RECLAIM_INTERVAL", Some(("100ms", "1h")),
         "How often, at most, space of removed messages is reclaimed.";
     storage.garbage_ratio_max: f64, "storage-garbage-ratio-max", "MAINSTEM_STORAGE_GARBAGE_RATIO_MAX", Some(("0.01", "1.0")),
-        "Blob garbage is collected when its share of all blob bytes is above this …";
+        "Blob garbage is collected when its share of all blob bytes is above this and it amounts to at least garbage_min.";
     storage.garbage_min: ByteSize, "storage-garbage-min", "MAINSTEM_STORAGE_GARBAGE_MIN", Some(("0", "1TiB")),
-        "… and it is at least this much.";
+        "Minimum amount of blob garbage for a collection; see garbage_ratio_max.";
 
     raft.pool_groups: u32, "raft-pool-groups", "MAINSTEM_RAFT_POOL_GROUPS", Some(("1", "256")),
         "Raft groups that share the shards of ordinary streams. Read when a data directory is first made.";
     raft.heartbeat: Duration, "raft-heartbeat", "MAINSTEM_RAFT_HEARTBEAT", Some(("20ms", "10s")),
-        "How often leaders tell their followers that they live. This and the next two: of nodes with peers, and the same on all of them.";
+        "Heartbeat interval; must match on all nodes. Like the election timeouts, it applies only to nodes with peers.";
     raft.election_min: Duration, "raft-election-min", "MAINSTEM_RAFT_ELECTION_MIN", Some(("40ms", "1m")),
-        "A follower asks for votes after a silence of election_max and then a time between election_min …";
+        "Lower bound of the random election timeout; must match on all nodes. A follower asks for votes when it has not heard from a leader for election_max plus this timeout.";
     raft.election_max: Duration, "raft-election-max", "MAINSTEM_RAFT_ELECTION_MAX", Some(("60ms", "2m")),
-        "… and election_max.";
+        "Upper bound of the random election timeout; must match on all nodes.";
     raft.snapshot_rate: ByteSize, "raft-snapshot-rate", "MAINSTEM_RAFT_SNAPSHOT_RATE", Some(("0", "1TiB")),
-        "Most bytes a second that this node sends of snapshots, to replicas that are new or too far behind for the log, of all of them together; and as many that it receives. At least 1MiB, or 0: as fast as it goes. What a replica has already does not travel, and reading it to find that out counts a quarter.";
+        "Maximum bytes per second for all snapshots that this node sends, and likewise for those that it receives. Snapshots go to replicas that are new or too far behind for the log. At least 1MiB, or 0 for no limit. Data that the replica already has is not sent; reading it for the comparison counts a quarter.";
     raft.log_keep: ByteSize, "raft-log-keep", "MAINSTEM_RAFT_LOG_KEEP", Some(("0", "1TiB")),
-        "How much of its log a group keeps on each node while a replica is away, so that it need not be sent a snapshot when it returns; of the last 15 seconds eight times that. All groups of a node together keep a quarter of its free space at the most. While every replica is current nothing is kept.";
+        "How much log a group keeps on each node for an absent replica, so that it needs no snapshot when it returns; eight times as much for entries of the last 15 seconds. All groups of a node together use at most a quarter of its free space. Nothing is kept while every replica is current.";
 
     clock.max_offline: Duration, "clock-max-offline", "MAINSTEM_CLOCK_MAX_OFFLINE", Some(("1m", "100years")),
-        "A start is believed to be no longer after the last run than this. When the wall clock says more (or less than nothing), the `clock_jump` alarm is on, nothing expires and time goes on from the last run, until the clock is put right or accepted. A week: longer than most repairs take, shorter than the jumps that broken clocks make.";
+        "The longest plausible downtime between two runs. If the wall clock shows a longer one at start, or has gone backwards, the `clock_jump` alarm is raised, nothing expires and time continues from the last run, until the clock is corrected or accepted. The default of a week is longer than most repairs and shorter than the jumps of broken clocks.";
     clock.accept: bool, "accept-clock", "MAINSTEM_ACCEPT_CLOCK", None,
-        "Believe the wall clock at this start, whatever it says: give it once, as a flag, after looking at the clock. What is older than its age limit by that clock is removed; what was stored while the clock was not believed counts as old as it is.";
+        "Trust the wall clock at this start, whatever it shows. Check the clock first, and pass this once, as a flag. Messages past their age limit by that clock are removed; those stored while the clock was not trusted keep their real age.";
 
     log.level: LogFilter, "log-level", "MAINSTEM_LOG_LEVEL", None,
         "Which lines are written: off, error, warn, info, debug, trace, or directives by module such as `info,mainstem::raft=debug`.";
     log.format: LogFormat, "log-format", "MAINSTEM_LOG_FORMAT", None,
-        "How: for people, or one JSON object a line.";
+        "The log format: readable text, or one JSON object per line.";
 }
 
 /// The reference page: `docs/reference/config.md`.

@@ -422,7 +422,7 @@ class Client(Live):
         `min_behind`, `min_ack_pending`: this client helps out. It gets messages of a shard only while there are at
         least so many that no client has got yet, or while at least so many are not acknowledged.
 
-        `client_name`: the name under which operators see this client. Default: the program, and the number of its process.
+        `client_name`: the name that operators see. Default: the program, and the number of its process.
 
         These four are for sessions: `fetch` goes without them.
         """
