@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, Publishes, Turn, tell_cpu};
+use crate::contest::{Meter, PublishLoad, Publishes, Turn, add_cpu};
 use crate::lab::Lab;
 use crate::nats_regions::placement;
 use crate::payload::{Payloads, Subjects};
@@ -107,7 +107,7 @@ pub struct NatsServer {
 }
 
 /// A node's place in a cluster.
-pub struct Place<'a> {
+pub struct ClusterMember<'a> {
     pub cluster: &'a str,
     /// Ports at which the nodes listen for each other.
     pub peers: &'a [u16],
@@ -124,7 +124,12 @@ pub struct NatsNode {
 }
 
 impl NatsNode {
-    pub fn launch(binary: &NatsBinary, lab: &Lab, sync_always: bool, place: Option<&Place<'_>>) -> Result<Self> {
+    pub fn launch(
+        binary: &NatsBinary,
+        lab: &Lab,
+        sync_always: bool,
+        place: Option<&ClusterMember<'_>>,
+    ) -> Result<Self> {
         let dir = lab.dir()?;
         let sync = if sync_always { "sync_interval: always" } else { "" };
         let files = dir.path().display();
@@ -132,7 +137,7 @@ impl NatsNode {
             "listen: \"127.0.0.1:-1\"\nports_file_dir: \"{files}\"\njetstream {{\n  store_dir: \"{files}/store\"\n  \
              max_file_store: 64GB\n  {sync}\n}}\n",
         );
-        if let Some(Place {
+        if let Some(ClusterMember {
             cluster,
             peers,
             own,
@@ -189,7 +194,7 @@ impl NatsServer {
             _ => free_ports(nodes)?,
         };
         let launched = (0..nodes).map(|own| {
-            let place = Place {
+            let place = ClusterMember {
                 cluster: "n",
                 peers: &peers,
                 own,
@@ -428,9 +433,9 @@ impl Nats {
             "{stored} messages stored, {} acknowledged",
             meter.total()
         );
-        let mut told = BTreeMap::new();
-        told.insert("publishers".to_owned(), PUBLISHERS.to_string());
-        told.insert(
+        let mut details = BTreeMap::new();
+        details.insert("publishers".to_owned(), PUBLISHERS.to_string());
+        details.insert(
             "window".to_owned(),
             format!("{window} messages per publisher (best of {WINDOWS:?})"),
         );
@@ -439,9 +444,9 @@ impl Nats {
         } else {
             "its default: every 2 minutes"
         };
-        told.insert("sync".to_owned(), sync.to_owned());
-        tell_cpu(&mut told, cpu, messages);
-        Ok(Turn { rate, told })
+        details.insert("sync".to_owned(), sync.to_owned());
+        add_cpu(&mut details, cpu, messages);
+        Ok(Turn { rate, details })
     }
 
     /// Messages sent one after the other, each when the last was acknowledged: all times in microseconds.

@@ -89,7 +89,7 @@ pub struct PubArgs {
     #[arg(long, conflicts_with_all = ["from_record", "codec", "batch_bytes", "linger", "retry_for", "acks"])]
     atomic: bool,
 
-    /// Likewise: only if this is the sequence of the last message with that subject (0: there is none); can be repeated
+    /// With --atomic: only if this is the sequence of the last message with that subject (0: there is none); can be repeated
     #[arg(long, value_name = "SUBJECT=SEQ", requires = "atomic", value_parser = atomic::expectation)]
     expect_subject: Vec<(String, u64)>,
 
@@ -146,7 +146,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "FILE")]
     acks: Option<PathBuf>,
 
-    /// Print no progress and no summary; messages that were not stored because their ids were known are told all the same
+    /// Print no progress and no summary; messages that were skipped as duplicates are still reported
     #[arg(long, short = 'q')]
     quiet: bool,
 
@@ -444,7 +444,7 @@ impl PubArgs {
                 (0, true) => "UTF-16BE",
                 _ => "UTF-16",
             };
-            let why = "the input is UTF-16, which has no lines that could be told by their bytes";
+            let why = "the input is UTF-16, which has no lines that could be split by their bytes";
             return Err(Failure::usage(why).hint(format!(
                 "convert it, as with `iconv -f {name} -t UTF-8`; --delimiter '' publishes it as one message, as it is"
             )));
