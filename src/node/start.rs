@@ -362,14 +362,16 @@ impl Running {
     }
 }
 
+/// The address that others are given for a listener on `used`.
+fn advertised_or(advertised: &Option<Addresses>, used: SocketAddr) -> String {
+    advertised
+        .as_ref()
+        .map_or(used.to_string(), |addresses| addresses.first().to_owned())
+}
+
 /// The facts that this node reports about itself.
 pub(super) fn facts(context: &Context, identity: &Identity) -> NodeFacts {
     let config = &context.config;
-    let advertised_or = |advertised: &Option<Addresses>, used: SocketAddr| {
-        advertised
-            .as_ref()
-            .map_or(used.to_string(), |addresses| addresses.first().to_owned())
-    };
     let listen = &config.listen;
     let peer_address = context.peer_listener.as_ref().map(|(_, address)| *address);
     NodeFacts {

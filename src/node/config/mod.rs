@@ -4,8 +4,8 @@
 pub mod args;
 pub mod file;
 pub mod human;
-pub mod remotes;
-mod rules;
+mod remotes;
+pub mod rules;
 pub mod table;
 
 use std::collections::BTreeMap;
