@@ -29,6 +29,13 @@ struct Calls<Q, A> {
 }
 
 impl<Q, A> Calls<Q, A> {
+    /// Drops the oldest calls if nobody waits for them any more: they would pile up during an outage, and be sent after it.
+    fn drop_given_up(&mut self) {
+        while self.waiting.front().is_some_and(|first| first.answer.is_closed()) {
+            self.waiting.pop_front();
+        }
+    }
+
     /// Whether another request may be sent. If so, it counts as under way.
     fn begin(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
         let may_send = self.under_way < UNDER_WAY_LATE && is_wanted(self);
@@ -72,6 +79,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
         let since = Instant::now();
         let may_send = {
             let mut calls = self.calls.lock();
+            calls.drop_given_up();
             calls.waiting.push_back(Waiting {
                 call,
                 bytes,
@@ -114,12 +122,14 @@ type Answers<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
 fn next<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)) -> Option<(Vec<Q>, Answers<A>)> {
     let mut calls = calls.lock();
     let (mut together, mut bytes) = (Vec::new(), 0);
+    calls.drop_given_up();
     while let Some(first) = calls.waiting.front() {
         bytes += first.bytes;
         if !together.is_empty() && (together.len() >= calls_max || bytes > bytes_max) {
             break;
         }
         together.extend(calls.waiting.pop_front().map(|first| (first.call, first.answer)));
+        calls.drop_given_up();
     }
     if together.is_empty() {
         calls.under_way -= 1;
@@ -132,11 +142,45 @@ fn next<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)
 mod tests {
     use std::time::Duration;
 
+    use futures_util::FutureExt;
     use futures_util::future::join_all;
 
     use super::*;
 
     const SLOW: usize = 99;
+
+    #[tokio::test]
+    async fn a_call_that_was_given_up_before_its_turn_is_not_sent() {
+        let gather = Gather::new(4, 100);
+        let (sent, release) = (Arc::new(Mutex::new(Vec::new())), Arc::new(tokio::sync::Notify::new()));
+        let call = |number: usize| {
+            let (sent, release) = (sent.clone(), release.clone());
+            gather.call(number, 1, move |numbers: Vec<usize>| {
+                sent.lock().extend(numbers.clone());
+                let release = release.clone();
+                async move {
+                    if numbers == [SLOW] {
+                        release.notified().await;
+                    }
+                    numbers.into_iter().map(Ok).collect()
+                }
+            })
+        };
+        let others = async {
+            while sent.lock().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            for number in 0..1_000 {
+                assert!(call(number).now_or_never().is_none());
+            }
+            assert_eq!(gather.calls.lock().waiting.len(), 1);
+            release.notify_one();
+            call(7).await
+        };
+        let (slow, last) = tokio::join!(call(SLOW), others);
+        assert_eq!((slow.ok(), last.ok()), (Some(SLOW), Some(7)));
+        assert_eq!(*sent.lock(), [SLOW, 7]);
+    }
 
     #[tokio::test]
     async fn calls_go_together_while_others_are_under_way() {

@@ -13,6 +13,7 @@ use super::message::{Expect, Message, StoredMessage};
 use super::proto::get_request::By;
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
+use super::repeat::Repeat;
 use super::{Client, Purge, proto};
 use crate::model::instruction::{KV_OPERATION, MARKER_BYTES, MARKER_REASON};
 use crate::model::rollup::Rollup;
@@ -251,7 +252,9 @@ impl Bucket {
             before_sequence: Some(removal),
             ..Purge::default()
         };
-        self.client.purge_stream(&self.stream, purge).await.map(drop)
+        let purged = self.client.purge_stream(&self.stream, purge).await;
+        // The key is removed, whatever becomes of its history.
+        purged.map(drop).map_err(|error| Repeat::ById.after_all(error, true))
     }
 
     async fn write(&self, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
@@ -359,8 +362,10 @@ async fn publish_each(client: Client, stream: String, messages: Vec<Message>) ->
     match client.publish(&stream, messages.clone(), None).await {
         Ok(acks) if acks.len() == messages.len() => acks.iter().map(|ack| Ok(revision_of(Some(ack)))).collect(),
         Err(error) if messages.len() > 1 && is_of_one(&error) => {
+            let may_have = error.retry == RetryClass::MayHaveHappened;
             let alone = messages.into_iter().map(async |message| {
-                let acks = client.publish_again(&stream, message, begun).await?;
+                let acks = client.publish_again(&stream, message, begun).await;
+                let acks = acks.map_err(|alone| Repeat::ById.after_all(alone, may_have))?;
                 Ok(revision_of(acks.first()))
             });
             join_all(alone).await
