@@ -116,7 +116,7 @@ pub struct Reader {
     /// A batch of which `next` has returned a part.
     partly: Option<Partly>,
     /// For a reader that starts at the beginning: the first retained sequence of each shard. It advances while nothing
-    /// of the shard was read.
+    /// of the shard was read, until the reader has caught up: whatever is removed unread after that is a gap.
     beginnings: BTreeMap<u32, u64>,
     ended: bool,
     /// The last frame left nothing to read.
@@ -278,6 +278,7 @@ impl Reader {
                 }
                 Some(response::Frame::CaughtUp(caught)) => {
                     self.caught_up = true;
+                    self.beginnings.clear();
                     self.cursor = Some(caught.cursor.clone());
                     return Ok(Some(ReadEvent::CaughtUp {
                         tails: positions(&caught.tails),
@@ -484,11 +485,11 @@ impl Reader {
             Some((id, _)) => return Err(replaced(id, &format!("it is {}", opened.stream_id))),
         }
         for position in &opened.positions {
+            if self.config.start == Start::Beginning && !self.next.contains_key(&position.shard) {
+                self.beginnings.insert(position.shard, position.sequence);
+            }
             // Messages that were returned before are not returned again.
             self.next.entry(position.shard).or_insert(position.sequence);
-            if self.config.start == Start::Beginning {
-                self.beginnings.entry(position.shard).or_insert(position.sequence);
-            }
         }
         if self.cursor.is_none() && !opened.cursor.is_empty() {
             self.cursor = Some(opened.cursor);

@@ -222,3 +222,17 @@ async fn a_beginning_that_moves_on_before_anything_was_read_is_no_gap() {
     }
     assert!(rest(&mut reader).await.into_iter().eq(21..=60));
 }
+
+#[tokio::test]
+async fn what_is_removed_unread_after_the_reader_has_caught_up_is_a_gap() {
+    let peer = filled(3, 10).await;
+    let stored = std::mem::take(&mut peer.state.lock().shards[0]);
+    let mut reader = peer.client().reader("s").open().await.unwrap();
+    let first = reader.next_event().await.unwrap();
+    assert!(matches!(first, Some(ReadEvent::CaughtUp { .. })), "{first:?}");
+    // While it is away, 30 messages come and 20 of them expire.
+    reader.line = None;
+    peer.state.lock().shards[0] = stored[2..].to_vec();
+    assert_eq!(reader.next().await.unwrap_err().reason, reason::TRUNCATED);
+    assert_eq!(reader.next().await.unwrap().unwrap().sequence, 21);
+}
