@@ -125,7 +125,7 @@ impl Broker {
                 Err(error) => return Err(ReadError::Barrier(self.router().unconfirmed(group, &error)).into()),
             }
         }
-        if self.is_behind(group) || replica.is_behind() {
+        if self.is_behind(group) {
             return Err(Unfit::Here);
         }
         let read = self.router().read_index(group, shared.shard).await?;
@@ -137,14 +137,20 @@ impl Broker {
         Err(Unfit::Here)
     }
 
-    /// Whether the local replica was found to be behind, and has not yet applied what it lacked then.
+    /// Whether the leader counts the local replica as behind, or it was found to be and has not yet applied what it
+    /// lacked then. Called for each batch that is read.
     pub(super) fn is_behind(&self, group: GroupId) -> bool {
-        // Called for each batch that is read, so the common case must be cheap.
+        if self.is_alone() {
+            return false;
+        }
+        let replica = self.groups().get(group);
+        if replica.as_ref().is_some_and(Group::is_behind) {
+            return true;
+        }
         let mut behind = self.behind.lock();
         let Some(lacked) = behind.get(&group) else {
             return false;
         };
-        let replica = self.groups().get(group);
         let is_behind = replica.is_some_and(|replica| replica.status().last_applied < Some(*lacked));
         if !is_behind {
             behind.remove(&group);

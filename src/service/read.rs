@@ -273,6 +273,9 @@ impl Service {
                 break;
             }
             memory = None;
+            for (_, reader) in &mut readers {
+                reader.forget_ahead();
+            }
             let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
             let mut draining = self.draining.clone();
             tokio::select! {
@@ -394,12 +397,17 @@ impl Page {
             match step.map_err(|e| broker.record_damage(reader.shard(), e))? {
                 Step::Deliver(delivery) => {
                     at_tail = 0;
+                    let before = self.messages.len();
                     for (sequence, record) in delivery.records()? {
                         let message = message_of(place.index, sequence, delivery.append_time, record);
                         if !self.take(message) {
                             reader.go_back(sequence);
                             break;
                         }
+                    }
+                    // A shard whose message did not fit keeps its turn, or it would never have one beside a busy shard.
+                    if self.is_full && self.messages.len() == before {
+                        break;
                     }
                 }
                 Step::Skipped => at_tail = 0,

@@ -522,6 +522,7 @@ impl Session {
                 Step::AtTail(_) => {}
             }
         }
+        self.account_ahead();
         self.turn = (self.turn + 1) % count.max(1);
         Ok(moved)
     }

@@ -13,6 +13,16 @@ const OF_SHARD_MIN: u32 = 16;
 impl Service {
     pub async fn list_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, Refusal> {
         self.accepting()?;
+        let mut looks = 0;
+        loop {
+            match self.page_of_subjects(request.clone()).await {
+                Ok(page) => return Ok(page),
+                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+            }
+        }
+    }
+
+    async fn page_of_subjects(&self, request: v1::ListSubjectsRequest) -> Result<v1::ListSubjectsResponse, Refusal> {
         let consistency = consistency_of(request.consistency)?;
         let filters = match filters_of(&request.filters)? {
             Some(_) => request.filters,

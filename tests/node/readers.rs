@@ -77,6 +77,40 @@ async fn no_shard_has_every_page_to_itself() {
     assert!(seen.into_iter().eq(0..SHARDS));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shard_with_large_messages_has_its_turn_beside_a_busy_one() {
+    let node = Node::start(Options::plain()).await;
+    let api = node.api().await;
+    api.create_simple("s", 2).await;
+    let mut cursor = None;
+    let mut seen = Vec::new();
+    let client = mainstem::client::Client::connect(&node.client_addr()).await.unwrap();
+    let publish = async |key: usize, bytes: usize| {
+        let message = mainstem::client::Message::new(format!("s.{key}"), vec![0; bytes]);
+        client.publish("s", vec![message], None).await.unwrap()[0].shard
+    };
+    let mut keys = [0; 2];
+    for key in 0..32 {
+        keys[publish(key, 1).await as usize] = key;
+    }
+    publish(keys[1], 2_000).await;
+    for _ in 0..40 {
+        publish(keys[0], 1).await;
+        let request = v1::FetchRequest {
+            stream: "s".into(),
+            start: cursor.map(|cursor| v1::StartPosition {
+                at: Some(v1::start_position::At::Cursor(cursor)),
+            }),
+            max_bytes: 1_000,
+            ..v1::FetchRequest::default()
+        };
+        let page = api.reader().fetch(request).await.unwrap().into_inner();
+        seen.extend(page.messages.iter().map(|m| m.payload.len()));
+        cursor = Some(page.cursor);
+    }
+    assert!(seen.contains(&2_000), "{seen:?}");
+}
+
 /// Also where another stream has its name by then.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_reader_learns_that_the_stream_is_removed() {
