@@ -1,7 +1,7 @@
 //! openraft's log storage over `storage`'s log, with the recent tail of the log in memory.
 //!
-//! The tail holds every entry that is not yet both synced and applied, and in addition the most recent ones within a
-//! byte budget, so that replication, apply and tailing readers do not read back what was just written. Entries leave
+//! The tail holds every entry that is not yet synced and, within byte budgets, those that wait to be applied and the most
+//! recent ones, so that replication, apply and tailing readers do not read back what was just written. Entries leave
 //! the tail only at the front, so it is always one consecutive range ending at the last entry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,6 +11,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::alias::{LogIdOf, VoteOf};
 use openraft::impls::EmptyNode;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -28,6 +29,8 @@ use crate::storage::{LogDb, StorageError};
 
 /// Applied and synced entries are kept in memory up to this many bytes per group.
 const TAIL_KEEP_BYTES: usize = 2 << 20;
+/// Synced entries that wait to be applied are kept up to this many bytes; the others are read back.
+pub(super) const TAIL_BYTES_MAX: usize = 32 << 20;
 /// One read for replication returns at most this many bytes, but always at least one entry. This is at most the size of
 /// a frame to a peer: urgent messages wait for the frame that is being sent.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -76,13 +79,10 @@ impl Tail {
     }
 
     fn trim(&mut self) {
-        let done = match (self.synced, self.applied) {
-            (Some(s), Some(a)) => s.min(a),
-            (None, _) | (_, None) => return,
-        };
         while self.bytes > TAIL_KEEP_BYTES {
             let Some(front) = self.entries.front() else { return };
-            if front.log_id.index > done {
+            let index = Some(front.log_id.index);
+            if index > self.synced || (index > self.applied && self.bytes <= TAIL_BYTES_MAX) {
                 return;
             }
             self.bytes -= weight(front);
@@ -160,6 +160,11 @@ impl GroupLog {
     pub fn is_synced(&self) -> bool {
         let tail = self.tail.lock();
         tail.synced.max(tail.purged.map(|id| id.index)) >= tail.last.map(|last| last.index)
+    }
+
+    /// The bytes in memory. More than [`TAIL_BYTES_MAX`] only if none of them is synced.
+    pub(super) fn tail_bytes(&self) -> usize {
+        self.tail.lock().bytes
     }
 
     /// The last purged entry.
@@ -366,6 +371,20 @@ impl RaftLogReader<Mainstem> for GroupLog {
         self.read_range(from, to, usize::MAX)
     }
 
+    /// Reads in pieces: a replica that catches up applies long ranges.
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
+        let (from, to) = bounds(&range);
+        let pieces = std::iter::successors(Some(self.read_range(from, to, TAIL_KEEP_BYTES)), move |before| {
+            let next = before.as_ref().ok()?.last()?.log_id.index + 1;
+            (next < to).then(|| self.read_range(next, to, TAIL_KEEP_BYTES))
+        });
+        let entries = pieces.map(|piece| piece.map(|entries| stream::iter(entries).map(Ok)));
+        stream::iter(entries).try_flatten()
+    }
+
     async fn read_vote(&mut self) -> Result<Option<VoteOf<Mainstem>>, io::Error> {
         Ok(self.tail.lock().vote)
     }
@@ -462,6 +481,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 }
                 tail.entries.push_back(entry);
             }
+            tail.trim();
             let leads = tail.last.map(|last| last.leader_id.node_id) == tail.own;
             has_followers = leads && tail.others;
         }

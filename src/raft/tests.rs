@@ -165,6 +165,29 @@ async fn append(log: &mut GroupLog, mut entries: Vec<Entry>) {
     rx.await.unwrap().unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn entries_that_wait_to_be_applied_do_not_fill_the_memory() {
+    use futures_util::TryStreamExt;
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_store(dir.path());
+    let (mut log, _) = open_group(&store);
+    let large = |index| Entry {
+        log_id: id(index),
+        payload: EntryPayload::Normal(Proposal(Bytes::from(vec![index as u8; 1 << 20]))),
+    };
+    for index in 1..=48 {
+        append(&mut log, vec![large(index)]).await;
+        assert!(log.tail_bytes() <= super::log_store::TAIL_BYTES_MAX);
+    }
+    let read: Vec<Entry> = log.entries_stream(1..47).await.try_collect().await.unwrap();
+    let first_byte = |entry: &Entry| match &entry.payload {
+        EntryPayload::Normal(proposal) => u64::from(proposal.0[0]),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    };
+    assert!(read.iter().map(|entry| entry.log_id.index).eq(1..47));
+    assert!(read.iter().map(first_byte).eq(1..47));
+}
+
 async fn apply(machine: &mut GroupStateMachine, entries: Vec<Entry>) {
     machine
         .apply(stream::iter(entries.into_iter().map(|e| Ok((e, None)))))
