@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use tokio::sync::{broadcast, oneshot};
@@ -181,9 +181,9 @@ impl Groups {
             Origin::Found(members) if members.len() > 1 => Some(members.clone()),
             Origin::Found(_) | Origin::Join | Origin::Restart => None,
         };
-        let damage = self.damage_found();
+        let begun = Instant::now();
         let opened = self.open(id, replica, origin).await;
-        let group = opened.inspect_err(|_| self.note_end(id, replica, Duration::ZERO, damage, false))?;
+        let group = opened.inspect_err(|_| self.note_end(id, replica, Duration::ZERO, begun, false))?;
         group.set_floor(floor);
         self.groups.write().insert(id, group.clone());
         if let Some(members) = founders {
@@ -206,8 +206,8 @@ impl Groups {
         Group::start(id, replica, origin, &self.options, log, machine).await
     }
 
-    /// Records that a replica has ended, or could not start. `damage`: the count of damaged records when it started.
-    fn note_end(&self, id: GroupId, replica: ReplicaId, ran: Duration, damage: u64, is_only_voter: bool) {
+    /// Records that a replica has ended, or could not start. Damage found `since` then may be the cause.
+    fn note_end(&self, id: GroupId, replica: ReplicaId, ran: Duration, since: Instant, is_only_voter: bool) {
         // If the store as a whole has stopped, it is checked at the next start of the node, and the replica is not at
         // fault.
         if self.log.meta(id).is_err() {
@@ -216,17 +216,17 @@ impl Groups {
         let end = End {
             replica,
             ran,
-            damaged: self.damage_found() > damage,
+            damaged: self.state().last_damage().is_some_and(|at| at >= since),
             alone: is_only_voter || self.options.peers.is_none(),
         };
         self.ends.note(id, end);
     }
 
     /// A replica has ended: by itself, unless it was ordered to.
-    pub(super) fn has_ended(&self, group: &Group, ran: Duration, damage: u64) {
+    pub(super) fn has_ended(&self, group: &Group, ran: Duration, since: Instant) {
         if !group.is_stopping() {
             let is_only_voter = group.members().voters == BTreeSet::from([group.replica]);
-            self.note_end(group.id, group.replica, ran, damage, is_only_voter);
+            self.note_end(group.id, group.replica, ran, since, is_only_voter);
             group.has_ended();
         }
     }
@@ -532,7 +532,7 @@ impl Groups {
 impl Replicas for Groups {
     fn heard_leader(&self, group: GroupId, news: LeaderNews) {
         if let Some(group) = self.groups.read().get(&group) {
-            *group.heard.lock() = Some(std::time::Instant::now());
+            *group.heard.lock() = Some(Instant::now());
             group.hold.set_leader_news(news);
         }
     }

@@ -28,40 +28,8 @@ pub enum GroupEvent {
     Stopped { group: GroupId, replica: ReplicaId },
 }
 
-/// How many damaged records the node had found a while ago. What came since may be why a replica ends; older damage, which
-/// may be another replica's, is not.
-struct RecentDamage {
-    before: u64,
-    last: u64,
-    at: Instant,
-}
-
-impl RecentDamage {
-    const LATELY: Duration = Duration::from_secs(10);
-
-    fn found(groups: &Weak<Groups>) -> u64 {
-        groups.upgrade().map_or(0, |groups| groups.damage_found())
-    }
-
-    fn new(groups: &Weak<Groups>) -> Self {
-        let found = Self::found(groups);
-        Self {
-            before: found,
-            last: found,
-            at: Instant::now(),
-        }
-    }
-
-    fn look(&mut self, groups: &Weak<Groups>) {
-        if self.at.elapsed() > Self::LATELY {
-            *self = Self {
-                before: self.last,
-                last: Self::found(groups),
-                at: Instant::now(),
-            };
-        }
-    }
-}
+/// Damage that was found this recently may be why a replica ends. Older damage may be another replica's.
+const DAMAGE_COUNTS_FOR: Duration = Duration::from_secs(20);
 
 /// Runs until the replica ends.
 pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast::Sender<GroupEvent>) {
@@ -71,12 +39,10 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
     let (id, replica) = (group.id, group.replica);
     let changes = metrics::counter!(names::RAFT_LEADER_CHANGES_TOTAL);
     let begun = tokio::time::Instant::now();
-    let mut damage = RecentDamage::new(&groups);
     // Whether a leader was known before: the first one is not a change.
     let mut was_led = false;
     let mut was_member = false;
     loop {
-        damage.look(&groups);
         let now = metrics.borrow_watched().clone();
         let (term, leader) = (
             Term::new(now.vote.leader_id.term),
@@ -132,7 +98,9 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
                 view.at = Instant::now();
             });
             if let Some(groups) = groups.upgrade() {
-                groups.has_ended(&group, begun.elapsed(), damage.before);
+                let (ran, now) = (begun.elapsed(), Instant::now());
+                let since = now.checked_sub(ran.min(DAMAGE_COUNTS_FOR)).unwrap_or(now);
+                groups.has_ended(&group, ran, since);
                 groups.nudge(id);
             }
             notify(GroupEvent::Stopped { group: id, replica });

@@ -3,7 +3,7 @@
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -29,6 +29,7 @@ pub(super) struct Shared {
     poison_tx: watch::Sender<Option<Poison>>,
     damage: Mutex<Vec<DamageNote>>,
     damage_found: AtomicU64,
+    last_damage: Mutex<Option<Instant>>,
     /// Bytes handed to either database since free space was last measured.
     pub accepted_bytes: AtomicU64,
     /// The log has many range deletions, so its write buffer should be flushed, which resolves them. The committer sets
@@ -44,6 +45,7 @@ impl Shared {
             poison_tx: watch::Sender::new(None),
             damage: Mutex::new(Vec::new()),
             damage_found: AtomicU64::new(0),
+            last_damage: Mutex::new(None),
             accepted_bytes: AtomicU64::new(0),
             flush_log: AtomicBool::new(false),
         }
@@ -114,6 +116,7 @@ impl Shared {
 
     pub fn note_damage(&self, area: Area, what: String) {
         self.damage_found.fetch_add(1, Ordering::Relaxed);
+        *self.last_damage.lock() = Some(Instant::now());
         metrics::counter!(metric_names::DAMAGE_FOUND, "area" => area.as_str()).increment(1);
         let mut notes = self.damage.lock();
         if notes.len() < NOTES_MAX && !notes.iter().any(|n| n.what == what) {
@@ -128,6 +131,10 @@ impl Shared {
 
     pub fn damage_found(&self) -> u64 {
         self.damage_found.load(Ordering::Relaxed)
+    }
+
+    pub fn last_damage(&self) -> Option<Instant> {
+        *self.last_damage.lock()
     }
 
     pub fn first_damage(&self) -> Option<DamageNote> {

@@ -27,6 +27,11 @@ impl StateDb {
         self.0.shared.damage_found()
     }
 
+    /// When the last of them was found.
+    pub fn last_damage(&self) -> Option<std::time::Instant> {
+        self.0.shared.last_damage()
+    }
+
     /// `bytes`: so much is read from the disk at a time.
     pub(super) fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
         self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
