@@ -1,6 +1,7 @@
 //! The control plane: the meta group (the replicated catalog), this node's view of it, and the reconciler that brings
 //! this node in line with the catalog.
 
+mod answers;
 mod clocks;
 pub mod copies;
 mod encode;
@@ -30,8 +31,6 @@ use prost::Message;
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::some_of;
-use crate::machine::meta::remembered;
-use crate::machine::port::MetaKind;
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRefusal};
 use crate::model::{GroupId, LogIndex, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;
@@ -446,28 +445,6 @@ impl Control {
             stream_id: current.id.to_string(),
             ..pb::UpdateStream::default()
         })
-    }
-
-    /// The remembered answer to an earlier update with the same request id.
-    fn answered(&self, request_id: &str, namespace: &str, name: &str) -> Result<Option<MetaOutcome>, AdminError> {
-        if request_id.is_empty() {
-            return Ok(None);
-        }
-        let unreadable = |e: &dyn std::fmt::Display| AdminError::NotReady(format!("the answer to the request: {e}"));
-        let stored = self
-            .groups
-            .state()
-            .meta_record(MetaKind::Request, request_id.as_bytes());
-        let Some(record) = stored.map_err(|e| unreadable(&e))? else {
-            return Ok(None);
-        };
-        let update = pb::UpdateStream {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            ..pb::UpdateStream::default()
-        };
-        let op = pb::meta_command::Op::UpdateStream(update);
-        remembered(&record, &op, self.clock.now_us()).map_err(|e| unreadable(&e))
     }
 
     async fn changed(

@@ -14,8 +14,9 @@ pub struct Known<'a> {
 /// The node with this name, or else with this id: `6`, `#6`, or `n6` unless nodes have names of that form. A cluster's
 /// node named n6 may have another id than 6, and must not be confused with the node of id 6.
 pub fn find<'a>(name_or_id: &str, nodes: impl Iterator<Item = Known<'a>> + Clone) -> Option<NodeId> {
-    let called = |removed| nodes.clone().find(|n| n.removed == removed && n.name == name_or_id);
-    if let Some(node) = called(false).or_else(|| called(true)) {
+    // Of the removed ones the last: a removal that is sent again means the same node.
+    let called = nodes.clone().filter(|n| n.name == name_or_id);
+    if let Some(node) = called.max_by_key(|n| (!n.removed, n.id)) {
         return Some(node.id);
     }
     let (prefix, number) = numbered(name_or_id).filter(|(prefix, _)| ["", "#", "n"].contains(prefix))?;
@@ -50,6 +51,7 @@ mod tests {
         // n4 was replaced with an empty disk, and joined as the sixth node.
         let machines = [(1, "n1", false), (2, "n2", false), (4, "n4", true), (6, "n4", false)];
         assert_eq!(found("n4", &machines), Some(6));
+        assert_eq!(found("n4", &[(4, "n4", true), (6, "n4", true)]), Some(6));
         assert_eq!(found("n6", &machines), None);
         assert_eq!((found("6", &machines), found("#6", &machines)), (Some(6), Some(6)));
         assert_eq!(found("#4", &machines), Some(4), "the one that was removed");

@@ -176,6 +176,13 @@ impl Operations {
         }
         let (from, to) = (self.find_node(from)?, self.find_node(to)?);
         let record = self.group_record(group)?;
+        // The request may be sent again, because its answer was lost.
+        if let Some(MetaOutcome::GroupChanged(planned)) = self.control.earlier_outcome(&request_id)?
+            && planned.group_id == record.group_id
+            && planned.replicas.iter().any(|r| r.node_id == to.node_id)
+        {
+            return Ok(self.move_planned(&planned));
+        }
         let replica = replica_on(&record, &from)?;
         if record.replicas.iter().any(|r| r.node_id == to.node_id) {
             return Err(OrderError::ReplicaThere { group, node: to.name });
@@ -209,17 +216,21 @@ impl Operations {
         let MetaOutcome::GroupChanged(record) = outcome else {
             return Err(refused(outcome));
         };
+        Ok(self.move_planned(&record))
+    }
+
+    fn move_planned(&self, record: &pb::GroupRecord) -> v1::MoveReplicaResponse {
         let gathered = Gathered::default();
         let names = self.names();
-        let report = Picture::of(&gathered).group(&record, &|n| names.of(n), &|_| None);
-        Ok(v1::MoveReplicaResponse {
+        let report = Picture::of(&gathered).group(record, &|n| names.of(n), &|_| None);
+        v1::MoveReplicaResponse {
             group_id: record.group_id,
             // What the change waits for is not known before it has started.
             change: report.change.map(|change| v1::ReplicaChangeReport {
                 waiting_for: String::new(),
                 ..change
             }),
-        })
+        }
     }
 
     async fn change_node(&self, request_id: String, op: Op) -> Result<v1::Node, OrderError> {

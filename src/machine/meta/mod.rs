@@ -33,7 +33,7 @@ pub use loosened::shards_behind;
 pub use outcome::{LOST, MetaOutcome, MetaRefusal};
 pub use remotes::normalise_remote;
 use requests::Requests;
-pub use requests::remembered;
+pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
 pub use subjects::SubjectIndex;
 

@@ -100,6 +100,14 @@ pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Res
     Ok(check(&requests, &id, time_us, digest(op)))
 }
 
+/// As [`remembered`], for a caller that tells from the outcome whether it is that of its request.
+pub fn remembered_outcome(record: &[u8], time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
+    let mut requests = Requests::default();
+    requests.load(record)?;
+    let known = requests.by_id.keys().next().and_then(|id| requests.get(id, time_us));
+    Ok(known.map(|(_, outcome)| outcome))
+}
+
 fn is_over(at_us: u64, now_us: u64) -> bool {
     at_us.saturating_add(REQUEST_MEMORY_US) <= now_us
 }

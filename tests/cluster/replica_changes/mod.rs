@@ -242,6 +242,22 @@ async fn a_shard_goes_to_another_node_and_back() {
         ids.push(id);
         at = to;
     }
+    // An order whose answer was lost is sent again, and has the same answer.
+    let order = v1::MoveReplicaRequest {
+        target: Some(v1::move_replica_request::Target::Shard(v1::ShardAddress {
+            stream: "there".into(),
+            ..v1::ShardAddress::default()
+        })),
+        from_node: first,
+        to_node: other,
+        request_id: "twice".into(),
+        ..v1::MoveReplicaRequest::default()
+    };
+    let api = cluster[0].api().await;
+    let send = async || api.cluster().move_replica(order.clone()).await;
+    until("the move has begun", async || send().await.is_ok()).await;
+    until("the replica has moved", async || place().await.0.0 == order.to_node).await;
+    assert!(send().await.unwrap().into_inner().change.is_some());
     flow.end(&cluster[1]).await;
 }
 
