@@ -385,8 +385,11 @@ impl Clock {
     }
 
     /// The same for what is remembered for so long: if the clock was corrected forwards meanwhile, what was stamped before is younger than
-    /// it seems.
+    /// it seems. By a clock that nobody has confirmed nothing is forgotten: 1 is the earliest time, as 0 stands for none.
     pub fn window_of_us(&self, remembered_us: u64) -> u64 {
+        if self.judgement().standing == Standing::Unheard {
+            return 1;
+        }
         let now = self.now_us();
         let past = self.inner.checked.lock().past.expiry_us(now, remembered_us);
         self.window_us().min(past)

@@ -211,3 +211,18 @@ fn what_was_stamped_before_the_others_were_heard_keeps_its_real_age() {
     clock.hear(3, &[heard(true), heard(true)]);
     assert_eq!(clock.past().shifts.len(), 1, "it is found once");
 }
+
+#[test]
+fn no_id_is_forgotten_by_a_clock_that_nobody_has_confirmed() {
+    let manual = ManualClock::new(START);
+    let clock = manual.clock().among_others();
+    let same = Heard {
+        time_us: manual.clock().now_us(),
+        at_us: clock.monotonic_us(),
+        confirmed: false,
+    };
+    clock.hear(5, &[same]);
+    assert_eq!(clock.window_of_us(1_000), 1, "two of five may both be fast");
+    clock.hear(5, &[same, same]);
+    assert_eq!(clock.window_of_us(1_000), clock.now_us());
+}
