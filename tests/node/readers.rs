@@ -105,7 +105,7 @@ async fn a_shard_with_large_messages_has_its_turn_beside_a_busy_one() {
             ..v1::FetchRequest::default()
         };
         let page = api.reader().fetch(request).await.unwrap().into_inner();
-        seen.extend(page.messages.iter().map(|m| m.payload.len()));
+        seen.extend(page.messages.iter().flat_map(|m| &m.message).map(|m| m.payload.len()));
         cursor = Some(page.cursor);
     }
     assert!(seen.contains(&2_000), "{seen:?}");
