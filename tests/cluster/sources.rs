@@ -4,6 +4,7 @@ use mainstem::client::proto::{StreamSource, StreamSpec};
 use mainstem::client::{Message, Start};
 
 use crate::gateways::{Region, link, spec};
+use crate::harness::copies::{Source, gathered_once};
 use crate::harness::until;
 
 fn source(cluster: &str, stream: &str, filter: &str, subject: &str) -> StreamSource {
@@ -52,6 +53,16 @@ async fn wait_for(region: &Region, stream: &str, messages: usize) -> Vec<(String
     read(region, stream).await
 }
 
+/// The stream `orders` of a region as a source.
+async fn orders_of(region: &Region, subject: fn(&str) -> Option<String>) -> Source {
+    let api = region.node.api().await;
+    Source {
+        stream_id: api.stream("orders").await.unwrap().stream_id,
+        messages: api.read_all("orders").await.unwrap(),
+        subject,
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_gathers_each_message_once() {
     let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
@@ -93,6 +104,12 @@ async fn a_stream_gathers_each_message_once() {
     tokio::join!(more, restart);
     let gathered = wait_for(&eu, "all", 1_150).await;
     assert_eq!(gathered.len(), 1_150);
+    let sources = [
+        orders_of(&us, |subject| Some(format!("us.{subject}"))).await,
+        orders_of(&eu, |subject| (subject == "orders.even").then(|| "eu.even".to_owned())).await,
+    ];
+    let stored = eu.node.api().await.read_all("all").await.unwrap();
+    assert_eq!(gathered_once(&sources, &stored), Ok(1_150));
     let said = eu.says("mirror status all");
     assert!(said.contains("us:orders >=us.>") && said.contains("nothing"), "{said}");
 }
@@ -144,6 +161,9 @@ async fn gathering_goes_on_in_the_cluster_that_writes_the_stream() {
         publish(&eu, "orders", messages - 100, 100).await;
         let gathered = wait_for(here, "all", messages as usize).await;
         assert_eq!(gathered.len() as u64, messages, "each message once");
+        let sources = [orders_of(&eu, |subject| Some(format!("all.{subject}"))).await];
+        let stored = here.node.api().await.read_all("all").await.unwrap();
+        assert_eq!(gathered_once(&sources, &stored), Ok(gathered.len()));
         assert_eq!(wait_for(there, "all", messages as usize).await, gathered);
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mainstem::wire::v1;
 use mainstem::wire::v1::cluster_service_client::ClusterServiceClient;
+use mainstem::wire::v1::gateway_service_client::GatewayServiceClient;
 use mainstem::wire::v1::publish_service_client::PublishServiceClient;
 use mainstem::wire::v1::read_service_client::ReadServiceClient;
 use mainstem::wire::v1::server_service_client::ServerServiceClient;
@@ -112,6 +113,10 @@ impl Api {
 
     pub fn cluster(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_MAX)
+    }
+
+    pub fn gateway(&self) -> GatewayServiceClient<Channel> {
+        GatewayServiceClient::new(self.channel.clone())
     }
 
     /// How every group and shard stands.

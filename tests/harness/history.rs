@@ -106,9 +106,19 @@ impl Tally {
     }
 }
 
+/// A batch as its producer knows it.
+pub(super) struct Sent {
+    pub number: u64,
+    pub shard: u32,
+    pub digests: Vec<u64>,
+    /// Its first sequence, if it was acknowledged.
+    pub first: Option<u64>,
+    pub is_refused: bool,
+}
+
 const MARK: &[u8; 4] = b"mst1";
 
-fn digest(record: &Record) -> u64 {
+pub(super) fn digest(record: &Record) -> u64 {
     xxh3_64(&record.content())
 }
 
@@ -288,6 +298,23 @@ impl History {
                 "{stream} shard {shard}: a read at {who} from {from} to tail {tail} has given {given:?}"
             ));
         }
+    }
+
+    /// Every batch that was sent to a stream.
+    pub(super) fn sent(&self, stream: &str) -> Vec<Sent> {
+        let h = self.inner();
+        let attempts = h.attempts.iter().filter(|(_, a)| a.stream == stream);
+        let sent = attempts.map(|(&number, a)| Sent {
+            number,
+            shard: a.shard,
+            digests: a.digests.clone(),
+            first: match a.state {
+                State::There { first } => Some(first),
+                State::Open | State::Unknown | State::Refused | State::Absent => None,
+            },
+            is_refused: a.state == State::Refused,
+        });
+        sent.collect()
     }
 
     /// What was noted as wrong so far.

@@ -7,6 +7,7 @@ pub mod api;
 pub mod batch;
 pub mod cli;
 pub mod cluster;
+pub mod copies;
 pub mod crowd;
 pub mod damage;
 pub mod faults;
@@ -15,6 +16,7 @@ pub mod load;
 pub mod messages;
 pub mod net;
 pub mod node;
+pub mod traffic;
 
 pub use api::{Api, Failure};
 pub use cli::cli;

@@ -71,17 +71,19 @@ struct Pair {
 pub struct Proxy {
     pub address: String,
     pub connections: Arc<AtomicU64>,
-    link: watch::Sender<Link>,
+    there: watch::Sender<Link>,
+    back: watch::Sender<Link>,
     /// 0: there is nothing behind it.
     pid: Arc<AtomicU32>,
 }
 
 impl Proxy {
     pub async fn new(target: String) -> Self {
-        let link = watch::Sender::new(Link::default());
+        let there = watch::Sender::new(Link::default());
+        let back = watch::Sender::new(Link::default());
         let pair = Pair {
-            there: link.subscribe(),
-            back: link.subscribe(),
+            there: there.subscribe(),
+            back: back.subscribe(),
         };
         let connections = Arc::default();
         let pid = Arc::new(AtomicU32::new(1));
@@ -92,26 +94,33 @@ impl Proxy {
         Self {
             address,
             connections,
-            link,
+            there,
+            back,
             pid,
         }
     }
 
     /// What happens from now on to what passes it, in both directions.
     pub fn set(&self, link: impl Into<Link>) {
-        self.link.send_replace(link.into());
+        let link = link.into();
+        self.set_each(link, link);
+    }
+
+    /// The same for each direction: from who has connected, and back.
+    pub fn set_each(&self, there: Link, back: Link) {
+        self.there.send_replace(there);
+        self.back.send_replace(back);
     }
 
     /// Its connections end and it refuses others, as when the process behind it has ended.
     pub fn go(&self) {
         self.pid.store(0, Ordering::Release);
-        self.link.send_replace(Flow::Broken.into());
+        self.set(Flow::Broken);
     }
 
     /// It accepts, and reads nothing any more.
     pub fn stall(&self, stalled: bool) {
-        self.link
-            .send_replace(if stalled { Flow::Held } else { Flow::Open }.into());
+        self.set(if stalled { Flow::Held } else { Flow::Open });
     }
 }
 

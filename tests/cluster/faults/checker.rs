@@ -3,6 +3,7 @@
 use crate::harness::History;
 use crate::harness::api::Read;
 use crate::harness::batch::Record;
+use crate::harness::copies::{Kept, MirrorHistory, Source, gathered_once, is_prefix, kept_after_promotion};
 use crate::harness::history::{Expect, same};
 
 const STREAM: &str = "s";
@@ -307,5 +308,185 @@ fn an_expectation_that_was_refused_wrongly_is_found() {
             &stored,
             "refused because of sequence 4, when 6 was acknowledged",
         );
+    }
+}
+
+// ---- Mirrors, sources and promotions
+
+#[track_caller]
+fn tells<T: std::fmt::Debug>(checked: Result<T, Vec<String>>, what: &str) {
+    let wrong = checked.expect_err("nothing was found");
+    assert!(
+        wrong.iter().any(|w| w.contains(what)),
+        "{what:?} is not among {wrong:#?}"
+    );
+}
+
+#[test]
+fn every_prefix_of_an_origin_passes_as_its_mirror() {
+    let (_, mut origin) = three();
+    for n in 0..=origin.len() {
+        assert_eq!(is_prefix(&origin[..n], &origin), Ok(()));
+    }
+    // Each shard is as far as it is.
+    origin[3..].iter_mut().for_each(|m| m.shard = 1);
+    assert_eq!(is_prefix(&[origin[3].clone(), origin[0].clone()], &origin), Ok(()));
+}
+
+#[test]
+fn a_mirror_that_differs_in_anything_is_found() {
+    let (_, origin) = three();
+    let changes: [fn(&mut Read); 8] = [
+        |m| m.sequence += 1,
+        |m| m.append_time_us += 1,
+        |m| m.record.payload[20] ^= 1,
+        |m| m.record.subject.push('x'),
+        |m| m.record.headers.push(("h".into(), Vec::new())),
+        |m| m.record.key = Some(Vec::new()),
+        |m| m.record.message_id = Some("id".into()),
+        |m| m.record.event_time_us = Some(0),
+    ];
+    for change in changes {
+        let mut mirror = origin[..3].to_vec();
+        change(&mut mirror[2]);
+        tells(is_prefix(&mirror, &origin), "where the origin has sequence 3");
+    }
+}
+
+#[test]
+fn a_mirror_with_a_gap_or_with_more_than_its_origin_is_found() {
+    let (_, origin) = three();
+    tells(is_prefix(&origin[1..], &origin), "where the origin has sequence 1");
+    let gap = [&origin[..2], &origin[3..]].concat();
+    tells(is_prefix(&gap, &origin), "where the origin has sequence 3");
+    tells(is_prefix(&origin, &origin[..5]), "sequence 6, which the origin lacks");
+    tells(is_prefix(&origin, &[]), "sequence 1, which the origin lacks");
+}
+
+#[test]
+fn a_mirror_that_was_wrong_only_for_a_while_is_found() {
+    let (_, origin) = three();
+    let check = |reads: &[&[Read]]| {
+        let mut history = MirrorHistory::default();
+        reads.iter().for_each(|read| history.saw(read.to_vec()));
+        history.check(&origin)
+    };
+    assert_eq!(check(&[&[], &origin[..2], &origin[..2], &origin]), Ok(4));
+    let mut changed = origin[..2].to_vec();
+    changed[1].append_time_us += 1;
+    tells(check(&[&changed, &origin]), "read 2 lacks or changes");
+    tells(check(&[&origin[..4], &origin[..2], &origin]), "read 2 lacks or changes");
+    tells(check(&[&changed]), "where the origin has sequence 2");
+
+    let mut ahead = MirrorHistory::default();
+    ahead.saw(origin[..4].to_vec());
+    ahead.saw_origin(&origin[..3]);
+    tells(ahead.check(&origin), "which the origin lacks");
+}
+
+/// Two sources with the same messages, of which `s.a` is gathered as `all.a`, and what is therefore stored.
+fn two_sources() -> ([Source; 2], Vec<Read>) {
+    let mut messages = Vec::new();
+    let records = [("s.a", "1"), ("s.b", "2"), ("s.a", "3")].map(|(subject, id)| Record::new(subject, "x").id(id));
+    store(&mut messages, &records);
+    let sources = ["one", "two"].map(|id| Source {
+        stream_id: id.into(),
+        messages: messages.clone(),
+        subject: |subject| (subject == "s.a").then(|| "all.a".to_owned()),
+    });
+    let records = [("one", "1"), ("two", "1"), ("two", "3"), ("one", "3")].map(|(via, id)| Record {
+        headers: vec![
+            ("mainstem-via".into(), via.into()),
+            ("mainstem-message-id".into(), id.into()),
+        ],
+        ..Record::new("all.a", "x")
+    });
+    let mut stored = Vec::new();
+    store(&mut stored, &records);
+    (sources, stored)
+}
+
+#[test]
+fn a_source_message_that_is_not_gathered_exactly_once_is_found() {
+    let (sources, stored) = two_sources();
+    assert_eq!(gathered_once(&sources, &stored), Ok(4));
+    let missing = "source one shard 0 sequence 3 was not gathered";
+    tells(gathered_once(&sources, &stored[..3]), missing);
+    let twice = [&stored[..], &stored[..1]].concat();
+    tells(gathered_once(&sources, &twice), "gathered once too often");
+    // The count is right.
+    let instead = [&stored[..3], &stored[2..3]].concat();
+    tells(gathered_once(&sources, &instead), missing);
+    tells(gathered_once(&sources, &instead), "gathered once too often");
+}
+
+#[test]
+fn a_gathered_message_that_no_source_has_is_found() {
+    let changes: [fn(&mut Record); 4] = [
+        |record| record.payload.push(0),
+        |record| record.subject = "s.a".into(),
+        |record| record.headers[0].1 = "three".into(),
+        // The filter leaves this one out.
+        |record| record.headers[1].1 = "2".into(),
+    ];
+    for change in changes {
+        let (sources, mut stored) = two_sources();
+        change(&mut stored[0].record);
+        tells(gathered_once(&sources, &stored), "sequence 1 is from no source");
+    }
+}
+
+/// The mirror had four of six messages when it was promoted, and took three more: the stream, and what was set aside.
+fn promoted() -> (History, Vec<Read>, Vec<Read>) {
+    let (history, aside) = three();
+    let mut stored = aside[..4].to_vec();
+    let (number, records) = send(&history, 0, 3);
+    store(&mut stored, &records);
+    history.acked(number, 0, 5, 7);
+    (history, stored, aside)
+}
+
+#[test]
+fn a_promotion_that_keeps_everything_passes() {
+    let (history, stored, aside) = promoted();
+    let kept = Kept {
+        in_stream: 7,
+        only_aside: 2,
+    };
+    assert_eq!(kept_after_promotion(&history, STREAM, &stored, &aside), Ok(kept));
+    assert_eq!(kept_after_promotion(&history, STREAM, &stored, &aside[4..]), Ok(kept));
+}
+
+#[test]
+fn what_a_promotion_has_lost_is_found() {
+    let (history, stored, aside) = promoted();
+    let check = |stored: &[Read], aside: &[Read]| kept_after_promotion(&history, STREAM, stored, aside);
+    tells(check(&stored, &[]), "batch 3, acknowledged at 5, is neither");
+    tells(check(&stored, &aside[..5]), "batch 3, acknowledged at 5, is neither");
+    tells(check(&aside, &aside), "batch 4, acknowledged at 5, is neither");
+    let mut changed = aside.clone();
+    changed[5].record.payload[20] ^= 1;
+    tells(check(&stored, &changed), "batch 3, acknowledged at 5, is neither");
+    // Two histories were merged.
+    let mut merged = [&stored[..], &aside[4..]].concat();
+    renumber(&mut merged);
+    tells(check(&merged, &[]), "batch 3, acknowledged at 5, is neither");
+    // What was set aside does not excuse a gap in the stream.
+    tells(check(&stored[2..], &aside), "sequence 3: expected 1");
+}
+
+#[test]
+fn what_a_promotion_has_added_is_found() {
+    let (history, stored, aside) = promoted();
+    let (number, refused) = send(&history, 0, 1);
+    history.refused(number);
+    for (record, what) in [
+        (stored[0].record.clone(), "is there twice"),
+        (refused[0].clone(), "was refused"),
+        (Record::new("s.a", "foreign"), "was never sent"),
+    ] {
+        let mut stored = stored.clone();
+        store(&mut stored, &[record]);
+        tells(kept_after_promotion(&history, STREAM, &stored, &aside), what);
     }
 }
