@@ -24,6 +24,7 @@ mod mirrors;
 mod old_views;
 mod ops;
 mod readers;
+mod regions;
 mod removal;
 mod replica_changes;
 mod returned;

@@ -14,7 +14,7 @@ use crate::gateways::{Region, link, link_named, spec};
 use crate::harness::net::{Flow, Link};
 use crate::harness::until;
 
-const ALL: &str = "read,publish,admin,mirror,take-over";
+pub(super) const ALL: &str = "read,publish,admin,mirror,take-over";
 
 /// Two linked regions, each of which may do everything in the other.
 pub(super) async fn two() -> (Region, Region) {

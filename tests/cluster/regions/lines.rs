@@ -1,0 +1,142 @@
+//! Bad lines between two regions, under load.
+
+use std::time::Duration;
+
+use mainstem::wire::v1::{self, LinkState, MirrorRole};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::{
+    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, status, two_shards,
+    two_with_line, wait_for,
+};
+use crate::harness::net::{Flow, Link};
+use crate::harness::{Node, seed};
+
+/// Longer than the 10 seconds of silence after which a mirror gives up its call.
+const LONG_CUT: Duration = Duration::from_secs(12);
+
+fn delayed(milliseconds: u64) -> Link {
+    Link {
+        delay: Duration::from_millis(milliseconds),
+        ..Link::default()
+    }
+}
+
+/// eu writes `orders`, and us mirrors it. The publishers go to whichever takes their messages.
+async fn mirrored(eu: &Node, us: &Node, seed: u64) -> Mirrored {
+    let stream = create(eu, two_shards(ORDERS)).await;
+    create_mirror(us, ORDERS, "eu").await;
+    let both = [eu.client_addr(), us.client_addr()];
+    let load = Mirrored::start(&stream, seed, &both, (&both[1..], &[]));
+    follows(us, eu, ORDERS).await;
+    load
+}
+
+/// Asks for a planned promotion until the stream is written here.
+async fn promote(node: &Node) {
+    let request = v1::PromoteMirrorRequest {
+        name: ORDERS.into(),
+        ..Default::default()
+    };
+    eventually("the stream is handed over", async || {
+        match node.api().await.gateway().promote_mirror(request.clone()).await {
+            // A promotion goes on when its call has given up.
+            Err(refused) if status(node, ORDERS).await.role() != MirrorRole::Writer => {
+                println!("not promoted: {}", refused.message());
+                Err(refused)
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
+    })
+    .await;
+}
+
+async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
+    let (eu, us, line) = two_with_line().await;
+    let (eu, us) = (&eu.node, &us.node);
+    let load = mirrored(eu, us, seed(test)).await;
+    line.set_each(from_eu.into(), from_us.into());
+    tokio::time::sleep(LONG_CUT).await;
+    // Questions or answers are missing, so both notice.
+    links_are(eu, LinkState::Down).await;
+    links_are(us, LinkState::Down).await;
+    if from_eu == Flow::Held {
+        let says_so = |mirror: &v1::Mirror| {
+            let mut shards = mirror.shards.iter();
+            shards.all(|shard| shard.behind_us.is_none() && !shard.problem.is_empty())
+        };
+        wait_for(
+            "the mirror says that nothing comes",
+            async || status(us, ORDERS).await,
+            says_so,
+        )
+        .await;
+    }
+    grows(eu, ORDERS).await;
+    assert_eq!(status(us, ORDERS).await.role(), MirrorRole::Mirror);
+
+    line.set(Flow::Open);
+    links_are(eu, LinkState::Up).await;
+    links_are(us, LinkState::Up).await;
+    follows(us, eu, ORDERS).await;
+    load.check(us, eu).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_goes_on_after_it_has_not_heard_its_origin_for_long() {
+    outlives_a_long_cut("cut from the origin", Flow::Held, Flow::Open).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_goes_on_after_its_origin_has_not_heard_it_for_long() {
+    outlives_a_long_cut("cut from the mirror", Flow::Open, Flow::Held).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_over_a_slow_line_loses_nothing() {
+    let (eu, us, line) = two_with_line().await;
+    let (eu, us) = (&eu.node, &us.node);
+    line.set(delayed(150));
+    let load = mirrored(eu, us, seed("slow promotion")).await;
+    for (next, former, epoch) in [(us, eu, 2), (eu, us, 3)] {
+        promote(next).await;
+        assert_eq!(status(next, ORDERS).await.epoch, epoch);
+        has_role(former, ORDERS, MirrorRole::Mirror).await;
+        follows(former, next, ORDERS).await;
+    }
+    load.check(us, eu).await;
+}
+
+/// Breaks or holds the line again and again. At first it is open for less time than a hand-over takes, and then each time
+/// for longer, so that one gets through on any machine.
+async fn flap(line: &Line, rng: &mut StdRng) {
+    let mut open = Duration::from_millis(rng.random_range(50..300));
+    loop {
+        line.set(delayed(40));
+        tokio::time::sleep(open).await;
+        let cut = if rng.random_bool(0.7) { Flow::Broken } else { Flow::Held };
+        println!("{cut:?} after {open:?}");
+        line.set(cut);
+        tokio::time::sleep(Duration::from_millis(rng.random_range(50..400))).await;
+        open = open.mul_f64(1.5);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_promotion_over_a_flapping_line_loses_nothing() {
+    let seed = seed("flapping promotion");
+    let mut rng = StdRng::seed_from_u64(seed);
+    let (eu, us, line) = two_with_line().await;
+    let (eu, us) = (&eu.node, &us.node);
+    let load = mirrored(eu, us, seed).await;
+    for (next, former) in [(us, eu), (eu, us)] {
+        tokio::select! {
+            () = flap(&line, &mut rng) => unreachable!("it never ends"),
+            () = promote(next) => line.set(Flow::Open),
+        }
+        has_role(former, ORDERS, MirrorRole::Mirror).await;
+        follows(former, next, ORDERS).await;
+    }
+    load.check(us, eu).await;
+}

@@ -1,0 +1,90 @@
+//! Regions of three nodes that are linked by one address each.
+
+use mainstem::wire::v1;
+
+use super::{Mirrored, ORDERS, create, create_mirror, describe, follows, links, two_shards, until_it_says, wait_for};
+use crate::harness::net::own_address;
+use crate::harness::{Cluster, Node, Options, seed};
+use crate::mirrors::ALL;
+
+/// A region with a gateway listener on each node, and the address of the first one's.
+async fn region(name: &str, nodes: usize) -> (Cluster, String) {
+    let options = Options::plain().flag("--cluster-name", name);
+    let mut cluster = Cluster::planned(nodes, &[0], options);
+    let gateways: Vec<String> = (0..nodes).map(|_| own_address()).collect();
+    for (node, gateway) in cluster.nodes.iter_mut().zip(&gateways) {
+        node.set_client_listen(&own_address());
+        node.options.flags.extend(["--gateway-listen".into(), gateway.clone()]);
+    }
+    cluster.start_all().await;
+    if nodes > 1 {
+        cluster.voters_are(nodes).await;
+    }
+    (cluster, gateways[0].clone())
+}
+
+/// Waits until every node of a cluster has a link, and knows all nodes of the other one.
+async fn is_linked(cluster: &Cluster, other: &Cluster) {
+    let is_up =
+        |link: &v1::GatewayLink| link.state() == v1::LinkState::Up && link.remote_nodes as usize == other.nodes.len();
+    let all_are = |links: &Vec<v1::GatewayLink>| links.len() == cluster.nodes.len() && links.iter().all(is_up);
+    wait_for("every node is linked", async || links(&cluster[0]).await, all_are).await;
+}
+
+/// eu, of three nodes, writes `orders` under load, and us mirrors it.
+async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored) {
+    let ((eu, eu_address), (us, us_address)) = tokio::join!(region("eu", 3), region("us", nodes_of_us));
+    for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
+        let line = format!("gateway add {name} --url {address} --allow {ALL}");
+        until_it_says(&here[0], &line, "it may do here").await;
+    }
+    is_linked(&eu, &us).await;
+    is_linked(&us, &eu).await;
+    let spec = v1::StreamSpec {
+        replicas: 3,
+        ..two_shards(ORDERS)
+    };
+    let stream = create(&eu[0], spec).await;
+    create_mirror(&us[0], ORDERS, "eu").await;
+    let load = Mirrored::start(&stream, seed(test), &eu.addresses(), (&us.addresses(), &eu.addresses()));
+    follows(&us[0], &eu[0], ORDERS).await;
+    (eu, us, load)
+}
+
+/// The place of the node that leads the first shard. Nodes that start together get their ids in any order.
+async fn leader(cluster: &Cluster) -> usize {
+    let look = async || describe(&cluster[0], ORDERS).await.shards[0].leader_node;
+    let leader = wait_for("the shard has a leader", look, Option::is_some).await;
+    for (place, node) in cluster.nodes.iter().enumerate() {
+        if Some(node.api().await.info().await.unwrap().node_id) == leader {
+            return place;
+        }
+    }
+    panic!("no node has the id {leader:?}");
+}
+
+fn another(cluster: &Cluster, than: usize) -> &Node {
+    &cluster[(than + 1) % cluster.nodes.len()]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides() {
+    let (mut eu, mut us, load) = mirrored("killed nodes", 3).await;
+
+    eu.kill(0).await;
+    follows(&us[0], &eu[1], ORDERS).await;
+    eu[0].restart().await;
+    eu.wait().healthy().await;
+
+    let of_mirror = leader(&us).await;
+    us.kill(of_mirror).await;
+    follows(another(&us, of_mirror), &eu[0], ORDERS).await;
+    us[of_mirror].restart().await;
+    us.wait().healthy().await;
+    is_linked(&us, &eu).await;
+
+    let of_origin = leader(&eu).await;
+    eu.kill(of_origin).await;
+    follows(&us[0], another(&eu, of_origin), ORDERS).await;
+    load.check(&us[0], another(&eu, of_origin)).await;
+}

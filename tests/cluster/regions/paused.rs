@@ -1,0 +1,141 @@
+//! A region that stands still: its connections stay open, and nothing is answered.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mainstem::wire::v1::{LinkState, MirrorRole};
+
+use super::{
+    Line, ORDERS, catches_up, create, create_mirror, ends_equal, follows, grows, has_role, links_are, publish_bulk,
+    read, rejoin, two_shards, two_with_line, until_it_says,
+};
+use crate::gateways::{Region, link, spec};
+use crate::harness::batch::Record;
+use crate::harness::copies::kept_after_promotion;
+use crate::harness::messages::message_of;
+use crate::harness::net::Flow;
+use crate::harness::traffic::{Watcher, Writers};
+use crate::harness::{History, Node, cli, seed};
+use crate::mirrors::ALL;
+
+/// Whatever waits for another cluster does so for 5 seconds at least.
+const NOT_WAITED: Duration = Duration::from_secs(4);
+
+/// Makes calls that need no other cluster. Returns how long the slowest took.
+fn local_calls(node: &Node, new_stream: &str) -> Duration {
+    let create = format!("stream create {new_stream}");
+    let calls = ["pub local hello", &create, "gateway report", "mirror ls"];
+    let times = calls.map(|line| {
+        let mut command = cli(&node.client_addr(), node.place(), line);
+        let begun = Instant::now();
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        begun.elapsed()
+    });
+    times.into_iter().max().unwrap()
+}
+
+/// Cuts eu off, lets it take messages that us does not get, and pauses it. us does not wait for it, although the link still
+/// seems to be up. A busy machine can make any call slow, but not each time.
+async fn lose(eu: &Node, us: &Node, line: &Line) {
+    let mut slowest = Vec::new();
+    for attempt in 0..3 {
+        links_are(us, LinkState::Up).await;
+        follows(us, eu, ORDERS).await;
+        line.set(Flow::Held);
+        grows(eu, ORDERS).await;
+        eu.pause();
+        let took = local_calls(us, &format!("new-{attempt}"));
+        if took < NOT_WAITED {
+            return;
+        }
+        slowest.push(took);
+        eu.resume();
+        line.set(Flow::Open);
+    }
+    panic!("local calls wait for the paused region: {slowest:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
+    let seed = seed("paused region");
+    let (eu, us, line) = two_with_line().await;
+    let (eu, us) = (&eu.node, &us.node);
+    let stream = create(eu, two_shards(ORDERS)).await;
+    create(us, spec("local")).await;
+    create_mirror(us, ORDERS, "eu").await;
+    create_mirror(eu, "local", "us").await;
+    let history = Arc::<History>::default();
+    let in_eu = Writers::start(&history, &[eu.client_addr()], &stream, seed);
+    let watcher = Watcher::start(ORDERS, &[us.client_addr()], &[eu.client_addr()]);
+
+    lose(eu, us, &line).await;
+    links_are(us, LinkState::Down).await;
+    local_calls(us, "later");
+    let mirrored = watcher.stop().await;
+    until_it_says(us, "mirror promote orders --force --yes", "written here").await;
+    let in_us = Writers::start(&history, &[us.client_addr()], &stream, seed + 1);
+    grows(us, ORDERS).await;
+
+    // Both write until they reach each other.
+    eu.resume();
+    grows(eu, ORDERS).await;
+    line.set(Flow::Open);
+    assert_eq!(has_role(eu, ORDERS, MirrorRole::Fenced).await.cluster, "us");
+    let late = vec![message_of(&Record::new(ORDERS, "too late"))];
+    let refused = eu.api().await.publish(ORDERS, late).await.unwrap_err();
+    assert_eq!(refused.reason, "STREAM_IS_MIRROR", "{refused:?}");
+    in_eu.stop().await;
+
+    let rejoined = rejoin(eu, ORDERS).await;
+    let watcher = Watcher::start(ORDERS, &[eu.client_addr()], &[us.client_addr()]);
+    follows(eu, us, ORDERS).await;
+    in_us.stop().await;
+    let stored = ends_equal(eu, us, ORDERS).await;
+    let aside = read(eu, &rejoined.aside).await;
+    watcher.stop().await.check(&stored).unwrap();
+    mirrored.check(&stored).unwrap();
+    mirrored.check(&aside).unwrap();
+    let kept = kept_after_promotion(&history, ORDERS, &stored, &aside).unwrap();
+    assert!(kept.in_stream > 0 && kept.only_aside > 0, "{kept:?}");
+    // The answer names exactly what only eu had.
+    for m in &aside {
+        let is_named = rejoined
+            .aside_from
+            .get(&m.shard)
+            .is_some_and(|from| m.sequence >= *from);
+        assert_eq!(is_named, !stored.contains(m), "{m:?}, {rejoined:?}");
+    }
+    let only_eu = aside.iter().filter(|m| !stored.contains(m)).count();
+    assert_eq!(rejoined.aside_messages, only_eu as u64);
+    ends_equal(eu, us, "local").await;
+}
+
+/// What a mirror does not take stays on the origin's disk.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_mirror_does_not_fill_the_memory_of_its_origin() {
+    const MEBIBYTES: usize = 192;
+    // Buffers and caches are full after the first few messages.
+    let small = [
+        ("--storage-log-write-buffer", "16MiB".to_owned()),
+        ("--storage-state-write-buffer", "4MiB".to_owned()),
+        ("--storage-block-cache", "8MiB".to_owned()),
+    ];
+    let (eu, us) = (Region::start("eu", &small).await, Region::start("us", &small).await);
+    link(&eu, &us, ALL).await;
+    let (eu, us) = (&eu.node, &us.node);
+    create(us, spec("bulk")).await;
+    create_mirror(eu, "bulk", "us").await;
+    publish_bulk(us, "bulk", 48).await;
+    catches_up(eu, us, "bulk").await;
+
+    let (before, _) = us.memory();
+    eu.pause();
+    publish_bulk(us, "bulk", MEBIBYTES).await;
+    let (after, _) = us.memory();
+    let grown = (after.saturating_sub(before) >> 20) as usize;
+    println!("the peak of {} MiB has grown by {grown} MiB", before >> 20);
+    assert!(grown < MEBIBYTES / 2, "{grown} MiB more after {MEBIBYTES} MiB");
+    eu.resume();
+    catches_up(eu, us, "bulk").await;
+}
