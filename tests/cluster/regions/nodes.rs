@@ -88,3 +88,16 @@ async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides
     follows(&us[0], another(&eu, of_origin), ORDERS).await;
     load.check(&us[0], another(&eu, of_origin)).await;
 }
+
+/// The other addresses that a node has learned are of use only if it still has them when the named one is gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_starts_again_finds_a_region_without_the_node_that_was_named() {
+    let (mut eu, mut us, load) = mirrored("named node gone", 1).await;
+    eu.kill(0).await;
+    follows(&us[0], &eu[1], ORDERS).await;
+    us.kill(0).await;
+    us[0].restart().await;
+    is_linked(&us, &eu).await;
+    follows(&us[0], &eu[1], ORDERS).await;
+    load.check(&us[0], &eu[1]).await;
+}
