@@ -29,6 +29,16 @@ impl Copy {
         }
     }
 
+    /// One for long searches: it neither lists its writes nor checks each step.
+    pub fn unchecked(config: pb::ShardConfig) -> Self {
+        let store = Store::quiet();
+        Self {
+            machine: ShardMachine::create(&mut store.clone(), SHARD, GROUP, config),
+            store,
+            is_checked: false,
+        }
+    }
+
     /// Applies something, and checks that a restarted replica would go on with the same.
     pub fn apply<T>(&mut self, apply: impl FnOnce(&mut ShardMachine, &Store, &mut dyn ShardSink) -> T) -> T {
         let mut sink = Deferred::default();

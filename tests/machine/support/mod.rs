@@ -7,6 +7,7 @@ pub mod replica;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub struct State {
     pub meta: BTreeMap<(MetaKind, Vec<u8>), Vec<u8>>,
     /// Every write, in order.
     pub writes: Vec<String>,
+    /// Leaves `writes` empty: to describe a write costs more than to make it.
+    pub quiet: bool,
     pub reads: usize,
 }
 
@@ -49,13 +52,23 @@ impl Store {
         store
     }
 
+    /// One that does not list its writes.
+    pub fn quiet() -> Self {
+        let store = Self::default();
+        store.0.borrow_mut().quiet = true;
+        store
+    }
+
     /// A copy, as a replica gets it that another one brings up to date.
     pub fn snapshot(&self) -> Self {
         Self(Rc::new(RefCell::new(self.0.borrow().clone())))
     }
 
-    fn log(&self, write: String) {
-        self.0.borrow_mut().writes.push(write);
+    fn log(&self, write: fmt::Arguments<'_>) {
+        let mut state = self.0.borrow_mut();
+        if !state.quiet {
+            state.writes.push(write.to_string());
+        }
     }
 
     /// The shard as a restarted process finds it.
@@ -179,13 +192,13 @@ impl ShardView for Store {
 
 impl ShardSink for Store {
     fn put_batch(&mut self, _: ShardId, batch: &StoredBatch) {
-        self.log(format!("batch {batch:?}"));
+        self.log(format_args!("batch {batch:?}"));
         let old = self.0.borrow_mut().batches.insert(batch.base, batch.clone());
         assert_eq!(old, None, "a batch is written once");
     }
 
     fn replace_batch(&mut self, _: ShardId, batch: &StoredBatch) {
-        self.log(format!("replaced {batch:?}"));
+        self.log(format_args!("replaced {batch:?}"));
         let old = self.0.borrow_mut().batches.insert(batch.base, batch.clone());
         let old = old.expect("it was put before");
         let (old, new) = [&old, batch]
@@ -195,7 +208,7 @@ impl ShardSink for Store {
     }
 
     fn put_posting(&mut self, _: ShardId, subject: &str, base: Sequence, offsets: &[u32]) {
-        self.log(format!("posting {subject} {base} {offsets:?}"));
+        self.log(format_args!("posting {subject} {base} {offsets:?}"));
         assert!(offsets.is_sorted() && !offsets.is_empty());
         let key = (subject.to_string(), base);
         let old = self.0.borrow_mut().postings.insert(key, offsets.to_vec());
@@ -203,12 +216,12 @@ impl ShardSink for Store {
     }
 
     fn drop_posting(&mut self, _: ShardId, subject: &str, base: Sequence) {
-        self.log(format!("drop posting {subject} {base}"));
+        self.log(format_args!("drop posting {subject} {base}"));
         self.0.borrow_mut().postings.remove(&(subject.to_string(), base));
     }
 
     fn put_holes(&mut self, _: ShardId, base: Sequence, offsets: &[u32]) {
-        self.log(format!("holes {base} {offsets:?}"));
+        self.log(format_args!("holes {base} {offsets:?}"));
         assert!(offsets.is_sorted_by(|a, b| a < b));
         let mut state = self.0.borrow_mut();
         assert!(state.batches.contains_key(&base));
@@ -217,7 +230,7 @@ impl ShardSink for Store {
     }
 
     fn put_ids(&mut self, _: ShardId, at: Sequence, block: &[u8]) {
-        self.log(format!("ids {at} {block:02x?}"));
+        self.log(format_args!("ids {at} {block:02x?}"));
         let old = self.0.borrow_mut().ids.insert(at, block.to_vec());
         assert!(
             old.is_none_or(|old| block.len() <= old.len()),
@@ -226,22 +239,22 @@ impl ShardSink for Store {
     }
 
     fn drop_ids(&mut self, _: ShardId, below: Sequence) {
-        self.log(format!("drop ids {below}"));
+        self.log(format_args!("drop ids {below}"));
         self.0.borrow_mut().ids.retain(|at, _| *at >= below);
     }
 
     fn put_producer(&mut self, _: ShardId, producer: u64, record: &[u8]) {
-        self.log(format!("producer {producer} {record:02x?}"));
+        self.log(format_args!("producer {producer} {record:02x?}"));
         self.0.borrow_mut().producers.insert(producer, record.to_vec());
     }
 
     fn drop_producer(&mut self, _: ShardId, producer: u64) {
-        self.log(format!("drop producer {producer}"));
+        self.log(format_args!("drop producer {producer}"));
         assert!(self.0.borrow_mut().producers.remove(&producer).is_some());
     }
 
     fn put_consumer(&mut self, _: ShardId, consumer: u64, part: u64, record: Option<&[u8]>) {
-        self.log(format!("consumer {consumer} {part} {record:02x?}"));
+        self.log(format_args!("consumer {consumer} {part} {record:02x?}"));
         let mut state = self.0.borrow_mut();
         match record {
             Some(record) => drop(state.consumers.insert((consumer, part), record.to_vec())),
@@ -250,12 +263,12 @@ impl ShardSink for Store {
     }
 
     fn drop_consumer(&mut self, _: ShardId, consumer: u64) {
-        self.log(format!("drop consumer {consumer}"));
+        self.log(format_args!("drop consumer {consumer}"));
         self.0.borrow_mut().consumers.retain(|(id, _), _| *id != consumer);
     }
 
     fn put_due(&mut self, _: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
-        self.log(format!("due {what:?} {at} {first} {record:02x?}"));
+        self.log(format_args!("due {what:?} {at} {first} {record:02x?}"));
         let mut state = self.0.borrow_mut();
         let old = match record {
             Some(record) => state.due.insert((what, at, first), record.to_vec()),
@@ -270,14 +283,14 @@ impl ShardSink for Store {
 
     fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]) {
         assert_eq!(shard, SHARD);
-        self.log(format!("shard {record:02x?}"));
+        self.log(format_args!("shard {record:02x?}"));
         let mut state = self.0.borrow_mut();
         state.shard = Some(record.to_vec());
         state.group = Some(group);
     }
 
     fn drop_batches(&mut self, _: ShardId, from: Sequence, to: Sequence) {
-        self.log(format!("drop batches {from} {to}"));
+        self.log(format_args!("drop batches {from} {to}"));
         let mut state = self.0.borrow_mut();
         assert!(
             from < to && state.batches.contains_key(&from),
@@ -303,7 +316,7 @@ impl ShardSink for Store {
     }
 
     fn drop_shard(&mut self, _: ShardId) {
-        self.log("drop shard".into());
+        self.log(format_args!("drop shard"));
         let lazy = self.0.borrow().lazy;
         *self.0.borrow_mut() = State {
             lazy,
@@ -312,12 +325,12 @@ impl ShardSink for Store {
     }
 
     fn put_meta(&mut self, kind: MetaKind, key: &[u8], record: &[u8]) {
-        self.log(format!("meta {kind:?} {key:02x?} {record:02x?}"));
+        self.log(format_args!("meta {kind:?} {key:02x?} {record:02x?}"));
         self.0.borrow_mut().meta.insert((kind, key.to_vec()), record.to_vec());
     }
 
     fn drop_meta(&mut self, kind: MetaKind, key: &[u8]) {
-        self.log(format!("drop meta {kind:?} {key:02x?}"));
+        self.log(format_args!("drop meta {kind:?} {key:02x?}"));
         self.0.borrow_mut().meta.remove(&(kind, key.to_vec()));
     }
 }

@@ -1,0 +1,185 @@
+//! One cluster: a real catalog, and the real shards of the stream and of what was set aside.
+
+use std::sync::Arc;
+
+use mainstem::machine::meta::{epoch_mark, takes_messages};
+use mainstem::machine::{MetaMachine, MetaOutcome};
+use mainstem::model::StreamId;
+use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
+use mainstem::wire::spec::normalise;
+use mainstem::wire::v1::{Limits, StreamSpec};
+
+use super::invariants::Shard;
+use crate::support::Store;
+use crate::support::copies::Copy;
+
+pub const CLUSTERS: [&str; 3] = ["eu", "us", "ap"];
+pub const SHARDS: usize = 2;
+const STREAM: StreamId = StreamId::new(5);
+
+pub fn number_of(cluster: &str) -> usize {
+    CLUSTERS.iter().position(|name| *name == cluster).unwrap()
+}
+
+/// Where a shard is among those of its cluster.
+pub fn slot_of(place: &pb::ShardPlacement) -> usize {
+    place.shard_id as usize - 1
+}
+
+pub struct Cluster {
+    meta: MetaMachine,
+    store: Store,
+    limits: Limits,
+    /// The stream as the catalog has it.
+    pub stream: Arc<pb::StreamRecord>,
+    /// All that were ever created: see [`slot_of`].
+    pub shards: Vec<Shard>,
+    /// The number of its last request for a hand-over. It has stopped waiting for the answers to earlier ones.
+    pub call: u64,
+}
+
+impl Cluster {
+    /// The first one writes the stream, the others mirror it.
+    pub fn new(number: usize, limits: Limits) -> Self {
+        let mut cluster = Self {
+            meta: MetaMachine::new(),
+            store: Store::quiet(),
+            limits,
+            stream: Arc::default(),
+            shards: Vec::new(),
+            call: 0,
+        };
+        cluster.propose(Op::InitCluster(pb::InitCluster {
+            cluster_id: CLUSTERS[number].into(),
+            cluster_name: CLUSTERS[number].into(),
+            pool_groups: 1,
+            settings: None,
+        }));
+        cluster.propose(Op::JoinNode(pb::JoinNode {
+            node_id: 1,
+            name: "n1".into(),
+            store_id: "0".repeat(32),
+            incarnation: 1,
+            peer_address: "a:1".into(),
+            cluster_version_max: 2,
+            ..pb::JoinNode::default()
+        }));
+        cluster.propose(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
+        let spec = StreamSpec {
+            name: "orders".into(),
+            shards: SHARDS as u32,
+            ..StreamSpec::default()
+        };
+        cluster.propose(Op::CreateStream(pb::CreateStream {
+            stream_id: STREAM.to_string(),
+            spec: Some(normalise(&spec).unwrap()),
+            copy: (number > 0).then(|| pb::StreamCopy {
+                role: CopyRole::Mirror.into(),
+                cluster: CLUSTERS[0].into(),
+                ..pb::StreamCopy::default()
+            }),
+            ..pb::CreateStream::default()
+        }));
+        cluster.activate();
+        cluster
+    }
+
+    pub fn propose(&mut self, op: Op) -> MetaOutcome {
+        let command = pb::MetaCommand {
+            time_us: 1,
+            request_id: String::new(),
+            op: Some(op),
+        };
+        let outcome = self.meta.apply(&mut self.store, &command).unwrap();
+        if let Some(stream) = self.meta.stream(STREAM) {
+            self.stream = stream.clone();
+        }
+        outcome
+    }
+
+    /// Creates the shards of a new stream, and lets it take messages.
+    pub fn activate(&mut self) {
+        let stream = self.stream.clone();
+        for place in &stream.shards {
+            assert_eq!(slot_of(place), self.shards.len());
+            let copy = Copy::unchecked(self.config_of(&stream, place.index));
+            self.shards.push(Shard::new(copy, place.index as usize));
+        }
+        self.propose(Op::ActivateStream(pb::ActivateStream {
+            stream_id: stream.stream_id.clone(),
+        }));
+    }
+
+    /// Loads the catalog from what it has written.
+    pub fn restart_catalog(&mut self) {
+        let state = self.store.0.borrow();
+        let records = state
+            .meta
+            .iter()
+            .map(|((kind, key), record)| (*kind, &key[..], &record[..]));
+        self.meta = MetaMachine::load(records).unwrap();
+        assert_eq!(self.meta.stream(STREAM), Some(&self.stream));
+    }
+
+    /// A stream that was set aside keeps the limits here, so that only its role protects what is in it.
+    pub fn config_of(&self, stream: &pb::StreamRecord, index: u32) -> pb::ShardConfig {
+        pb::ShardConfig {
+            stream_id: stream.stream_id.clone(),
+            epoch: 1,
+            shard_index: index,
+            limits: Some(self.limits),
+            duplicate_window_us: 1 << 20,
+            duplicate_ids_max: 1_000,
+            producers_max: 10,
+            producer_idle_us: 1 << 20,
+            trim_batches_max: Some(3),
+            follows: !takes_messages(stream.copy.as_ref()),
+            epoch_mark: epoch_mark(stream.copy.as_ref()),
+            ..pb::ShardConfig::default()
+        }
+    }
+
+    /// The stream, and those that were set aside.
+    pub fn streams(&self) -> impl Iterator<Item = &Arc<pb::StreamRecord>> {
+        self.meta.streams()
+    }
+
+    /// The stream that was set aside for the present one.
+    pub fn aside(&self) -> Option<&Arc<pb::StreamRecord>> {
+        self.meta.stream(StreamId::parse(&self.stream.copy.as_ref()?.aside_id)?)
+    }
+
+    pub fn copy(&self) -> pb::StreamCopy {
+        self.stream.copy.clone().unwrap_or_default()
+    }
+
+    pub fn role(&self) -> CopyRole {
+        self.stream.copy.as_ref().map_or(CopyRole::Writer, pb::StreamCopy::role)
+    }
+
+    pub fn slot(&self, index: usize) -> usize {
+        slot_of(&self.stream.shards[index])
+    }
+
+    pub fn shard(&self, index: usize) -> &Shard {
+        &self.shards[self.slot(index)]
+    }
+
+    /// Whether the catalog knows that all shards act as it says.
+    pub fn is_settled(&self) -> bool {
+        let is_told = |place: &pb::ShardPlacement| place.updated_revision >= self.stream.copy_revision;
+        self.stream.shards.iter().all(is_told)
+    }
+
+    pub fn ends(&self) -> [pb::ShardEnd; SHARDS] {
+        std::array::from_fn(|index| {
+            let machine = &self.shard(index).copy.machine;
+            pb::ShardEnd {
+                tail: machine.tail().get(),
+                mark: machine.epochs().below(machine.tail()).newest(),
+                floor: machine.floor().get(),
+                messages: machine.messages(),
+            }
+        })
+    }
+}

@@ -1,0 +1,129 @@
+//! The end of each schedule: the links are mended, and all go on until nothing changes. Then one cluster writes the stream, and the
+//! others follow it and have the same.
+
+use mainstem::wire::internal::v1::CopyRole;
+
+use super::cluster::{CLUSTERS, SHARDS, number_of};
+use super::schedule::Promotions;
+use super::world::{World, describe};
+
+/// More rounds than this mean that the clusters never come to rest.
+const ROUNDS_MAX: usize = 30;
+
+impl World {
+    pub fn heal(&mut self) {
+        self.links.mend();
+        self.trace(0, format_args!("the links are mended"));
+        while self.links.has_late() {
+            self.links.release(&mut self.rng);
+            self.deliver();
+        }
+        // Timeouts and operators are slower than everything else.
+        let is_quiet =
+            (0..ROUNDS_MAX).any(|_| !self.round(Self::talk) && !self.round(Self::reopen) && !self.round(Self::repair));
+        assert!(is_quiet, "the clusters do not come to rest: {}", self.roles());
+
+        let writers: Vec<_> = (0..CLUSTERS.len())
+            .filter(|at| self.clusters[*at].role() == CopyRole::Writer)
+            .collect();
+        let [writer] = writers[..] else {
+            panic!("{} clusters write in the end: {}", writers.len(), self.roles());
+        };
+        for index in 0..SHARDS {
+            self.now += 1;
+            let tail = self.clusters[writer].shard(index).copy.machine.tail();
+            self.publish_id(writer, index, self.now);
+            let has_stored = self.clusters[writer].shard(index).copy.machine.tail() > tail;
+            assert!(
+                has_stored,
+                "shard {index} of the writer takes nothing in the end: {}",
+                self.roles()
+            );
+        }
+        for at in (0..CLUSTERS.len()).filter(|at| *at != writer) {
+            self.check_follows(at, writer);
+        }
+        self.check_all();
+    }
+
+    /// Lets each cluster act, and tells whether anything has changed.
+    fn round(&mut self, act: fn(&mut Self, usize)) -> bool {
+        let before = self.progress();
+        for at in 0..CLUSTERS.len() {
+            act(self, at);
+            self.deliver();
+        }
+        self.progress() != before
+    }
+
+    /// A sum of what only rises.
+    fn progress(&self) -> u64 {
+        let mut sum = 0;
+        for cluster in &self.clusters {
+            sum += cluster.stream.revision + u64::from(cluster.is_settled());
+            for shard in &cluster.shards {
+                sum += shard.copy.machine.floor().get() + shard.copy.machine.tail().get();
+            }
+        }
+        sum
+    }
+
+    /// What a cluster does by itself all the time.
+    fn talk(&mut self, at: usize) {
+        self.reconcile(at);
+        self.tell(at, (at + 1) % CLUSTERS.len(), true);
+        self.ask_for(at, false);
+        self.deliver();
+        let own = self.clusters[at].copy();
+        if own.role() == CopyRole::Mirror {
+            for index in 0..SHARDS {
+                let [ours, theirs] =
+                    [at, number_of(&own.cluster)].map(|at| &self.clusters[at].shard(index).copy.machine);
+                if ours.floor() < theirs.floor() || ours.tail() < theirs.tail() {
+                    self.follow(at, index);
+                }
+            }
+        }
+    }
+
+    /// Only force leaves something for an operator to do.
+    fn repair(&mut self, at: usize) {
+        if self.schedule.promotions == Promotions::AlsoByForce {
+            self.rejoin(at);
+        }
+    }
+
+    fn check_follows(&mut self, at: usize, writer: usize) {
+        let (name, own) = (CLUSTERS[at], self.clusters[at].copy());
+        let follows = own.role() == CopyRole::Mirror && own.cluster == CLUSTERS[writer] && own.hand_over == 0;
+        assert!(
+            follows,
+            "{name} does not follow the writer in the end: {}",
+            self.roles()
+        );
+        for index in 0..SHARDS {
+            self.follow(at, index);
+            self.deliver();
+            let [ours, theirs] = [at, writer].map(|at| self.clusters[at].shard(index));
+            assert!(
+                ours.history == theirs.history,
+                "{name} has other messages in shard {index} in the end"
+            );
+            // What a writer that was cut off has removed does not come back to the copies that have heard of it.
+            let (floor, least) = (ours.copy.machine.floor(), theirs.copy.machine.floor());
+            let is_right = floor == least || (floor > least && self.schedule.promotions == Promotions::AlsoByForce);
+            assert!(
+                is_right,
+                "{name} has the floor {floor} in shard {index} in the end, and the writer {least}"
+            );
+        }
+    }
+
+    fn roles(&self) -> String {
+        let all = CLUSTERS.iter().zip(&self.clusters);
+        let all: Vec<_> = all
+            .map(|(name, cluster)| format!("{name} is {}", describe(&cluster.copy())))
+            .collect();
+        all.join("; ")
+    }
+}

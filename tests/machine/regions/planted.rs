@@ -1,0 +1,113 @@
+//! Bugs that are planted, to show that the search finds such. Each takes one safeguard out of the protocol.
+
+use mainstem::control::takeover::{self, HandOver};
+use mainstem::machine::{Epochs, ShardMachine};
+use mainstem::wire::internal::v1::{self as pb, CopyRole};
+
+use super::schedule::Promotions;
+use super::world::World;
+use super::{SEEDS, run};
+
+/// Bugs that must be caught.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Planted {
+    /// A shard stores a part without a look at whether it continues the shard's own epochs.
+    NoLine,
+    /// A forced epoch is known by its number alone.
+    NoMark,
+    /// A mirror takes a grant although it has followed a later epoch since.
+    LateGrant,
+    /// A hand-over whose ends were found equal is granted although the stream was reopened since.
+    ReopenRace,
+}
+
+impl World {
+    /// Makes a part of another history pass for the continuation of the shard's own.
+    pub fn plant_epochs(&self, shard: &ShardMachine, part: &mut pb::Mirror) {
+        if self.planted != Some(Planted::NoLine) {
+            return;
+        }
+        let (theirs, tail) = (Epochs::of(part.epochs.clone()), shard.tail());
+        if !shard.epochs().is_part_of(tail, &theirs) {
+            let (earlier, later): (Vec<_>, Vec<_>) =
+                theirs.starts().into_iter().partition(|epoch| epoch.start <= tail.get());
+            part.epochs = shard.epochs().below(tail).starts();
+            part.epochs.extend(earlier.last().map(|epoch| pb::EpochStart {
+                start: tail.get(),
+                ..*epoch
+            }));
+            part.epochs.extend(later);
+        }
+    }
+
+    pub fn forced_mark(&mut self, own: &pb::StreamCopy) -> u64 {
+        let mark = self.rng.next();
+        match self.planted {
+            Some(Planted::NoMark) => takeover::epoch_of(takeover::force(own, mark).unwrap().epoch).number,
+            _ => mark,
+        }
+    }
+
+    pub fn accept(&self, own: &pb::StreamCopy, granted: pb::WriterEpoch) -> Option<pb::StreamCopy> {
+        match self.planted {
+            Some(Planted::LateGrant) => takeover::accept(
+                &pb::StreamCopy {
+                    epoch: None,
+                    ..own.clone()
+                },
+                granted,
+            ),
+            _ => takeover::accept(own, granted),
+        }
+    }
+
+    /// The copy, if it is still sealed for this request.
+    pub fn still_sealed(&self, own: pb::StreamCopy, cluster: &str, mark: u64) -> Option<pb::StreamCopy> {
+        if self.planted == Some(Planted::ReopenRace)
+            && own.role() == CopyRole::Writer
+            && own.given_up.last() == Some(&mark)
+        {
+            return Some(pb::StreamCopy {
+                cluster: cluster.into(),
+                hand_over: mark,
+                ..own
+            });
+        }
+        (takeover::asked(&own, cluster, mark) == HandOver::Sealed).then_some(own)
+    }
+}
+
+/// Searches until a schedule breaks one of these invariants, and does not without the bug.
+fn catch(planted: Planted, promotions: Promotions, invariants: &[&str]) {
+    let seeds = SEEDS * promotions.searches();
+    for seed in 1..=seeds {
+        if let Err(why) = run(seed, promotions, Some(planted), false)
+            && invariants.iter().any(|invariant| why.starts_with(invariant))
+            && run(seed, promotions, None, false).is_ok()
+        {
+            println!("{planted:?} is caught with SEED={seed}: {why}");
+            return;
+        }
+    }
+    panic!("{planted:?} is not caught in {seeds} schedules");
+}
+
+#[test]
+fn a_part_of_another_history_is_caught() {
+    catch(Planted::NoLine, Promotions::AlsoByForce, &["I2", "I3"]);
+}
+
+#[test]
+fn epochs_without_marks_are_caught() {
+    catch(Planted::NoMark, Promotions::AlsoByForce, &["I1", "I2", "I3"]);
+}
+
+#[test]
+fn a_grant_that_is_taken_too_late_is_caught() {
+    catch(Planted::LateGrant, Promotions::AlsoByForce, &["I3"]);
+}
+
+#[test]
+fn a_grant_after_reopening_is_caught() {
+    catch(Planted::ReopenRace, Promotions::ByAgreement, &["I5", "I7"]);
+}
