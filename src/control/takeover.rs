@@ -51,8 +51,9 @@ pub fn hear(
         return None;
     }
     let writer = match theirs.role() {
-        CopyRole::Writer => cluster,
-        CopyRole::Mirror | CopyRole::Fenced | CopyRole::HandingOver | CopyRole::Aside => theirs.cluster.as_str(),
+        // While it hands over, it names the cluster that asks.
+        CopyRole::Writer | CopyRole::HandingOver => cluster,
+        CopyRole::Mirror | CopyRole::Fenced | CopyRole::Aside => theirs.cluster.as_str(),
     };
     let following = |cluster: &str| {
         let next = StreamCopy {
@@ -187,13 +188,16 @@ pub enum HandOver {
     Seal(Box<StreamCopy>),
     /// Nothing is written any more: the ends of the shards decide.
     Sealed,
+    /// The cluster that asks has another epoch than the writer. It hears of this one soon, unless the request is an old one.
+    NotYet,
     /// It was granted before.
     Granted(WriterEpoch),
     Refused(String),
 }
 
-/// What to answer to `cluster`, which asks with this mark.
-pub fn asked(own: &StreamCopy, cluster: &str, mark: u64) -> HandOver {
+/// What to answer to `cluster`, which asks with this mark while its copy is in this epoch. Only the epoch after that one is
+/// granted: a request that comes late or twice is not granted again, and a promotion by force outranks the grant.
+pub fn asked(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpoch>) -> HandOver {
     if let Some(granted) = own.granted.filter(|granted| granted.mark == mark) {
         return match is_later(own.epoch, Some(granted)) {
             true => {
@@ -205,8 +209,11 @@ pub fn asked(own: &StreamCopy, cluster: &str, mark: u64) -> HandOver {
     if own.given_up.contains(&mark) {
         return HandOver::Refused("it was not taken in time, and is written here again".into());
     }
+    let is_other_epoch = order(epoch) != order(own.epoch);
     match own.role() {
         CopyRole::Writer if own.detached => HandOver::Refused("it is a stream of its own here".into()),
+        CopyRole::Writer if is_other_epoch => HandOver::NotYet,
+        CopyRole::HandingOver if own.hand_over == mark && is_other_epoch => HandOver::NotYet,
         CopyRole::Writer => HandOver::Seal(Box::new(StreamCopy {
             role: CopyRole::HandingOver.into(),
             cluster: cluster.to_owned(),
@@ -286,7 +293,7 @@ pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
 }
 
 /// The state of a copy, as it is announced to other clusters.
-pub fn told(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
+pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     let copy = copy.cloned().unwrap_or_default();
     CopyState {
         stream_id: stream_id.to_owned(),

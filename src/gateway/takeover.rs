@@ -99,7 +99,7 @@ impl Gateway {
     async fn compare_with(&self, cluster: &str, copies: &[Arc<StreamView>]) {
         let own: Vec<_> = copies
             .iter()
-            .map(|stream| takeover::told(&stream.id.to_string(), stream.copy.as_ref()))
+            .map(|stream| takeover::copy_state(&stream.id.to_string(), stream.copy.as_ref()))
             .filter(|state| state.exists)
             .collect();
         let mut parts: Vec<_> = own.chunks(COPIES_MAX).collect();
@@ -201,7 +201,7 @@ impl Gateway {
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
                     spec: Some(stream.spec.clone()),
-                    ..takeover::told(&theirs.stream_id, stream.copy.as_ref())
+                    ..takeover::copy_state(&theirs.stream_id, stream.copy.as_ref())
                 },
                 None => pb::CopyState {
                     stream_id: theirs.stream_id.clone(),
@@ -218,7 +218,7 @@ impl Gateway {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.control.view().copies();
         let active = copies.iter().filter(|stream| stream.state == v1::StreamState::Active);
-        let states = active.map(|stream| takeover::told(&stream.id.to_string(), stream.copy.as_ref()));
+        let states = active.map(|stream| takeover::copy_state(&stream.id.to_string(), stream.copy.as_ref()));
         let mut others: Vec<_> = states
             .filter(|state| state.exists && !named.contains(state.stream_id.as_str()))
             .collect();
@@ -291,6 +291,7 @@ impl Gateway {
             spec,
             stream_id: stream.id.to_string(),
             mark: copy.hand_over,
+            epoch: copy.epoch,
             ends: self.own_ends(stream).await?,
         };
         let mut client = self.link_to(&copy.cluster)?.mirrors()?;
@@ -374,16 +375,16 @@ impl Gateway {
         let mut stream = self.stream_here(&request.stream_id).await?;
         let asked = |stream: &StreamView| {
             let own = stream.copy.clone().unwrap_or_default();
-            takeover::asked(&own, caller, request.mark)
+            takeover::asked(&own, caller, request.mark, request.epoch)
         };
         if let HandOver::Seal(_) = asked(&stream) {
             // From then on this cluster follows the caller.
             if let Err(why) = self.may_follow(caller, &request.stream_id).await {
                 return refused(format!("cluster {} could not follow it then: {why}", self.cluster_name));
             }
-            let seal = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark) {
+            let seal = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
                 HandOver::Seal(copy) => Ok(Some(*copy)),
-                HandOver::Sealed | HandOver::Granted(_) => Ok(None),
+                HandOver::Sealed | HandOver::NotYet | HandOver::Granted(_) => Ok(None),
                 HandOver::Refused(why) => Err(why),
             };
             if let Err(why) = self.control.change_copy(stream.id, seal).await? {
@@ -394,7 +395,7 @@ impl Gateway {
         match asked(&stream) {
             HandOver::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
             HandOver::Refused(why) => refused(why),
-            HandOver::Seal(_) => answer(HandOverResult::Preparing(pb::Preparing {})),
+            HandOver::Seal(_) | HandOver::NotYet => answer(HandOverResult::Preparing(pb::Preparing {})),
             HandOver::Sealed if !self.settles(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
             HandOver::Sealed => {
                 let unread = |why: String| Refusal::new(reason::NOT_READY, why);
@@ -403,10 +404,10 @@ impl Gateway {
                     let spec = Some(stream.spec.clone());
                     return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
                 }
-                let grant = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark) {
+                let grant = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
                     // Nothing was written since the ends were read: only another change of the copy allows that.
                     HandOver::Sealed => Ok(Some(takeover::grant(own).0)),
-                    HandOver::Granted(_) => Ok(None),
+                    HandOver::NotYet | HandOver::Granted(_) => Ok(None),
                     HandOver::Seal(_) => Err("it was written here again".to_owned()),
                     HandOver::Refused(why) => Err(why),
                 };

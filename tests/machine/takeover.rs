@@ -1,6 +1,6 @@
 //! What becomes of one copy of a stream when its cluster hears from others, or is given an order.
 
-use mainstem::control::takeover::{HandOver, accept, asked, detach, follow, force, hear, rejoin, told};
+use mainstem::control::takeover::{HandOver, accept, asked, copy_state, detach, follow, force, hear, rejoin};
 use mainstem::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
 
 fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {
@@ -30,7 +30,7 @@ fn writer(epoch: Option<WriterEpoch>) -> StreamCopy {
 
 /// The cluster that a copy follows when it has heard this.
 fn after(own: &StreamCopy, cluster: &str, theirs: &StreamCopy) -> Option<String> {
-    Some(hear(own, cluster, &told("", Some(theirs)), |writer| writer != "nobody")?.cluster)
+    Some(hear(own, cluster, &copy_state("", Some(theirs)), |writer| writer != "nobody")?.cluster)
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_grant_that_was_not_taken_ends_when_the_stream_is_written_again() {
         granted: granted(2, 7),
         ..mirror("us", granted(2, 7))
     };
-    assert_eq!(asked(&given, "us", 7), HandOver::Granted(granted(2, 7).unwrap()));
+    assert_eq!(asked(&given, "us", 7, None), HandOver::Granted(granted(2, 7).unwrap()));
     let forced = force(&given, 8).unwrap();
-    assert!(matches!(asked(&forced, "us", 7), HandOver::Refused(_)));
+    assert!(matches!(asked(&forced, "us", 7, None), HandOver::Refused(_)));
 }

@@ -67,7 +67,8 @@ pub enum Message {
 #[derive(Debug, Clone, Copy)]
 pub struct Request {
     call: u64,
-    mark: u64,
+    pub mark: u64,
+    pub epoch: Option<pb::WriterEpoch>,
     /// Only a mirror that has heard that the stream is sealed can be granted it.
     ends: Option<[pb::ShardEnd; SHARDS]>,
 }
@@ -270,7 +271,7 @@ impl World {
     /// Tells another cluster what this one's copy is.
     pub fn tell(&mut self, at: usize, to: usize, asks: bool) {
         let stream = &self.clusters[at].stream;
-        let theirs = Box::new(takeover::told(&stream.stream_id, stream.copy.as_ref()));
+        let theirs = Box::new(takeover::copy_state(&stream.stream_id, stream.copy.as_ref()));
         self.send(at, to, Message::Compare { theirs, asks });
     }
 
@@ -300,6 +301,7 @@ impl World {
             let request = Request {
                 call: cluster.call,
                 mark: own.hand_over,
+                epoch: own.epoch,
                 ends: is_sealed.then(|| cluster.ends()),
             };
             self.send(at, number_of(&own.cluster), Message::HandOver(request));
@@ -318,9 +320,15 @@ impl World {
     }
 
     fn asked(&mut self, at: usize, from: usize, request: Request) {
-        let Request { call, mark, ends } = request;
+        let Request {
+            call,
+            mark,
+            epoch,
+            ends,
+        } = request;
         let cluster = &self.clusters[at];
-        match takeover::asked(&cluster.copy(), CLUSTERS[from], mark) {
+        match takeover::asked(&cluster.copy(), CLUSTERS[from], mark, epoch) {
+            HandOver::NotYet => {}
             HandOver::Seal(copy) => {
                 self.change(at, *copy);
                 // It answers when its shards have had a moment to stop.
@@ -339,7 +347,7 @@ impl World {
     }
 
     fn grant(&mut self, at: usize, to: usize, request: Request) {
-        if let Some(sealed) = self.still_sealed(self.clusters[at].copy(), CLUSTERS[to], request.mark) {
+        if let Some(sealed) = self.still_sealed(self.clusters[at].copy(), CLUSTERS[to], request) {
             let (copy, epoch) = takeover::grant(&sealed);
             self.change(at, copy);
             self.ledger.grant(epoch.mark);

@@ -4,6 +4,7 @@ use mainstem::control::takeover::{self, HandOver};
 use mainstem::machine::{Epochs, ShardMachine};
 use mainstem::wire::internal::v1::{self as pb, CopyRole};
 
+use super::messages::Request;
 use super::schedule::Promotions;
 use super::world::World;
 use super::{SEEDS, run};
@@ -62,7 +63,8 @@ impl World {
     }
 
     /// The copy, if it is still sealed for this request.
-    pub fn still_sealed(&self, own: pb::StreamCopy, cluster: &str, mark: u64) -> Option<pb::StreamCopy> {
+    pub fn still_sealed(&self, own: pb::StreamCopy, cluster: &str, request: Request) -> Option<pb::StreamCopy> {
+        let Request { mark, epoch, .. } = request;
         if self.planted == Some(Planted::ReopenRace)
             && own.role() == CopyRole::Writer
             && own.given_up.last() == Some(&mark)
@@ -73,7 +75,7 @@ impl World {
                 ..own
             });
         }
-        (takeover::asked(&own, cluster, mark) == HandOver::Sealed).then_some(own)
+        (takeover::asked(&own, cluster, mark, epoch) == HandOver::Sealed).then_some(own)
     }
 }
 
