@@ -270,8 +270,8 @@ pub fn reference() -> String {
          Served in the Prometheus text format at `/metrics` of the Prometheus listener (`--prometheus-listen-on`); where \
          none is given, of the monitor listener.\n\n\
          Names follow `mainstem_<area>_<noun>_<unit>[_total]`. Each metric is also served under its former name, which is the same \
-         without `mainstem_`: use the new one. Labels come from closed sets: no metric has a label for a stream, a \
-         subject or an address.\n\n\
+         without `mainstem_`: use the new one. Labels come from closed sets: no metric has a label for a subject or \
+         an address, and only those of mirrors and sources have one for a stream.\n\n\
          <!-- Made from src/base/metric_names.rs; `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync` writes it again. -->\n\n\
          | name | kind | unit | labels | what |\n|---|---|---|---|---|\n",
     );

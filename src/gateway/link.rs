@@ -16,12 +16,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Gateway, version};
 use crate::base::error_chain;
+use crate::machine::meta::addresses_to_keep;
 use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
 
 /// Timeout for a connection attempt, and for the answer to `Hello`.
 const ANSWER: Duration = Duration::from_secs(5);
+/// How long a link waits for the catalog to record new addresses. The next `Hello` tries again.
+const RECORD: Duration = Duration::from_millis(500);
 /// How often the other node is checked while the link is up.
 const ASK_EVERY: Duration = Duration::from_secs(5);
 /// Pause between attempts while no node answers: the first, doubling up to the last.
@@ -236,7 +239,7 @@ impl Link {
         let (mut pause, mut refused_pause) = (PAUSE_MIN, REFUSED_PAUSE_MIN);
         loop {
             let mut trouble = None;
-            for address in self.addresses(&gateway.node_name) {
+            for address in self.addresses(gateway) {
                 match self.connect(gateway, &address).await {
                     Ok(up) => {
                         (pause, refused_pause) = (PAUSE_MIN, REFUSED_PAUSE_MIN);
@@ -271,12 +274,25 @@ impl Link {
 
     /// The configured addresses and those that the other cluster reported. Each node has its own order, so that the
     /// links of a cluster are spread over the other cluster's nodes.
-    fn addresses(&self, node: &str) -> Vec<String> {
-        let mut all = self.remote.addresses.clone();
-        all.extend(self.state.lock().learned.iter().cloned());
+    fn addresses(&self, gateway: &Gateway) -> Vec<String> {
+        let node = &gateway.node_name;
+        let mut all = self.state.lock().learned.clone();
+        if all.is_empty() {
+            all = self.recorded(&gateway.cluster()).to_vec();
+        }
+        all.extend(self.remote.addresses.iter().cloned());
         all.sort_by_key(|address| xxh3_64(format!("{node} {address}").as_bytes()));
         all.dedup();
         all
+    }
+
+    /// The addresses that the catalog has from the other cluster.
+    fn recorded<'a>(&self, own: &'a pb::ClusterRecord) -> &'a [String] {
+        let reached = own
+            .reached_remotes
+            .iter()
+            .find(|reached| reached.name == self.remote.name);
+        reached.map_or(&[], |reached| &reached.addresses)
     }
 
     /// Uses a connection until it fails, and replaces it when the preferred address answers again.
@@ -300,7 +316,7 @@ impl Link {
             if tokio::time::timeout(ASK_EVERY, self.broken.notified()).await.is_ok() {
                 return Trouble::Down(format!("{}: no further connection could be made", up.address));
             }
-            let first = self.addresses(&gateway.node_name).into_iter().next();
+            let first = self.addresses(gateway).into_iter().next();
             if let Some(first) = first.filter(|first| *first != up.address && began.elapsed() >= BACK_AFTER)
                 && let Ok(better) = self.connect(gateway, &first).await
                 && !better.welcome.cut_off
@@ -329,7 +345,7 @@ impl Link {
 
     /// A connection to another node, which hears its cluster.
     async fn better_than(&self, gateway: &Arc<Gateway>, address: &str) -> Option<Up> {
-        for other in self.addresses(&gateway.node_name) {
+        for other in self.addresses(gateway) {
             if other != address
                 && let Ok(up) = self.connect(gateway, &other).await
                 && !up.welcome.cut_off
@@ -382,7 +398,7 @@ impl Link {
         })
     }
 
-    /// Sends `Hello` and checks that the intended cluster answers. Records that cluster's id when it is first reached.
+    /// Sends `Hello` and checks that the intended cluster answers. Records that cluster's id and addresses.
     async fn hello(
         &self,
         gateway: &Arc<Gateway>,
@@ -415,15 +431,18 @@ impl Link {
         check(&self.remote.name, &own, &answer).map_err(Trouble::Refused)?;
         let clusters = (gateway.cluster_name.as_str(), self.remote.name.as_str());
         version::check(clusters, (answer.oldest_version, answer.version)).map_err(Trouble::Refused)?;
+        let pin = pb::PinRemote {
+            name: self.remote.name.clone(),
+            cluster_id: answer.cluster_id.clone(),
+            addresses: addresses_to_keep(&answer.addresses),
+        };
         if pinned.is_empty() {
-            let pin = pb::PinRemote {
-                name: self.remote.name.clone(),
-                cluster_id: answer.cluster_id.clone(),
-            };
             // If the catalog does not answer, the next `Hello` records the id.
             let _ = gateway.control.pin_remote(pin).await;
             // Another node may have recorded another cluster's id first.
             check(&self.remote.name, &gateway.cluster(), &answer).map_err(Trouble::Refused)?;
+        } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
+            let _ = tokio::time::timeout(RECORD, gateway.control.pin_remote(pin)).await;
         }
         Ok(Welcome {
             round_trip,

@@ -31,7 +31,7 @@ use crate::wire::v1::{StreamSpec, StreamState};
 pub use copies::{epoch_mark, takes_messages};
 pub use loosened::shards_behind;
 pub use outcome::{LOST, MetaOutcome, MetaRefusal};
-pub use remotes::normalise_remote;
+pub use remotes::{addresses_to_keep, normalise_remote};
 use requests::Requests;
 pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};

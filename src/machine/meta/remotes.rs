@@ -45,6 +45,12 @@ pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), Strin
     Ok(())
 }
 
+/// What the catalog keeps of the addresses that a remote reports.
+pub fn addresses_to_keep(reported: &[String]) -> Vec<String> {
+    let fitting = reported.iter().filter(|address| address.len() <= ADDRESS_BYTES_MAX);
+    fitting.take(REMOTE_ADDRESSES_MAX).cloned().collect()
+}
+
 impl MetaMachine {
     pub(super) fn set_remote(&mut self, sink: &mut dyn ShardSink, set: &pb::SetRemote) -> Outcome {
         let Some(known) = &self.cluster else {
@@ -69,6 +75,9 @@ impl MetaMachine {
             Ok(at) if !set.renew => cluster.remotes[at].cluster_id.clone(),
             Ok(_) | Err(_) => String::new(),
         };
+        if set.renew || at.is_ok_and(|at| cluster.remotes[at].addresses != remote.addresses) {
+            cluster.reached_remotes.retain(|reached| reached.name != remote.name);
+        }
         match at {
             Ok(at) if cluster.remotes[at] == remote => return Ok(MetaOutcome::ClusterChanged(known.clone())),
             Ok(at) => cluster.remotes[at] = remote,
@@ -88,6 +97,7 @@ impl MetaMachine {
         };
         let mut cluster = pb::ClusterRecord::clone(known);
         cluster.remotes.retain(|remote| remote.name != name);
+        cluster.reached_remotes.retain(|reached| reached.name != name);
         // There is no such link, for example because the request was repeated.
         if cluster.remotes.len() == known.remotes.len() {
             return Ok(MetaOutcome::ClusterChanged(known.clone()));
@@ -95,7 +105,7 @@ impl MetaMachine {
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 
-    /// Records the id of the cluster that answered under a remote's name. The first id is kept: a node that reached
+    /// Records the id and the addresses of the cluster that answered under a remote's name. The first id is kept: a node that reached
     /// another cluster under that name detects this at its next `Hello`.
     pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
         let Some(known) = &self.cluster else {
@@ -103,10 +113,19 @@ impl MetaMachine {
         };
         let mut cluster = pb::ClusterRecord::clone(known);
         let remote = cluster.remotes.iter_mut().find(|remote| remote.name == pin.name);
-        let Some(remote) = remote.filter(|remote| remote.cluster_id.is_empty() && !pin.cluster_id.is_empty()) else {
+        let is_meant = |id: &str| !pin.cluster_id.is_empty() && (id.is_empty() || id == pin.cluster_id);
+        let Some(remote) = remote.filter(|remote| is_meant(&remote.cluster_id)) else {
             return Ok(MetaOutcome::ClusterChanged(known.clone()));
         };
         remote.cluster_id.clone_from(&pin.cluster_id);
+        let addresses = addresses_to_keep(&pin.addresses);
+        if !addresses.is_empty() {
+            cluster.reached_remotes.retain(|reached| reached.name != pin.name);
+            cluster.reached_remotes.push(pb::PinRemote {
+                addresses,
+                ..pin.clone()
+            });
+        }
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 }
