@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use mainstem::control::takeover::{self, HandOver};
-use mainstem::machine::shard::PurgesTold;
+use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRefusal};
 use mainstem::model::{Sequence, StreamId};
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
@@ -226,7 +226,7 @@ impl World {
         if !is_last && floor <= tail {
             part.floor = Sequence::FIRST.get();
         }
-        copy.add_ids(&mut part, &mut PurgesTold::default());
+        copy.add_ids(&mut part, &mut PurgesSent::default());
         Some(Box::new(part))
     }
 
