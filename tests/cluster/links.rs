@@ -32,7 +32,7 @@ async fn the_configuration_adds_a_link_once() {
     us.client().create_stream(spec("orders")).await.unwrap();
     until("the stream is found by its name", async || {
         let said = eu.says("stream info orders");
-        said.contains("orders is in cluster us") && said.contains("SHARD")
+        said.contains("orders is in cluster us") && said.contains("shards")
     })
     .await;
     assert!(eu.says("pub orders x --cluster us").contains("REMOTE_DENIED"));
@@ -90,7 +90,10 @@ fn sign(dir: &Path, until_year: i32) {
 async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let dir = place.path();
-    let made = cli("", dir, "certs --clusters eu,us --out .").output().unwrap();
+    let made = cli("", dir, "certs --clusters eu,us --out .")
+        .current_dir(dir)
+        .output()
+        .unwrap();
     assert!(made.status.success(), "{made:?}");
     sign(dir, 2021);
     let files = |name: &str| {
