@@ -185,6 +185,9 @@ impl Broker {
 
     /// Stores what another cluster's copy has, in a shard that is led here.
     pub async fn store_copy(&self, group: &Group, mirror: pb::Mirror) -> Result<MirrorOutcome, ProposeError> {
+        while self.router().waits_for_disk(group.id) {
+            tokio::time::sleep(super::route::DISK_LOOK).await;
+        }
         let command = pb::GroupCommand {
             feature_level: self.view().feature_level(),
             op: Some(pb::group_command::Op::Mirror(mirror)),

@@ -140,18 +140,16 @@ impl Broker {
     /// Whether the leader counts the local replica as behind, or it was found to be and has not yet applied what it
     /// lacked then. Called for each batch that is read.
     pub(super) fn is_behind(&self, group: GroupId) -> bool {
-        if self.is_alone() {
-            return false;
-        }
-        let replica = self.groups().get(group);
-        if replica.as_ref().is_some_and(Group::is_behind) {
+        if self.groups().is(group, Group::is_behind) {
             return true;
         }
         let mut behind = self.behind.lock();
         let Some(lacked) = behind.get(&group) else {
             return false;
         };
-        let is_behind = replica.is_some_and(|replica| replica.status().last_applied < Some(*lacked));
+        let is_behind = self
+            .groups()
+            .is(group, |replica| replica.status().last_applied < Some(*lacked));
         if !is_behind {
             behind.remove(&group);
         }

@@ -66,7 +66,15 @@ pub(super) struct Router {
     turn: AtomicUsize,
 }
 
+/// How often a leader that waits for its disk looks whether it may go on.
+pub(super) const DISK_LOOK: Duration = Duration::from_millis(5);
+
 impl Router {
+    /// Whether the group's messages go to a leader here that must not take more before its disk has caught up.
+    pub fn waits_for_disk(&self, group: GroupId) -> bool {
+        self.groups.is(group, Group::waits_for_disk) && matches!(self.route(group), Route::Here(_))
+    }
+
     pub fn new(groups: Arc<Groups>, view: Arc<View>, peers: Option<Peers>) -> Self {
         Self {
             groups,

@@ -39,7 +39,7 @@ use super::counts::BrokerMetrics;
 use super::error::PublishError;
 use super::hop::{EntryOutcome, call_failed, pause, relayed};
 use super::ingest::{Closed, Item, ReplyTo, is_query};
-use super::route::{Route, Router};
+use super::route::{DISK_LOOK, Route, Router};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
@@ -227,7 +227,9 @@ impl Worker {
                     self.again.push_front(waiting);
                 }
             }
-            let full = self.in_flight.len() >= ENTRIES_IN_FLIGHT;
+            let group = self.group();
+            let waits_for_disk = self.router.waits_for_disk(group);
+            let full = waits_for_disk || self.in_flight.len() >= ENTRIES_IN_FLIGHT;
             let held = self.resume.is_some();
             if !full && !held && !self.again.is_empty() {
                 self.send(None).await;
@@ -237,7 +239,6 @@ impl Worker {
                 continue;
             }
             let settled = self.in_flight.is_empty();
-            let group = self.group();
             tokio::select! {
                 biased;
                 (waiting, group, answer) = answer(&mut self.in_flight) => self.finish(waiting, group, answer),
@@ -250,6 +251,7 @@ impl Worker {
                     self.target = None;
                 }
                 _ = look.tick(), if !alone && !settled => self.look(),
+                () = async { tokio::time::sleep(DISK_LOOK).await }, if waits_for_disk => {}
                 () = token.cancelled() => break,
             }
         }

@@ -27,10 +27,6 @@ use crate::base::metric_names as names;
 use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 
-/// How a proposal waits for a log that is far from synced: for two seconds at most, since a stuck disk ends the leadership.
-const SYNC_LOOK: Duration = Duration::from_millis(5);
-const SYNC_LOOKS: u32 = 400;
-
 /// How long a state machine may take to end: the duration of one write.
 const END: Duration = Duration::from_secs(10);
 
@@ -354,16 +350,15 @@ impl Group {
             })
     }
 
+    /// Whether this replica leads and has too much left to sync. Its followers commit without its disk, so whoever
+    /// proposes messages must wait: they would fill the memory.
+    pub fn waits_for_disk(&self) -> bool {
+        self.log().tail_bytes() > TAIL_BYTES_MAX && self.leads()
+    }
+
     /// Puts an encoded `GroupCommand` into the log's queue. Answers come in the order of proposals.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
         self.proposals.increment(1);
-        // The followers commit without the leader's disk. If that is slow, what it has not synced would fill the memory.
-        for _ in 0..SYNC_LOOKS {
-            if self.log().tail_bytes() <= TAIL_BYTES_MAX || !self.leads() {
-                break;
-            }
-            tokio::time::sleep(SYNC_LOOK).await;
-        }
         let (responder, answer) = ProgressResponder::complete_only();
         self.raft
             .client_write_ff(Proposal(command), Some(responder))

@@ -398,10 +398,14 @@ impl Groups {
             .collect()
     }
 
-    /// Whether a working replica of the group runs here. A replica that has ended still serves its data if no other
-    /// replica has it.
+    /// Whether a working replica of the group runs here. One that has ended still serves its data if no other has it.
     pub fn holds(&self, id: GroupId) -> bool {
-        self.groups.read().get(&id).is_some_and(|group| self.goes_on(group))
+        self.is(id, |group| self.goes_on(group))
+    }
+
+    /// Whether there is a replica of the group here of which this holds. Cheaper than [`get`](Self::get).
+    pub fn is(&self, id: GroupId, test: impl FnOnce(&Group) -> bool) -> bool {
+        self.groups.read().get(&id).is_some_and(test)
     }
 
     /// The group's replica here, if it works.
