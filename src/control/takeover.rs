@@ -67,6 +67,8 @@ pub fn hear(
         }
     };
     match own.role() {
+        // Nobody writes in an epoch without a mark: it is the number that a mirror has kept, see `follow`.
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced if epoch_of(theirs.epoch).mark == 0 => None,
         // Another cluster has gone on without this one; whoever follows it tells that, too.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced => Some(StreamCopy {
             role: CopyRole::Fenced.into(),

@@ -30,6 +30,7 @@ mod pass;
 mod retry;
 mod source;
 mod takeover;
+mod under_way;
 mod version;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -194,6 +195,11 @@ impl Gateway {
                 tasks.spawn(format!("link {}", remote.name), link.run(self.clone()));
             }
         }
+    }
+
+    /// The names of the linked clusters.
+    fn linked_names(&self) -> Vec<String> {
+        self.links.read().keys().cloned().collect()
     }
 
     /// Ends the pause of links that are not up.

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Gateway;
+use super::under_way::UnderWay;
 use crate::wire::{internal as pb, v1};
 
 /// How often other clusters are asked for changes.
@@ -29,12 +30,16 @@ pub(super) type KnownNames = Mutex<BTreeMap<String, Names>>;
 impl Gateway {
     /// Keeps the names up to date until cancelled.
     pub async fn learn_names(self: Arc<Self>, token: CancellationToken) {
-        while token.run_until_cancelled(tokio::time::sleep(ASK_EVERY)).await.is_some() {
-            let links: Vec<String> = self.links.read().keys().cloned().collect();
-            self.names.lock().retain(|cluster, _| links.contains(cluster));
-            let asked = futures_util::future::join_all(links.iter().map(|cluster| self.learn_from(cluster)));
-            if token.run_until_cancelled(asked).await.is_none() {
-                return;
+        let (this, mut calls) = (&*self, UnderWay::new());
+        while token
+            .run_until_cancelled(calls.during(tokio::time::sleep(ASK_EVERY)))
+            .await
+            .is_some()
+        {
+            let links = this.linked_names();
+            this.names.lock().retain(|cluster, _| links.contains(cluster));
+            for cluster in links {
+                calls.begin(cluster.clone(), async move { this.learn_from(&cluster).await });
             }
         }
     }

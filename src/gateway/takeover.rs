@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
+use super::under_way::UnderWay;
 use crate::base::reason;
 use crate::control::AdminError;
 use crate::control::takeover::{self, HandOver};
@@ -51,49 +52,59 @@ impl Gateway {
 
     /// Compares the copies with those of other clusters, until cancelled.
     pub async fn compare(self: Arc<Self>, token: CancellationToken) {
+        let (this, mut calls) = (&*self, UnderWay::new());
         let work = async {
             loop {
                 // Without copies as well: others may have taken over a stream that no other cluster had before.
-                if self.control.leads_meta() {
-                    self.compare_with_all(&self.own_copies()).await;
+                if this.control.leads_meta() {
+                    for cluster in this.linked_names() {
+                        calls.begin(cluster.clone(), async move {
+                            this.compare_with(&cluster, &this.own_copies()).await
+                        });
+                    }
                 }
-                tokio::time::sleep(COMPARE_EVERY).await;
+                calls.during(tokio::time::sleep(COMPARE_EVERY)).await;
             }
         };
         token.run_until_cancelled(work).await.unwrap_or(())
     }
 
-    /// Carries hand-overs on, until cancelled. It never waits for a cluster that has no part in one.
+    /// Carries hand-overs on, until cancelled. None of them waits for a cluster that has no part in it.
     pub async fn take_over(self: Arc<Self>, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut sealed: HashMap<(StreamId, u64), Instant> = HashMap::new();
-        loop {
-            changes.borrow_and_update();
-            let copies = self.own_copies();
-            let is_asking = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.hand_over != 0;
-            let asking: Vec<_> = copies
-                .iter()
-                .filter(|s| s.copy.as_ref().is_some_and(is_asking))
-                .collect();
-            let work = async {
-                join_all(asking.iter().map(|stream| self.ask_for(stream))).await;
-                self.reopen(&copies, &mut sealed).await;
-            };
-            if token.run_until_cancelled(work).await.is_none() {
-                return;
+        let (this, mut calls) = (&*self, UnderWay::new());
+        let is_asking = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.hand_over != 0;
+        let work = async {
+            let mut has_led = false;
+            loop {
+                changes.borrow_and_update();
+                let leads = this.control.leads_meta();
+                let copies = this.own_copies();
+                let mut pause = COMPARE_EVERY;
+                for stream in copies
+                    .iter()
+                    .filter(|s| s.copy.as_ref().is_some_and(is_asking))
+                    .cloned()
+                {
+                    if let Some(copy) = stream.copy.as_ref().filter(|_| !has_led) {
+                        // The former leader of the catalog may have asked for the grant.
+                        this.granting.lock().insert(stream.id, copy.hand_over);
+                    }
+                    calls.begin(stream.id, async move { this.ask_for(&stream).await });
+                    pause = STEP;
+                }
+                has_led = leads;
+                let until_next = async {
+                    this.reopen(&copies, &mut sealed).await;
+                    if tokio::time::timeout(pause, changes.changed()).await.is_ok() {
+                        tokio::time::sleep(STEP).await;
+                    }
+                };
+                calls.during(until_next).await;
             }
-            let pause = if asking.is_empty() { COMPARE_EVERY } else { STEP };
-            tokio::select! {
-                () = token.cancelled() => return,
-                _ = changes.changed() => tokio::time::sleep(STEP).await,
-                () = tokio::time::sleep(pause) => {}
-            }
-        }
-    }
-
-    async fn compare_with_all(&self, copies: &[Arc<StreamView>]) {
-        let links: Vec<String> = self.links.read().keys().cloned().collect();
-        join_all(links.iter().map(|cluster| self.compare_with(cluster, copies))).await;
+        };
+        token.run_until_cancelled(work).await.unwrap_or(())
     }
 
     async fn compare_with(&self, cluster: &str, copies: &[Arc<StreamView>]) {
@@ -155,7 +166,20 @@ impl Gateway {
         let may_follow = |writer: &str| can_move && allowed(writer);
         if let Some(next) = takeover::hear(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
-            if stops && !self.allows(cluster, RemoteRight::TakeOver) {
+            // A linked cluster without the right does not get it through a third one that tells of it.
+            let lacks_right = |remote: &v1::Remote| {
+                remote.name == next.cluster && !remote.rights.contains(&RemoteRight::TakeOver.into())
+            };
+            let without_right = match allowed(cluster) {
+                true => self
+                    .cluster()
+                    .remotes
+                    .iter()
+                    .any(lacks_right)
+                    .then_some(next.cluster.as_str()),
+                false => Some(cluster),
+            };
+            if stops && let Some(cluster) = without_right {
                 tracing::warn!(
                     cluster,
                     stream = %stream.spec.name,

@@ -107,6 +107,15 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
 }
 
 #[test]
+fn the_number_that_a_mirror_has_kept_fences_nobody() {
+    let drilled = force(&mirror("eu", None), 8).unwrap();
+    let back = follow(&mirror("us", drilled.epoch), "eu").unwrap().unwrap();
+    let writer = StreamCopy::default();
+    assert_eq!(hear(&writer, "ap", &copy_state("s", Some(&back)), |_| true), None);
+    assert!(hear(&writer, "us", &copy_state("s", Some(&drilled)), |_| true).is_some());
+}
+
+#[test]
 fn a_grant_that_was_not_taken_ends_when_the_stream_is_written_again() {
     let given = StreamCopy {
         granted: granted(2, 7),

@@ -1,0 +1,71 @@
+//! Calls to other clusters that are repeated in rounds. A call that hangs misses rounds, and holds up no other.
+
+use std::collections::HashSet;
+use std::hash::Hash;
+use std::pin::pin;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+
+/// At most one call for each key.
+pub(super) struct UnderWay<'a, K> {
+    keys: HashSet<K>,
+    calls: FuturesUnordered<BoxFuture<'a, K>>,
+}
+
+impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
+    pub fn new() -> Self {
+        Self {
+            keys: HashSet::new(),
+            calls: FuturesUnordered::new(),
+        }
+    }
+
+    /// Adds a call, unless the last one of this key has not ended.
+    pub fn begin(&mut self, key: K, call: impl Future<Output = ()> + Send + 'a) {
+        if self.keys.insert(key.clone()) {
+            self.calls.push(Box::pin(async move {
+                call.await;
+                key
+            }));
+        }
+    }
+
+    /// Runs the calls until `other` is done.
+    pub async fn during(&mut self, other: impl Future<Output = ()>) {
+        let mut other = pin!(other);
+        loop {
+            tokio::select! {
+                Some(key) = self.calls.next() => self.keys.remove(&key),
+                () = &mut other => return,
+            };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_hangs_holds_up_no_other() {
+        let begun = [AtomicU32::new(0), AtomicU32::new(0)];
+        let mut calls = UnderWay::new();
+        for _ in 0..10 {
+            for (key, takes_ms) in [(0, 100), (1, 4_500)] {
+                let begun = &begun[key];
+                calls.begin(key, async move {
+                    begun.fetch_add(1, Ordering::Relaxed);
+                    tokio::time::sleep(Duration::from_millis(takes_ms)).await;
+                });
+            }
+            calls.during(tokio::time::sleep(Duration::from_secs(1))).await;
+        }
+        drop(calls);
+        assert_eq!(begun.map(AtomicU32::into_inner), [10, 2]);
+    }
+}
