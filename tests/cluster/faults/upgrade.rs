@@ -2,6 +2,7 @@
 //! `make test-upgrade` builds the released program and runs this.
 
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,14 @@ use mainstem::machine::CLUSTER_VERSION;
 
 use super::random::{name_of, streams};
 use super::verify;
-use crate::harness::{Cluster, Crowd, History, Options, cli, seed, until};
+use crate::gateways::Region;
+use crate::harness::net::own_address;
+use crate::harness::{Cluster, Crowd, History, Node, Options, cli, seed, until};
+
+fn released() -> PathBuf {
+    let program = std::env::var_os("MAINSTEM_RELEASED");
+    program.expect("MAINSTEM_RELEASED names the released program").into()
+}
 
 /// What a line that must work prints.
 #[track_caller]
@@ -61,8 +69,7 @@ async fn administer(cluster: &Cluster, name: &str) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released program: make test-upgrade"]
 async fn a_cluster_is_upgraded_node_by_node() {
-    let released = std::env::var_os("MAINSTEM_RELEASED").expect("MAINSTEM_RELEASED names the released program");
-    let released = PathBuf::from(released);
+    let released = released();
     let seed = seed("a_cluster_is_upgraded_node_by_node");
     let options = Options {
         program: Some(released.clone()),
@@ -105,4 +112,63 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let tally = verify::at_every_node(&cluster, &history, &names).await;
     let tally = tally.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}\n{counts}"));
     println!("{tally:?}\n{counts}");
+}
+
+/// Runs the released command line against a region. `Err`: what it says when it fails.
+fn old_client(region: &Region, line: &str) -> Result<String, String> {
+    let out = Command::new(released())
+        .args(line.split(' '))
+        .env("MAINSTEM_SERVER", region.node.client_addr())
+        .env("XDG_CONFIG_HOME", region.node.place())
+        .output()
+        .unwrap();
+    match out.status.success() {
+        true => Ok(String::from_utf8(out.stdout).unwrap()),
+        false => Err(String::from_utf8(out.stderr).unwrap()),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released program: make test-upgrade"]
+async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
+    let names = ["eu", "us"];
+    for order in [[0, 1], [1, 0]] {
+        let mut regions = Vec::new();
+        for name in names {
+            let options = Options {
+                program: Some(released()),
+                ..Options::plain().flag("--cluster-name", name)
+            };
+            let (node, gateway) = (Node::start(options).await, own_address());
+            regions.push(Region { node, gateway });
+        }
+        old_client(&regions[0], "stream create orders").unwrap();
+        old_client(&regions[0], "pub orders before").unwrap();
+        for at in order {
+            let (name, url) = (names[1 - at], regions[1 - at].gateway.clone());
+            let Region { node, gateway } = &mut regions[at];
+            node.term();
+            assert!(node.wait_exit().await.success());
+            node.options = Options::plain()
+                .flag("--cluster-name", names[at])
+                .flag("--gateway-listen", gateway)
+                .flag("--gateway-remotes", &format!("{name} {url} allow=mirror,take-over"));
+            node.restart().await;
+            old_client(&regions[0], "pub orders between").unwrap();
+        }
+        let (eu, us) = (&regions[0], &regions[1]);
+        until("the mirror has what the released program has stored", async || {
+            us.says("mirror create orders --from eu");
+            old_client(us, "sub orders --raw -q").is_ok_and(|read| read.lines().eq(["before", "between", "between"]))
+        })
+        .await;
+        let refused = old_client(us, "pub orders astray").unwrap_err();
+        assert!(refused.contains("eu"), "{refused}");
+        ok(&us.node.client_addr(), "mirror promote orders");
+        old_client(us, "pub orders after").unwrap();
+        until("the former writer follows", async || {
+            old_client(eu, "sub orders --raw -q").is_ok_and(|read| read.lines().skip(3).eq(["after"]))
+        })
+        .await;
+    }
 }
