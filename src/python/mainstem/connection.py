@@ -14,7 +14,7 @@ import random
 import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Generic, NoReturn, Protocol, TypedDict, TypeVar
@@ -69,6 +69,8 @@ _ADDRESSES_MAX = 256
 _SILENCE = {"UNREACHABLE", "CONNECTION_LOST", "TIMED_OUT", "STOPPING", "GO_AWAY", "NOT_THIS_CLUSTER"}
 _AGAIN_IF_NOT_DONE = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
 _AGAIN_IF_SAFE = {*_AGAIN_IF_NOT_DONE, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
+_FOLLOW = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
+_FOLLOW |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
 
 Pem = str | Path | bytes
 """A PEM file, or its content as bytes."""
@@ -165,6 +167,8 @@ class ClientSettings(TypedDict, total=False):
 
     namespace: str
     """Of all streams that the client names. Default: `default`."""
+    cluster: str
+    """A linked cluster: the servers pass every call on to it. Default: their own."""
     tls: bool
     """Speak TLS. The other settings of TLS imply it."""
     tls_ca: Pem
@@ -189,6 +193,7 @@ class Config:
 
     servers: tuple[str, ...]
     namespace: str
+    cluster: str
     credentials: grpc.ChannelCredentials | None
     server_name: str | None
     learn: bool
@@ -201,6 +206,7 @@ class Config:
         servers: str | Iterable[str],
         *,
         namespace: str = "",
+        cluster: str = "",
         tls: bool = False,
         tls_ca: Pem | None = None,
         tls_cert: Pem | None = None,
@@ -226,11 +232,14 @@ class Config:
             raise invalid("no server is given")
         if (tls_cert is None) != (tls_key is None):
             raise invalid("tls_cert and tls_key belong together")
+        if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
+            raise invalid(f"{cluster!r} is not the name of a cluster")
         credentials = None
         if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
             credentials = grpc.ssl_channel_credentials(_pem(tls_ca), _pem(tls_key), _pem(tls_cert))
         seconds = (span_us(timeout, "timeout") / 1e6, span_us(retry_for, "retry_for") / 1e6)
-        return cls(tuple(names), namespace, credentials, tls_server_name, learn, *seconds)
+        # The nodes that a linked cluster names are not the ones to call.
+        return cls(tuple(names), namespace, cluster, credentials, tls_server_name, learn and not cluster, *seconds)
 
 
 def _pem(source: Pem | None) -> bytes | None:
@@ -251,6 +260,7 @@ class Address:
         self.wanted = True
         self.failed_at = -_AVOID_SECONDS
         self.channel: grpc.aio.Channel | None = None
+        self.forwards_until = 0.0
 
     @property
     def has_failed(self) -> bool:
@@ -260,11 +270,14 @@ class Address:
 class Connection(Live):
     """Shared by everything that is made from one client."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, *, is_led: bool = False) -> None:
+        """`is_led`: it belongs to another connection, which an error has sent to this cluster."""
         self.config = config
+        self._is_led = is_led
         self._addresses = [Address(name, given=True) for name in dict.fromkeys(config.servers)]
         self._current = self._addresses[0]
         self._leaders: dict[str, Address] = {}
+        self._linked: dict[str, Connection] = {}
         self._cluster_id = ""
         self._learned_at = -_LEARN_SECONDS
         self._has_version_2 = False
@@ -277,7 +290,8 @@ class Connection(Live):
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
-            _connections.add(self)
+            if not self._is_led:
+                _connections.add(self)
         elif self._loop is not loop:
             _check_process()
             state = ", which is closed" if self._loop.is_closed() else ""
@@ -299,6 +313,7 @@ class Connection(Live):
         for address in self._addresses:
             address.channel = None
         await asyncio.gather(*(channel.close() for channel in channels))
+        await asyncio.gather(*(linked.close(timeout) for linked in self._linked.values()))
 
     @property
     def is_closed(self) -> bool:
@@ -321,6 +336,16 @@ class Connection(Live):
             if len(self._leaders) >= 4_096:
                 self._leaders.clear()
             self._leaders[stream] = address
+
+    def _toward(self, error: MainstemError, path: str) -> Connection | None:
+        """The linked cluster that an error names. Only publishes and reads go there by themselves."""
+        cluster = error.metadata.get("cluster")
+        if not cluster or path not in _FOLLOW or self._is_led or self._closed:
+            return None
+        if cluster not in self._linked:
+            config = replace(self.config, servers=tuple(self.servers), cluster=cluster, learn=False)
+            self._linked[cluster] = Connection(config, is_led=True)
+        return self._linked[cluster]
 
     def _find(self, name: str) -> Address | None:
         for address in self._addresses:
@@ -369,10 +394,25 @@ class Connection(Live):
     async def _look(self, address: Address) -> admin.GetServerInfoResponse | None:
         """What the server says of itself; None: it does not answer."""
         try:
-            call = self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS)
-            return await call
+            return await self._own_info(address)
         except MainstemError:
             return None
+
+    async def _own_info(self, address: Address) -> admin.GetServerInfoResponse:
+        return await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS, here=True)
+
+    async def _check_forwarding(self, address: Address) -> None:
+        """An older server would carry out a call for a linked cluster in its own."""
+        if not self.config.cluster or time.monotonic() < address.forwards_until:
+            return
+        try:
+            info = await self._own_info(address)
+        except MainstemError as error:
+            raise error.copy(retry=Retry.DID_NOT_HAPPEN) if may_repeat(error) else error from None
+        if "linked-clusters" not in info.features:
+            message = f"node {info.node_name!r} is too old to pass calls on to other clusters"
+            raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
+        address.forwards_until = time.monotonic() + _LEARN_SECONDS
 
     async def _needs_version_2(self, address: Address, what: str) -> None:
         """An older server would ignore that part of a request: for it, removing one message is a purge of all."""
@@ -419,11 +459,16 @@ class Connection(Live):
                 await within(channel.wait_for_state_change(state), left)
         return channel
 
-    def _metadata(self, address: Address) -> tuple[tuple[str, str], ...]:
+    def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
         """A server at an address that was learned is only talked to if it belongs to the cluster."""
+        if self.config.cluster and not here:
+            return (("mainstem-cluster", self.config.cluster),)
         return (("mainstem-cluster-id", self._cluster_id),) if self._cluster_id and not address.given else ()
 
-    async def _unary(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float) -> A:
+    async def _unary(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False) -> A:
+        """`here`: for the server itself, also if the client's calls are for a linked cluster."""
+        if not here:
+            await self._check_forwarding(address)
         channel = await self._ready(address)
         call = channel.unary_unary(
             method.path,
@@ -431,7 +476,7 @@ class Connection(Live):
             response_deserializer=method.answer.FromString,
         )
         try:
-            answer: A = await call(request, timeout=timeout, metadata=self._metadata(address))
+            answer: A = await call(request, timeout=timeout, metadata=self._metadata(address, here=here))
             return answer
         except grpc.aio.AioRpcError as error:
             raise self._closed_or(error_of_rpc(error)) from None
@@ -486,6 +531,9 @@ class Connection(Live):
                     await self._needs_version_2(address, newer)
                 answer = await attempt(address, method, request, self.config.timeout + wait)
             except MainstemError as error:
+                if not may_have and (linked := self._toward(error, method.path)):
+                    answer = await linked.call(method, request, repeat=repeat, stream=stream, again=again, newer=newer)
+                    return _without_leader(answer)
                 self.move_on(address, error)
                 if not may_repeat(error, repeat):
                     raise _after(error, repeat, may_have) from None
@@ -516,6 +564,8 @@ class Connection(Live):
             try:
                 return await self._open_once(method, first(), stream)
             except MainstemError as error:
+                if linked := self._toward(error, method.path):
+                    return await linked.open(method, first, stream, retry_for)
                 if not may_repeat(error):
                     raise
                 if tried < len(self.servers):
@@ -528,6 +578,7 @@ class Connection(Live):
     async def _open_once(self, method: rpc.Streaming[Q, A], first: Q, stream: str) -> tuple[Session[Q, A], A]:
         address = self._choose(stream)
         try:
+            await self._check_forwarding(address)
             channel = await self._ready(address)
         except MainstemError as error:
             self.move_on(address, error)
@@ -616,6 +667,18 @@ def _after(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemErro
     return error.copy(retry=Retry.MAY_HAVE_HAPPENED) if may_have and denies else error
 
 
+def _without_leader(answer: A) -> A:
+    """A leader in a linked cluster is not a node to call."""
+    untyped: Any = answer
+    untyped.ClearField("leader")
+    return answer
+
+
+def _names_nodes(answer: Any) -> bool:
+    """Whether a frame lists the nodes of the server's cluster. Those of a linked cluster are not the ones to call."""
+    return bool(answer.WhichOneof("frame") == "nodes")
+
+
 class Session(Generic[Q, A]):
     """Frames to and from one server."""
 
@@ -651,6 +714,8 @@ class Session(Generic[Q, A]):
             raise self.failed(error_of_rpc(error)) from None
         except asyncio.CancelledError:
             raise self.failed(lost("the session was cancelled")) from None
+        if self._connection.config.cluster and answer is not grpc.aio.EOF and _names_nodes(answer):
+            return await self.receive(idle_timeout, due)
         return None if answer is grpc.aio.EOF else answer
 
     def failed(self, error: MainstemError) -> MainstemError:

@@ -388,7 +388,7 @@ class Publisher(Live):
                     self._disconnected()
                     if self._end or (self._closing and self._is_idle):
                         return
-                    if error.retry is Retry.CANNOT_WORK or not may_repeat(error):
+                    if not _has_moved(error) and (error.retry is Retry.CANNOT_WORK or not may_repeat(error)):
                         self._give_up(error)
                         return
                     if self._is_overdue(error):
@@ -532,6 +532,9 @@ class Publisher(Live):
         if refusal.HasField("actual_sequence"):
             metadata["actual"] = str(refusal.actual_sequence)
         error = error_of(refusal.message, refusal.reason, retry.value, refusal.code, metadata)
+        if _has_moved(error):
+            self._leaving = error
+            return
         if retry is Retry.CANNOT_WORK:
             if batch.may_be_stored and error.reason in _OF_NOW:
                 error = error.copy(retry=Retry.MAY_HAVE_HAPPENED)
@@ -676,6 +679,11 @@ class Publisher(Live):
             lane.queue.clear()
         self._unanswered = self._unanswered_bytes = 0
         self._room.set()
+
+
+def _has_moved(error: MainstemError) -> bool:
+    """Another cluster writes the stream now, and knows this publisher's batches: the next session goes there."""
+    return error.reason == "STREAM_IS_MIRROR" and bool(error.metadata.get("cluster"))
 
 
 def expectation(subject: str, last: int | None, last_of_subject: int | None) -> publish_pb2.Expectation | None:

@@ -35,6 +35,7 @@ class Server:
         self.arguments = arguments
         self.address = "127.0.0.1:0"
         self.peer = ""
+        self.gateway = ""
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -62,6 +63,7 @@ class Server:
             if ports.exists():
                 bound = json.loads(ports.read_text())
                 self.address, self.peer = bound["client"], bound.get("peer", self.peer)
+                self.gateway = bound.get("gateway", "")
                 return
             time.sleep(0.05)
         self.stop()

@@ -1,0 +1,98 @@
+"""Two linked clusters."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+
+import pytest
+
+import mainstem
+from mainstem import Client
+
+from .conftest import Server, program
+
+Regions = tuple[Server, Server]
+
+
+def command(server: Server, line: str) -> None:
+    subprocess.run([program(), "-s", server.address, *line.split()], check=True, capture_output=True)
+
+
+@pytest.fixture(scope="module")
+def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
+    eu, us = (
+        Server(tmp_path_factory.mktemp(name), "--cluster-name", name, "--gateway-listen", "127.0.0.1:0")
+        for name in ("eu", "us")
+    )
+    try:
+        eu.start()
+        us.start()
+        rights = "--allow read,publish,admin,mirror,take-over"
+        command(eu, f"gateway add us --url {us.gateway} {rights}")
+        command(us, f"gateway add eu --url {eu.gateway} {rights}")
+        yield eu, us
+    finally:
+        eu.stop()
+        us.stop()
+
+
+def test_a_client_uses_a_linked_cluster_through_its_own(regions: Regions, stream: str) -> None:
+    eu, us = regions
+    with Client(us.address, cluster="eu") as far, Client(us.address) as near, Client(eu.address) as there:
+        far.create_stream(stream)
+        far.create_consumer(stream, "c")
+        far.publish(stream, "one")
+        with far.publisher(stream) as publisher:
+            publisher.publish(stream, "two")
+        with far.consumer(stream, "c") as consumer:
+            messages = [next(consumer), next(consumer)]
+            consumer.ack(messages)
+        assert [message.payload for message in messages] == [b"one", b"two"]
+        assert there.consumer_info(stream, "c").pending == 0
+
+        # Its name is known a few seconds later. Only reads and publishes go there by themselves.
+        end = time.monotonic() + 30
+        while True:
+            try:
+                assert [message.payload for message in near.read(stream)] == [b"one", b"two"]
+                break
+            except mainstem.NotFound:
+                assert time.monotonic() < end
+                time.sleep(0.2)
+        with pytest.raises(mainstem.NotFound):
+            near.delete_stream(stream)
+
+
+def test_a_publisher_follows_its_stream_there_and_back(regions: Regions, stream: str) -> None:
+    eu, us = regions
+    with Client(eu.address) as client, Client(us.address) as other:
+        client.create_stream(stream)
+        command(us, f"mirror create {stream} --from eu")
+        assert other.publish(stream, "0").sequence == 1
+        sent, stop = [1], threading.Event()
+        failures: list[Exception] = []
+
+        def publish() -> None:
+            try:
+                with client.publisher(stream) as publisher:
+                    while not stop.wait(0.002):
+                        publisher.send(stream, str(sent[0]))
+                        sent[0] += 1
+            except Exception as error:
+                failures.append(error)
+
+        thread = threading.Thread(target=publish)
+        thread.start()
+        try:
+            for region in (us, eu, us, eu):
+                time.sleep(0.5)
+                command(region, f"mirror promote {stream}")
+            time.sleep(0.5)
+        finally:
+            stop.set()
+            thread.join()
+        assert not failures
+        assert [int(message.payload) for message in client.read(stream)] == list(range(sent[0]))
