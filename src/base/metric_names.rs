@@ -144,8 +144,8 @@ metric_table! {
     GATEWAY_OPEN_LINKS = "gateway_open_links", Gauge, "links", [],
         "Links to other clusters that are up. Alert if they are fewer than the wanted ones.";
     MIRROR_BEHIND_SECONDS = "gateway_mirror_behind_seconds", Gauge, "seconds", ["stream"],
-        "For each mirror whose shards this node follows: how far it is behind its origin, or for how long that has not been heard. To be \
-         alerted on.";
+        "For each mirror whose shards this node follows: how far it is behind its origin, or for how long that has not been heard. Infinite \
+         for a stream that was taken over, or has a source that cannot be read. To be alerted on.";
     SOURCE_MISSING_MESSAGES = "gateway_source_missing_messages", Gauge, "messages", ["stream"],
         "For each stream whose sources this node gathers: messages of the sources that were not looked at yet.";
     GATEWAY_FORWARDED_REQUESTS_TOTAL = "gateway_forwarded_requests_total", Counter, "requests", [],

@@ -176,7 +176,8 @@ fn hint(e: &ClientError) -> Option<String> {
              stream create NAME` makes a new one"
         }
         "NAME_TAKEN" => {
-            "remove that one, then `mainstem stream undelete NAME --id STREAM_ID`; `mainstem stream ls --removed` shows the ids"
+            "`mainstem stream info NAME` shows that one. A mirror has its origin's name, and a stream that comes back (`stream \
+             undelete NAME --id STREAM_ID`) its former one, so neither can be beside it"
         }
         "STREAM_REMOVED" => {
             "until its grace period ends `mainstem stream undelete NAME` brings it back, unless another stream has its name"
@@ -236,9 +237,10 @@ fn hint(e: &ClientError) -> Option<String> {
             RetryClass::CannotWork => return None,
         },
     };
-    Some(match &e.leader {
-        Some(leader) => format!("{advice}; the node to ask is {leader}"),
-        None => advice.to_owned(),
+    Some(match (e.cluster(), &e.leader) {
+        (Some(cluster), _) => format!("with `--cluster {cluster}` the command goes there"),
+        (None, Some(leader)) => format!("{advice}; the node to ask is {leader}"),
+        (None, None) => advice.to_owned(),
     })
 }
 

@@ -89,6 +89,17 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     }
     let caller = request.headers().get(PASSED_ON_HEADER);
     let caller = caller.map(|caller| String::from_utf8_lossy(caller.as_bytes()).into_owned());
+    let refusal = {
+        let (gateway, caller) = (gateway.clone(), caller.clone());
+        // A pause ends, and clients wait for that as for a link that is down.
+        move |why: String| {
+            let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
+            match gateway.cluster().remotes.iter().any(is_paused) {
+                true => Refusal::new(reason::CLUSTER_UNREACHABLE, why),
+                false => Refusal::new(reason::REMOTE_DENIED, why),
+            }
+        }
+    };
     let admitted = match caller {
         None => Err("this port is for other clusters; clients use the one of `--listen`".to_owned()),
         Some(caller) => named
@@ -97,7 +108,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     };
     let guest = match admitted {
         Ok(guest) => guest,
-        Err(why) => return Refusal::new(reason::REMOTE_DENIED, why).into_status().into_http(),
+        Err(why) => return refusal(why).into_status().into_http(),
     };
     if let Some(caller) = request.headers().get(PASSED_ON_HEADER) {
         let caller = Caller(String::from_utf8_lossy(caller.as_bytes()).into_owned());
@@ -107,8 +118,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     request.headers_mut().remove(CLUSTER_HEADER);
     let end = async move {
         guest.cancelled().await;
-        let message = "the other cluster has paused or removed the link, or allows less by now";
-        Refusal::new(reason::REMOTE_DENIED, message)
+        refusal("the other cluster has paused or removed the link, or allows less by now".to_owned())
     };
     next.run(request).await.map(|body| ResponseBody::until(end, (), body))
 }

@@ -138,6 +138,11 @@ impl Link {
             && (&known.addresses, &known.rights, known.paused) == (&remote.addresses, &remote.rights, remote.paused)
     }
 
+    /// Whether the first attempt to connect has ended.
+    pub(super) fn was_tried(&self) -> bool {
+        self.state.lock().since_us != 0
+    }
+
     /// Ends the pause between two attempts.
     pub(super) fn try_again(&self) {
         if self.state.lock().up.is_none() {
@@ -377,7 +382,7 @@ impl Link {
                 .await
                 .map_err(|_| down(format!("no connection within {ANSWER:?}")))?
                 .map_err(|error| match is_of_handshake(&error) {
-                    true => Trouble::Refused(format!("{address}: {}", error_chain(&error))),
+                    true => Trouble::Refused(format!("{address}: {}", with_advice(error_chain(&error)))),
                     false => down(error_chain(&error)),
                 })
         };
@@ -485,6 +490,15 @@ fn is_of_handshake(error: &(dyn Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     failures.any(|failure| failure.kind() == io::ErrorKind::InvalidData)
+}
+
+fn with_advice(reason: String) -> String {
+    match reason.contains("speaks no TLS") {
+        true => {
+            format!("{reason}: is that its `gateway.listen`, and not the port for clients? Has it a `gateway.cert`?")
+        }
+        false => reason,
+    }
 }
 
 fn endpoint(address: &str) -> Result<Endpoint, String> {

@@ -28,6 +28,7 @@ mod mirror;
 mod names;
 mod pass;
 mod retry;
+mod returning;
 mod source;
 mod takeover;
 mod under_way;
@@ -91,6 +92,7 @@ pub struct Gateway {
     /// Streams that this cluster has asked for, with the mark of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
     names: KnownNames,
+    heard_at_start: returning::HeardAtStart,
 }
 
 impl Gateway {
@@ -118,6 +120,7 @@ impl Gateway {
             gathering: Gathering::default(),
             granting: Mutex::default(),
             names: KnownNames::default(),
+            heard_at_start: RwLock::default(),
         })
     }
 
@@ -238,6 +241,10 @@ impl Links for Gateway {
 
     fn gathered(&self) -> Vec<v1::GatheredSource> {
         self.gathered_here()
+    }
+
+    fn taken_over_by(&self, stream: &crate::control::view::StreamView) -> Option<String> {
+        self.heard_writer(stream)
     }
 
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {

@@ -144,8 +144,19 @@ impl Gateway {
         let _ = tokio::time::timeout(HEARD, all).await;
     }
 
+    /// Which of the two may not stop a writer here: the cluster that tells of a take-over, or the one that writes now. A
+    /// linked cluster without the right does not get it through a third one.
+    pub(super) fn without_right<'a>(&self, teller: &'a str, writer: &'a str) -> Option<&'a str> {
+        let lacks_right =
+            |remote: &v1::Remote| remote.name == writer && !remote.rights.contains(&RemoteRight::TakeOver.into());
+        match self.allows(teller, RemoteRight::TakeOver) {
+            true => self.cluster().remotes.iter().any(lacks_right).then_some(writer),
+            false => Some(teller),
+        }
+    }
+
     /// Acts on what another cluster tells of its copy.
-    async fn heard(&self, cluster: &str, theirs: &pb::CopyState) {
+    pub(super) async fn heard(&self, cluster: &str, theirs: &pb::CopyState) {
         let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
         let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
             return;
@@ -166,20 +177,7 @@ impl Gateway {
         let may_follow = |writer: &str| can_move && allowed(writer);
         if let Some(next) = takeover::hear(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
-            // A linked cluster without the right does not get it through a third one that tells of it.
-            let lacks_right = |remote: &v1::Remote| {
-                remote.name == next.cluster && !remote.rights.contains(&RemoteRight::TakeOver.into())
-            };
-            let without_right = match allowed(cluster) {
-                true => self
-                    .cluster()
-                    .remotes
-                    .iter()
-                    .any(lacks_right)
-                    .then_some(next.cluster.as_str()),
-                false => Some(cluster),
-            };
-            if stops && let Some(cluster) = without_right {
+            if stops && let Some(cluster) = self.without_right(cluster, &next.cluster) {
                 tracing::warn!(
                     cluster,
                     stream = %stream.spec.name,

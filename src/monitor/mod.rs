@@ -201,7 +201,9 @@ impl Monitor {
         let copies = self.source().map(|source| source.copies()).unwrap_or_default();
         let mut noted = self.inner.copies.lock();
         for copy in noted.iter().chain(&copies) {
-            let is_now = copies.iter().any(|now| now.stream == copy.stream);
+            let is_now = copies
+                .iter()
+                .any(|now| now.stream == copy.stream && now.behind.is_some() == copy.behind.is_some());
             let stream = copy.stream.clone();
             if let Some(behind) = copy.behind {
                 metrics::gauge!(names::MIRROR_BEHIND_SECONDS, "stream" => stream).set(if is_now {

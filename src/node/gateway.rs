@@ -22,11 +22,12 @@ use crate::base::net::BoundedListener;
 use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
 use crate::control::operations::Links as _;
-use crate::control::view::View;
+use crate::control::view::{StreamView, View};
 use crate::gateway::{CLUSTER_URI, Dial, Gateway, Greeter, admit, pass_on};
 use crate::model::StreamId;
 use crate::monitor::{CopyReport, LinkReport};
 use crate::raft::transport::PeerStream;
+use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
 
@@ -147,6 +148,15 @@ pub async fn renew(
 
 /// Adds the links that the configuration names to the catalog, as soon as that can be done.
 pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
+    let known = control.view().cluster().unwrap_or_default();
+    for link in &known.remotes {
+        if known.configured_remotes.contains(&link.name) && remotes.iter().all(|remote| remote.name != link.name) {
+            let name = &link.name;
+            tracing::warn!(
+                "gateway.remotes no longer names {name:?}, whose link stays: `mainstem gateway rm {name}` removes it"
+            );
+        }
+    }
     for remote in remotes {
         let mut pause = LINK_AGAIN_MIN;
         let cluster = loop {
@@ -196,8 +206,17 @@ pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
     }
     let mut missing: BTreeMap<String, u64> = BTreeMap::new();
     for source in gateway.gathered() {
+        if !source.problem.is_empty() {
+            behind.insert(source.name.clone(), f64::INFINITY);
+        }
         *missing.entry(source.name).or_default() += source.missing.unwrap_or_default();
     }
+    let is_taken_over = |stream: &Arc<StreamView>| {
+        let role = stream.copy.as_ref().map(|copy| copy.role());
+        stream.state == v1::StreamState::Active && role == Some(CopyRole::Fenced)
+    };
+    let taken_over = view.copies().into_iter().filter(is_taken_over);
+    behind.extend(taken_over.map(|stream| (stream.spec.name.clone(), f64::INFINITY)));
     let mirrors = behind.into_iter().map(|(stream, behind)| CopyReport {
         stream,
         behind: Some(behind),

@@ -171,6 +171,8 @@ impl Running {
 
     async fn start_on(store: Arc<Store>, context: &Context) -> Result<Self, String> {
         let config = &context.config;
+        // First: a wrong file must not wait for the cluster to be found.
+        let certificates = gateway::certificates(&config.gateway)?;
         let view = Arc::new(View::default());
         let mut facts = facts(context, &store.identity());
         let cluster = match &context.peer_listener {
@@ -284,7 +286,6 @@ impl Running {
             "unused consumers",
             service.clone().remove_unused_consumers(work.token()),
         );
-        let certificates = gateway::certificates(&config.gateway)?;
         let gateway = Gateway::new(
             (control.clone(), service.broker.clone()),
             context.clock.clone(),
@@ -327,6 +328,8 @@ impl Running {
                 link.await;
             });
         }
+        gateway.ask_at_start().await;
+        work.spawn("take-overs", gateway.clone().commit_heard(work.token()));
         Ok(Self {
             store,
             groups,

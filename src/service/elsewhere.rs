@@ -21,19 +21,15 @@ fn is_on_its_way(stream: &StreamView) -> bool {
     })
 }
 
-/// Refuses to change the messages of a stream that this cluster does not write.
-pub(super) fn check_writes(stream: &StreamView) -> Result<(), Refusal> {
-    let Some(copy) = stream.written_elsewhere() else {
-        return Ok(());
-    };
-    let (name, cluster) = (&stream.spec.name, &copy.cluster);
+/// The refusal of a copy in this role, which names this cluster.
+fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), Refusal> {
     let there = |message: String| {
         Err(Refusal {
-            cluster: Some(cluster.as_str().into()).filter(|_| !cluster.is_empty()),
+            cluster: Some(cluster.into()).filter(|_| !cluster.is_empty()),
             ..Refusal::new(reason::STREAM_IS_MIRROR, message)
         })
     };
-    match copy.role() {
+    match role {
         CopyRole::Writer => Ok(()),
         CopyRole::Mirror => there(format!(
             "stream {name:?} is a mirror here; cluster {cluster:?} writes it"
@@ -49,6 +45,18 @@ pub(super) fn check_writes(stream: &StreamView) -> Result<(), Refusal> {
 }
 
 impl Service {
+    /// Refuses to change the messages of a stream that this cluster does not write.
+    pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), Refusal> {
+        let name = &stream.spec.name;
+        if let Some(copy) = stream.written_elsewhere() {
+            return check_role(name, copy.role(), &copy.cluster);
+        }
+        match self.operations.taken_over_by(stream) {
+            Some(cluster) => check_role(name, CopyRole::Fenced, &cluster),
+            None => Ok(()),
+        }
+    }
+
     /// The stream as it is now. If it is being handed over, that is waited for, for a moment: a producer that was sent away
     /// before it would have to find out by itself when it is over.
     pub(super) async fn decided(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {

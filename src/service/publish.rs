@@ -8,7 +8,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::elsewhere::check_writes;
 use super::{Input, Placed, Refusal, Service, SessionKind, publish_session};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
@@ -121,7 +120,7 @@ impl Service {
         } else {
             self.stream(&request.namespace, &request.stream).await?
         };
-        check_writes(&stream)?;
+        self.check_writes(&stream)?;
         let until = check_repetition(&stream, request)?;
         let parts = split(&stream, &request.messages)?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {

@@ -15,7 +15,6 @@ use self::open::open;
 use super::acks::{of_duplicates, of_stored};
 use super::begun::{Begun, uses_up};
 use super::claims::Claim;
-use super::elsewhere::check_writes;
 use super::publish::has_new_expectations;
 use super::{IS_OF_VIEW, Input, Refusal, Service};
 use crate::base::RetryClass;
@@ -228,7 +227,7 @@ impl Session {
     ) -> Result<(), Refusal> {
         self.catch_up().await?;
         if let Some(stream) = self.service.broker.view().stream_by_id(self.stream.id) {
-            check_writes(&stream)?;
+            self.service.check_writes(&stream)?;
         }
         let Some(batch) = self.take(batch, replies, false)? else {
             return Ok(());

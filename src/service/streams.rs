@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 use prost::{Message, length_delimiter_len};
 
-use super::elsewhere::check_writes;
 use super::outgoing::ANSWER_BYTES;
 use super::{Refusal, Service};
 use crate::base::reason;
@@ -40,7 +39,7 @@ impl Service {
                 return Err(Refusal::new(reason::STREAM_NOT_FOUND, message));
             }
             meant = id;
-            check_writes(&stream)?;
+            self.check_writes(&stream)?;
             let shards = broker.shards_of(&stream, &request.shards)?;
             let barriers = shards
                 .iter()

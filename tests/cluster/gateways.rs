@@ -195,15 +195,15 @@ async fn each_cluster_decides_what_others_may_do_there() {
     })
     .await;
 
-    // What is open ends, and cannot be opened again.
+    // What is open waits for the end of a pause, and nothing new is opened.
     let mut following = far.reader("orders").from(Start::New).open().await.unwrap();
     us.says("gateway pause eu");
-    let ended = tokio::time::timeout(Duration::from_secs(10), following.next()).await;
-    let ended = ended.expect("it ends soon").unwrap_err();
-    assert!(
-        ["REMOTE_DENIED", "CLUSTER_UNREACHABLE"].contains(&ended.reason.as_str()),
-        "{ended}"
-    );
+    us.says("pub orders during-the-pause");
+    let waits = tokio::time::timeout(Duration::from_secs(1), following.next()).await;
+    assert!(waits.is_err(), "{waits:?}");
+    us.says("gateway resume eu");
+    assert_eq!(following.next().await.unwrap().unwrap().payload, "during-the-pause");
+    us.says("gateway pause eu");
     let said = eu.says("sub orders --from last-1 --cluster us");
     assert!(said.contains("paused"), "{said}");
     us.says("gateway rm eu");

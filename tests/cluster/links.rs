@@ -163,3 +163,32 @@ async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up
     let said = us.says("mirror promote orders --force --yes");
     assert!(said.contains("eu is not asked. When it was last heard"), "{said}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_region_that_starts_again_takes_nothing_that_it_would_have_to_set_aside() {
+    let ((mut eu, _line), (us, line)) = (Region::behind_proxy("eu").await, Region::behind_proxy("us").await);
+    link(&eu, &us, "read,publish,mirror,take-over").await;
+    eu.client().create_stream(spec("orders")).await.unwrap();
+    us.says("mirror create orders --from eu");
+    eu.node.kill9().await;
+    assert!(
+        us.says("mirror promote orders --force --yes")
+            .contains("is written here")
+    );
+    line.set(Link {
+        delay: Duration::from_millis(50),
+        ..Link::default()
+    });
+    eu.node.restart().await;
+    let message = mainstem::wire::v1::Message {
+        subject: "orders".into(),
+        ..Default::default()
+    };
+    let refused = eu.node.api().await.publish("orders", vec![message]).await.unwrap_err();
+    assert_eq!(refused.reason, "STREAM_IS_MIRROR");
+    until("the monitor shows it", async || {
+        let metrics = eu.node.monitor("/metrics").await;
+        metrics.contains("mainstem_gateway_mirror_behind_seconds{stream=\"orders\"} inf")
+    })
+    .await;
+}

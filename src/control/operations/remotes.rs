@@ -24,6 +24,9 @@ pub trait Links: Send + Sync + 'static {
     /// The sources that this node gathers.
     fn gathered(&self) -> Vec<v1::GatheredSource>;
 
+    /// The cluster that has taken a stream over, if this node has heard of that and the catalog has not.
+    fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
+
     /// The linked clusters that have a stream of this name.
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String>;
 
@@ -125,6 +128,11 @@ impl Operations {
             .links
             .get()
             .ok_or_else(|| "this node is starting".to_owned())
+    }
+
+    /// See [`Links::taken_over_by`].
+    pub fn taken_over_by(&self, stream: &StreamView) -> Option<String> {
+        self.reporter.links.get()?.taken_over_by(stream)
     }
 
     /// The linked clusters that have a stream of this name.

@@ -156,8 +156,8 @@ pub enum MetaRefusal {
     /// A field that is fixed when a stream is created.
     #[error("stream {name:?} cannot change {fields}: fixed when a stream is created")]
     Fixed { name: String, fields: String },
-    /// Another stream has taken the name of the one to be restored.
-    #[error("another stream is called {name:?} now")]
+    /// Another stream has the name of the one to be restored, mirrored or set aside.
+    #[error("another stream of this cluster is called {name:?}")]
     NameTaken { name: String },
     /// Its grace period has ended.
     #[error("stream {name:?} cannot come back: its grace period has ended")]

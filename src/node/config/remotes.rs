@@ -9,35 +9,56 @@ use crate::wire::v1::{Remote, RemoteRight};
 #[derive(Debug, Clone, PartialEq)]
 pub struct Remotes(pub Vec<Remote>);
 
-fn remote(text: &str) -> Option<Remote> {
+fn remote(text: &str) -> Result<Remote, String> {
     let mut words = text.split_whitespace().peekable();
     let mut remote = Remote {
-        name: words.next()?.to_owned(),
+        name: words.next().unwrap_or_default().to_owned(),
         ..Remote::default()
     };
     if let Some(addresses) = words.next_if(|word| !word.contains('=')) {
-        remote.addresses = Addresses::parse(addresses)?.0;
+        let parsed = Addresses::parse(addresses);
+        remote.addresses = parsed.ok_or_else(|| format!("{addresses:?} is not HOST:PORT"))?.0;
     }
-    if let Some(allow) = words.next() {
-        let right = |word| RemoteRight::of_word(word).map(i32::from);
-        remote.rights = allow
-            .strip_prefix("allow=")?
-            .split(',')
-            .map(right)
-            .collect::<Option<_>>()?;
+    if let Some(rights) = words.next_if(|word| word.starts_with("allow=")) {
+        for word in rights.trim_start_matches("allow=").split(',') {
+            let right = RemoteRight::of_word(word).ok_or_else(|| match word {
+                "" => "no space may follow a comma".to_owned(),
+                word => format!("there is no right {word:?}"),
+            })?;
+            remote.rights.push(right.into());
+        }
     }
-    normalise_remote(&mut remote, "").ok()?;
-    words.next().is_none().then_some(remote)
+    normalise_remote(&mut remote, "")?;
+    match words.next() {
+        Some(word) => Err(format!("{word:?} is out of place")),
+        None => Ok(remote),
+    }
+}
+
+fn remotes(text: &str) -> Result<Remotes, String> {
+    let mut all: Vec<Remote> = Vec::new();
+    for entry in text.split(';').filter(|entry| !entry.trim().is_empty()) {
+        let one = remote(entry)?;
+        if all.iter().any(|other| other.name == one.name) {
+            return Err(format!("{:?} is named twice", one.name));
+        }
+        all.push(one);
+    }
+    match all.len() <= REMOTES_MAX {
+        true => Ok(Remotes(all)),
+        false => Err(format!("at most {REMOTES_MAX} clusters can be linked")),
+    }
 }
 
 impl Human for Remotes {
     const KIND: Kind = Kind::Remotes;
 
     fn parse(text: &str) -> Option<Self> {
-        let entries = text.split(';').filter(|entry| !entry.trim().is_empty());
-        let all: Vec<Remote> = entries.map(remote).collect::<Option<_>>()?;
-        let is_first = |(at, one): (usize, &Remote)| all[..at].iter().all(|other| other.name != one.name);
-        (all.len() <= REMOTES_MAX && all.iter().enumerate().all(is_first)).then_some(Self(all))
+        remotes(text).ok()
+    }
+
+    fn read(text: &str, _range: Option<(&str, &str)>) -> Result<Self, String> {
+        remotes(text).map_err(|why| format!("{why}; allowed: {}", Self::KIND.allowed()))
     }
 
     fn show(&self) -> Option<String> {
@@ -66,15 +87,20 @@ mod tests {
         let remotes = Remotes::parse(&format!("\n {text};\n")).expect("links");
         assert_eq!(remotes.show().as_deref(), Some(text));
         assert_eq!(remotes.0[0].addresses.len(), 2);
-        for bad in [
-            "us us1",
-            "us us1:1 allow=all",
-            "us allow=read us1:1",
-            "us; us",
-            "us=us1:7414",
-            "us a:1 b:1",
+        for (bad, why) in [
+            ("us us1", "\"us1\" is not HOST:PORT"),
+            ("us us1:1 allow=all", "no right \"all\""),
+            ("us allow=read, mirror", "no space"),
+            ("us allow=read us1:1", "\"us1:1\" is out of place"),
+            ("us; us", "twice"),
+            ("us=us1:7414", "name"),
+            ("us a:1 b:1", "\"b:1\" is out of place"),
         ] {
-            assert_eq!(Remotes::parse(bad), None, "{bad}");
+            let said = Remotes::read(bad, None).expect_err(bad);
+            assert!(
+                said.split("; allowed").next().is_some_and(|cause| cause.contains(why)),
+                "{said}"
+            );
         }
     }
 }

@@ -222,7 +222,7 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
             String::new(),
         ),
         (
-            format!("mainstem -s ${at_there} pub orders hello"),
+            format!("mainstem -s ${at_there} pub orders hello --cluster {here}"),
             format!("a node of {there} passes it on"),
         ),
         (

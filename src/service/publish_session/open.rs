@@ -9,7 +9,6 @@ use crate::base::reason;
 use crate::broker::UsedSequences;
 use crate::model::limits::BATCH_BYTES_MAX;
 use crate::service::begun::Begun;
-use crate::service::elsewhere::check_writes;
 use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
 use crate::wire::v1;
 
@@ -55,7 +54,7 @@ pub(super) async fn open(
         let stream = service
             .decided(&service.stream(&open.namespace, &open.stream).await?)
             .await;
-        if let Err(refusal) = check_writes(&stream) {
+        if let Err(refusal) = service.check_writes(&stream) {
             service.look_again(refusal, &mut looks).await?;
             continue;
         }
