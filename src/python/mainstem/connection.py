@@ -465,7 +465,9 @@ class Connection(Live):
             return (("mainstem-cluster", self.config.cluster),)
         return (("mainstem-cluster-id", self._cluster_id),) if self._cluster_id and not address.given else ()
 
-    async def _unary(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False) -> A:
+    async def _unary(
+        self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False
+    ) -> A:
         """`here`: for the server itself, also if the client's calls are for a linked cluster."""
         if not here:
             await self._check_forwarding(address)
