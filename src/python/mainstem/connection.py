@@ -343,9 +343,19 @@ class Connection(Live):
         if not cluster or path not in _FOLLOW or self._is_led or self._closed:
             return None
         if cluster not in self._linked:
-            config = replace(self.config, servers=tuple(self.servers), cluster=cluster, learn=False)
+            # Repetitions begin here again: the stream may move meanwhile.
+            config = replace(self.config, cluster=cluster, learn=False, retry_for=0.0)
             self._linked[cluster] = Connection(config, is_led=True)
-        return self._linked[cluster]
+        linked = self._linked[cluster]
+        # It calls the same nodes as this connection.
+        linked._cluster_id = self._cluster_id
+        known = {address.name: address for address in linked._addresses}
+        for address in self._addresses:
+            if address.name not in known:
+                known[address.name] = Address(address.name, given=address.given)
+                linked._addresses.append(known[address.name])
+            known[address.name].wanted = address.wanted
+        return linked
 
     def _find(self, name: str) -> Address | None:
         for address in self._addresses:
@@ -531,11 +541,15 @@ class Connection(Live):
                 # Publishes are many: nobody is asked any more once the version was seen in force.
                 if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
                     await self._needs_version_2(address, newer)
-                answer = await attempt(address, method, request, self.config.timeout + wait)
+                try:
+                    answer = await attempt(address, method, request, self.config.timeout + wait)
+                except MainstemError as error:
+                    linked = self._toward(error, method.path)
+                    if not linked:
+                        raise
+                    there = linked.call(method, request, repeat=repeat, stream=stream, again=again, newer=newer)
+                    answer = await _followed(there)
             except MainstemError as error:
-                if not may_have and (linked := self._toward(error, method.path)):
-                    answer = await linked.call(method, request, repeat=repeat, stream=stream, again=again, newer=newer)
-                    return _without_leader(answer)
                 self.move_on(address, error)
                 if not may_repeat(error, repeat):
                     raise _after(error, repeat, may_have) from None
@@ -669,8 +683,18 @@ def _after(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemErro
     return error.copy(retry=Retry.MAY_HAVE_HAPPENED) if may_have and denies else error
 
 
-def _without_leader(answer: A) -> A:
-    """A leader in a linked cluster is not a node to call."""
+async def _followed(call: Coroutine[Any, Any, A]) -> A:
+    """A call to the linked cluster that an error has named."""
+    try:
+        answer = await call
+    except MainstemError as error:
+        if error.reason != "STREAM_IS_MIRROR":
+            raise
+        # It has moved on already.
+        moved = error.copy(retry=Retry.DID_NOT_HAPPEN if error.retry is Retry.CANNOT_WORK else None)
+        moved.code = StatusCode.UNAVAILABLE
+        raise moved from None
+    # A leader there is not a node to call.
     untyped: Any = answer
     untyped.ClearField("leader")
     return answer
@@ -686,6 +710,7 @@ class Session(Generic[Q, A]):
 
     def __init__(self, connection: Connection, address: Address, call: grpc.aio.StreamStreamCall[Q, A]) -> None:
         self.address = address
+        self.cluster = connection.config.cluster
         self._connection = connection
         self._call = call
         self._reading: asyncio.Future[Any] | None = None

@@ -54,6 +54,8 @@ class Lane:
         self.unanswered = 0
         self.blocked = False
         """Something was refused: nothing is sent before everything is answered."""
+        self.has_moved = False
+        """The session is in another cluster than the last one."""
         self.resume_at = 0.0
         self.strikes = 0
         self.progress_at = 0.0
@@ -91,8 +93,10 @@ def resume(lane: Lane, applied: int) -> None:
     before = lane.flight[0].number - 1 if lane.flight else lane.last_number
     if applied > lane.last_number:
         raise MainstemError("another publisher uses the same producer id and epoch", reason="PRODUCER_IN_USE")
+    # A cluster that was promoted by force may lack the last batches. If it knows this producer, it has none after them.
+    lacks_the_rest, lane.has_moved = lane.has_moved and applied > 0, False
     if applied < before:
-        if any(batch.may_be_stored for batch in lane.flight):
+        if not lacks_the_rest and any(batch.may_be_stored for batch in lane.flight):
             raise forgotten()
         lane.unnumber()
         lane.last_number = lane.settled_number = applied

@@ -103,6 +103,7 @@ class Publisher(Live):
         self.before_end: Callable[[], Awaitable[None]] | None = None
         """Waits until everything that the program has sent is here."""
         self._has_sent = False
+        self._cluster = connection.config.cluster
         connection.lasting.add(self)
 
     # ---- for the caller
@@ -327,6 +328,9 @@ class Publisher(Live):
             )
 
         session, answer = await self._connection.open(rpc.PUBLISH_SESSION, first, self.stream, retry_for)
+        for lane in self._lanes:
+            lane.has_moved = lane.has_moved or session.cluster != self._cluster
+        self._cluster = session.cluster
         try:
             self._opened(answer.opened, again)
         except MainstemError:

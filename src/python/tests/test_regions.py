@@ -17,8 +17,8 @@ from .conftest import Server, program
 Regions = tuple[Server, Server]
 
 
-def command(server: Server, line: str) -> None:
-    subprocess.run([program(), "-s", server.address, *line.split()], check=True, capture_output=True)
+def command(server: Server, line: str) -> str:
+    return subprocess.check_output([program(), "-s", server.address, *line.split()], text=True)
 
 
 @pytest.fixture(scope="module")
@@ -96,3 +96,47 @@ def test_a_publisher_follows_its_stream_there_and_back(regions: Regions, stream:
             thread.join()
         assert not failures
         assert [int(message.payload) for message in client.read(stream)] == list(range(sent[0]))
+
+
+def test_a_publisher_goes_on_in_a_region_that_lacks_its_last_messages(regions: Regions, stream: str) -> None:
+    eu, us = regions
+    with Client(eu.address) as client, Client(us.address) as other:
+        client.create_stream(stream)
+        command(us, f"mirror create {stream} --from eu")
+        with client.publisher(stream) as publisher:
+            publisher.publish(stream, "mirrored")
+            next(other.read(stream, follow=True))
+            command(us, "gateway pause eu")
+            publisher.publish(stream, "only in eu")
+            command(us, f"mirror promote {stream} --force --yes")
+            command(us, "gateway resume eu")
+            end = time.monotonic() + 60
+            while "taken over" not in command(eu, "mirror ls"):
+                assert time.monotonic() < end
+                time.sleep(0.2)
+            publisher.publish(stream, "in us")
+        assert [message.payload for message in other.read(stream)] == [b"mirrored", b"in us"]
+
+
+def test_single_publishes_go_on_through_promotions(regions: Regions, stream: str) -> None:
+    eu, us = regions
+
+    def promote() -> None:
+        for region in (us, eu, us):
+            time.sleep(0.3)
+            command(region, f"mirror promote {stream}")
+
+    with Client(eu.address) as there, Client(us.address) as client:
+        there.create_stream(stream)
+        command(us, f"mirror create {stream} --from eu")
+        thread = threading.Thread(target=promote)
+        thread.start()
+        sent = 0
+        try:
+            while thread.is_alive():
+                client.publish(stream, str(sent), id=str(sent))
+                sent += 1
+        finally:
+            thread.join()
+        assert "written here" in command(us, "mirror ls").split(stream)[1].splitlines()[0]
+        assert [int(message.payload) for message in client.read(stream)] == list(range(sent))
