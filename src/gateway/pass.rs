@@ -58,6 +58,7 @@ impl Gateway {
         })?;
         let mut channel = link.channel().map_err(unreachable)?;
         metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
+        let is_session = request.uri().path().ends_with("Session");
         let headers = request.headers_mut();
         headers.remove(CLUSTER_HEADER);
         // The client learned this id from this cluster: the other one would reject it.
@@ -84,12 +85,20 @@ impl Gateway {
         })?;
         let (name, ended, mut draining) = (cluster.to_owned(), link.ended.clone(), self.draining.clone());
         let end = async move {
-            tokio::select! {
+            let refusal = tokio::select! {
                 () = ended.cancelled() => {
                     let message = format!("the link to cluster {name:?} was paused, changed or removed");
                     Refusal::new(reason::CLUSTER_UNREACHABLE, message)
                 }
                 () = drained(&mut draining) => Refusal::stopping(),
+            };
+            // A session's client knows what is unanswered. A single call whose answer has begun was carried out.
+            match is_session {
+                true => refusal,
+                false => Refusal::new(
+                    reason::OUTCOME_UNKNOWN,
+                    format!("the answer broke off: {}", refusal.message),
+                ),
             }
         };
         Ok(answer.map(|body| ResponseBody::until(end, (room, ends_request), body)))
