@@ -228,7 +228,7 @@ pub enum ReadError {
     Stream(#[from] StreamError),
     #[error("{0}")]
     BadRequest(String),
-    #[error("the cursor cannot be used: {0}; start over without it")]
+    #[error("the cursor cannot be used, so open a new reader without it: {0}")]
     BadCursor(String),
     #[error("sequence {sequence} is not there: the shard retains {floor} up to {}", tail.get() - 1)]
     NotRetained {

@@ -190,7 +190,7 @@ async fn check_epochs(
         if !epochs.continues(*next, mark) {
             return Err(ReadError::BadCursor(format!(
                 "it stands at {next} of shard {index}, behind messages that this copy of stream {:?} does not have: another cluster \
-                 has taken it over before. Read from a time instead",
+                 has taken it over before. Start from a time before the promotion",
                 stream.spec.name
             ))
             .into());

@@ -23,7 +23,7 @@ impl ShardReader {
         if !epochs.continues(self.next, mark) {
             return Err(ReadError::BadCursor(format!(
                 "it stands at {}, behind messages that this copy of the stream does not have: another cluster has gone on from before \
-                 them. Read from a time instead",
+                 them. Start from a time before the promotion",
                 self.next
             )));
         }
