@@ -1,6 +1,7 @@
 //! Checks calls from other clusters: each cluster may do here only what the operator of this one has allowed.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
@@ -110,6 +111,10 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         Ok(guest) => guest,
         Err(why) => return refusal(why).into_status().into_http(),
     };
+    if needed(request.uri().path()) == RemoteRight::Publish && !gateway.has_asked.load(Ordering::Acquire) {
+        let why = "this node has just started, and asks whether its streams were taken over";
+        return Refusal::new(reason::NOT_READY, why).into_status().into_http();
+    }
     if let Some(caller) = request.headers().get(PASSED_ON_HEADER) {
         let caller = Caller(String::from_utf8_lossy(caller.as_bytes()).into_owned());
         request.extensions_mut().insert(caller);

@@ -138,11 +138,6 @@ impl Link {
             && (&known.addresses, &known.rights, known.paused) == (&remote.addresses, &remote.rights, remote.paused)
     }
 
-    /// Whether the first attempt to connect has ended.
-    pub(super) fn was_tried(&self) -> bool {
-        self.state.lock().since_us != 0
-    }
-
     /// Ends the pause between two attempts.
     pub(super) fn try_again(&self) {
         if self.state.lock().up.is_none() {

@@ -37,6 +37,7 @@ mod version;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -93,6 +94,8 @@ pub struct Gateway {
     granting: Mutex<HashMap<StreamId, u64>>,
     names: KnownNames,
     heard_at_start: returning::HeardAtStart,
+    /// [`ask_at_start`](Self::ask_at_start) has ended.
+    has_asked: AtomicBool,
 }
 
 impl Gateway {
@@ -121,6 +124,7 @@ impl Gateway {
             granting: Mutex::default(),
             names: KnownNames::default(),
             heard_at_start: RwLock::default(),
+            has_asked: AtomicBool::new(false),
         })
     }
 

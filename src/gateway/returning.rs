@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,7 +17,7 @@ use crate::model::StreamId;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 
-/// The most that a silent cluster delays the start.
+/// The most that a cluster that is not reached delays the start.
 const ASKING_MAX: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(10);
 const COMMIT_AGAIN: Duration = Duration::from_millis(250);
@@ -33,19 +34,20 @@ impl Gateway {
         let remotes = self.cluster().remotes;
         let asked = remotes.iter().filter(may_have).map(|remote| self.ask_one(&remote.name));
         let _ = tokio::time::timeout(ASKING_MAX, join_all(asked)).await;
+        self.has_asked.store(true, Ordering::Release);
     }
 
     async fn ask_one(&self, cluster: &str) {
-        let link = loop {
-            match self.link_to(cluster) {
-                Ok(link) if link.was_tried() => break link,
-                Ok(_) | Err(_) => tokio::time::sleep(LOOK).await,
+        let answer = loop {
+            if let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) {
+                let request = self.as_cluster(pb::CompareCopiesRequest::default());
+                match client.compare_copies(request).await {
+                    Ok(answer) => break answer,
+                    Err(status) if status.code() == tonic::Code::PermissionDenied => return,
+                    Err(_) => {}
+                }
             }
-        };
-        let Ok(mut client) = link.mirrors() else { return };
-        let request = self.as_cluster(pb::CompareCopiesRequest::default());
-        let Ok(answer) = client.compare_copies(request).await else {
-            return;
+            tokio::time::sleep(LOOK).await;
         };
         for theirs in answer.into_inner().copies {
             let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
@@ -62,8 +64,7 @@ impl Gateway {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
         let next = takeover::hear(&own, cluster, theirs, |_| false).filter(|_| writes)?;
-        let has_right = self.without_right(cluster, &next.cluster).is_none();
-        has_right.then_some(next.cluster)
+        self.allows(cluster, RemoteRight::TakeOver).then_some(next.cluster)
     }
 
     /// The cluster that has taken a stream over, while only this node knows of that.

@@ -144,17 +144,6 @@ impl Gateway {
         let _ = tokio::time::timeout(HEARD, all).await;
     }
 
-    /// Which of the two may not stop a writer here: the cluster that tells of a take-over, or the one that writes now. A
-    /// linked cluster without the right does not get it through a third one.
-    pub(super) fn without_right<'a>(&self, teller: &'a str, writer: &'a str) -> Option<&'a str> {
-        let lacks_right =
-            |remote: &v1::Remote| remote.name == writer && !remote.rights.contains(&RemoteRight::TakeOver.into());
-        match self.allows(teller, RemoteRight::TakeOver) {
-            true => self.cluster().remotes.iter().any(lacks_right).then_some(writer),
-            false => Some(teller),
-        }
-    }
-
     /// Acts on what another cluster tells of its copy.
     pub(super) async fn heard(&self, cluster: &str, theirs: &pb::CopyState) {
         let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
@@ -177,7 +166,8 @@ impl Gateway {
         let may_follow = |writer: &str| can_move && allowed(writer);
         if let Some(next) = takeover::hear(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
-            if stops && let Some(cluster) = self.without_right(cluster, &next.cluster) {
+            // Also if it tells of a third cluster: it may have handed the stream over to that one.
+            if stops && !allowed(cluster) {
                 tracing::warn!(
                     cluster,
                     stream = %stream.spec.name,

@@ -120,6 +120,10 @@ impl Service {
         } else {
             self.stream(&request.namespace, &request.stream).await?
         };
+        let stream = match stream.copy {
+            Some(_) => self.decided(&stream).await,
+            None => stream,
+        };
         self.check_writes(&stream)?;
         let until = check_repetition(&stream, request)?;
         let parts = split(&stream, &request.messages)?;

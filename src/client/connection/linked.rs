@@ -67,6 +67,11 @@ impl Connection {
             return Err(error);
         };
         let answer = other.call_here(stream, repeat, &mut f).await;
+        let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
+        if answer.as_ref().is_err_and(has_moved) {
+            // It was handed over meanwhile, most likely to this cluster.
+            return self.call_here(stream, repeat, &mut f).await;
+        }
         if let Some(stream) = stream.filter(|_| answer.is_ok()) {
             let mut elsewhere = self.elsewhere.lock();
             if elsewhere.len() >= LEADERS_MAX {
