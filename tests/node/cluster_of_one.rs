@@ -76,8 +76,13 @@ async fn a_report_tells_every_shard() {
         assert_eq!(group.replicas.len(), 1);
         let replica = &group.replicas[0];
         assert!(replica.leader && replica.voter && replica.state() == ReplicaState::Current);
-        assert_eq!(replica.lag_entries, Some(0));
     }
+    // A leader lacks an entry until it has synced it, and its figures follow a moment later.
+    crate::harness::until("no replica lacks an entry", async || {
+        let groups = client.cluster_report(None, Vec::new()).await.unwrap().groups;
+        !groups.is_empty() && groups.iter().all(|group| group.replicas[0].lag_entries == Some(0))
+    })
+    .await;
 
     // One stream, and some of its shards.
     let report = client.cluster_report(Some("ORDERS"), vec![1]).await.unwrap();
