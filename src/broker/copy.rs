@@ -183,8 +183,8 @@ impl Broker {
         shared.target().is_none().then_some((group, shared))
     }
 
-    /// Stores what another cluster's copy has, in a shard that is led here.
-    pub async fn store_copy(&self, group: &Group, mirror: pb::Mirror) -> Result<MirrorOutcome, ProposeError> {
+    /// Proposes what another cluster's copy has, for a shard that is led here.
+    pub async fn propose_copy(&self, group: &Group, mirror: pb::Mirror) -> Result<ProposedCopy, ProposeError> {
         while self.router().waits_for_disk(group.id) {
             tokio::time::sleep(super::route::DISK_LOOK).await;
         }
@@ -192,12 +192,22 @@ impl Broker {
             feature_level: self.view().feature_level(),
             op: Some(pb::group_command::Op::Mirror(mirror)),
         };
-        let (_, _, applied) = group.propose(command.encode_to_vec().into()).await?.wait().await?;
-        match applied {
+        let pending = group.propose(command.encode_to_vec().into()).await?;
+        Ok(ProposedCopy(group.id, pending))
+    }
+}
+
+/// A part of a copy on its way through the log.
+pub struct ProposedCopy(crate::model::GroupId, crate::raft::Pending);
+
+impl ProposedCopy {
+    /// Waits until it is applied.
+    pub async fn outcome(mut self) -> Result<MirrorOutcome, ProposeError> {
+        match self.1.wait().await?.2 {
             Applied::Command(GroupOutcome::Mirrored(outcome)) => Ok(outcome),
             // The shard has moved to another group, or is removed.
             Applied::Command(_) | Applied::Done => Err(ProposeError::NotLeader {
-                group: group.id,
+                group: self.0,
                 leader: None,
             }),
         }

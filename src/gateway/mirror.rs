@@ -2,17 +2,20 @@
 //! answers go through the shard's own log.
 
 mod frames;
+mod pipeline;
 mod store;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use self::frames::Frames;
+use self::pipeline::Pipeline;
 use super::Gateway;
 use crate::base::Tasks;
 use crate::broker::ShardAccess;
@@ -167,9 +170,17 @@ impl Gateway {
         let request = from_copy(origin.stream, origin.index, (tail, &epochs));
         let mut frames = Frames::new(self.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
+        let mut pipeline = Pipeline::new(self, (&group, &shared), origin);
         loop {
             let next = link.ended.run_until_cancelled(frames.next());
-            let frame = tokio::time::timeout(SILENCE, next).await;
+            let frame = if pipeline.is_empty() {
+                tokio::time::timeout(SILENCE, next).await
+            } else if let Some(frame) = next.now_or_never() {
+                Ok(frame)
+            } else {
+                pipeline.finish_oldest().await?;
+                continue;
+            };
             let frame = frame
                 .map_err(|_| format!("cluster {:?} has sent nothing for {SILENCE:?}", origin.cluster))?
                 .ok_or("the link was paused, changed or removed")?
@@ -193,7 +204,7 @@ impl Gateway {
                 progress.problem.clear();
             }
             let theirs = (frame.batches.is_empty() && frame.deleted.is_empty()).then_some((frame.tail, frame.messages));
-            self.store((&group, &shared), origin, frame).await?;
+            pipeline.store(frame).await?;
             let at = shared.positions();
             let lacks = theirs
                 .filter(|(tail, _)| *tail == at.tail.get())

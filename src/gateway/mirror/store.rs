@@ -89,7 +89,7 @@ impl Gateway {
                 revision: revision.get(),
                 ..mirror.clone()
             };
-            let stored = self.broker.store_copy(group, mirror).await;
+            let stored = async { self.broker.propose_copy(group, mirror).await?.outcome().await }.await;
             match stored.map_err(|error| error.to_string())? {
                 MirrorOutcome::Refused(MirrorRefusal::OtherSettings) if shared.positions().revision != revision => {}
                 outcome @ (MirrorOutcome::Stored { .. } | MirrorOutcome::Refused(_)) => return Ok(outcome),

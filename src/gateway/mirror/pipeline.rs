@@ -1,0 +1,95 @@
+//! Keeps several entries of a mirror in flight, as a publisher does: with one at a time it falls behind a busy origin. This is
+//! only for parts that add messages and change nothing else. The shard refuses an entry that does not follow the last
+//! one, so whatever goes wrong, the same parts can be stored again one by one.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{ENTRY_BYTES, Origin};
+use crate::broker::copy::ProposedCopy;
+use crate::broker::instructions::of_accepted;
+use crate::gateway::Gateway;
+use crate::machine::MirrorOutcome;
+use crate::raft::{Group, ShardHandle};
+use crate::wire::internal as pb;
+
+const IN_FLIGHT_MAX: usize = 8;
+
+/// The entries of one shard that are proposed and not yet applied.
+pub(super) struct Pipeline<'a> {
+    gateway: &'a Gateway,
+    shard: (&'a Group, &'a Arc<ShardHandle>),
+    origin: &'a Origin,
+    in_flight: VecDeque<(ProposedCopy, pb::FollowFrame)>,
+}
+
+impl<'a> Pipeline<'a> {
+    pub fn new(gateway: &'a Gateway, shard: (&'a Group, &'a Arc<ShardHandle>), origin: &'a Origin) -> Self {
+        Self {
+            gateway,
+            shard,
+            origin,
+            in_flight: VecDeque::new(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    /// Stores a part after the earlier ones. If it only adds messages, they may still be in flight when this returns.
+    pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), String> {
+        let (group, shared) = self.shard;
+        let only_adds = !frame.batches.is_empty()
+            && frame.deleted.is_empty()
+            && frame.gathered.is_empty()
+            && frame.ids.is_none()
+            && frame.floor < frame.tail
+            && frame.floor <= shared.positions().floor.get();
+        if !only_adds {
+            while !self.is_empty() {
+                self.finish_oldest().await?;
+            }
+            return self.gateway.store(self.shard, self.origin, frame).await;
+        }
+        let stream = self.gateway.broker.view().stream_by_id(self.origin.stream);
+        let mut batches = std::mem::take(&mut frame.batches).into_iter().peekable();
+        while batches.peek().is_some() {
+            let (mut part, mut bytes) = (frame.clone(), 0);
+            while let Some(batch) = batches.next_if(|batch| bytes == 0 || bytes + batch.batch.len() <= ENTRY_BYTES) {
+                bytes += batch.batch.len();
+                let of = |stream| of_accepted(stream, &batch.batch, frame.has_schedules);
+                let instructions = stream.as_deref().and_then(of);
+                part.batches.push(pb::MirroredBatch { instructions, ..batch });
+            }
+            if self.in_flight.len() >= IN_FLIGHT_MAX {
+                self.finish_oldest().await?;
+            }
+            let mirror = pb::Mirror {
+                shard_id: shared.shard.get(),
+                revision: self.gateway.settings(shared, self.origin).await?.get(),
+                epochs: part.epochs.clone(),
+                clock_us: part.last_time_us,
+                floor: part.floor,
+                batches: part.batches.clone(),
+                ..pb::Mirror::default()
+            };
+            let proposed = self.gateway.broker.propose_copy(group, mirror).await;
+            self.in_flight
+                .push_back((proposed.map_err(|error| error.to_string())?, part));
+        }
+        Ok(())
+    }
+
+    /// Waits for the oldest entry in flight.
+    pub async fn finish_oldest(&mut self) -> Result<(), String> {
+        let Some((proposed, part)) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
+        match proposed.outcome().await.map_err(|error| error.to_string())? {
+            MirrorOutcome::Stored { .. } => Ok(()),
+            // For example, the settings were changed meanwhile.
+            MirrorOutcome::Refused(_) => self.gateway.store(self.shard, self.origin, part).await,
+        }
+    }
+}
