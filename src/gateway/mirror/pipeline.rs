@@ -81,15 +81,19 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Waits for the oldest entry in flight.
+    /// Waits for the oldest entry in flight. If it is refused, for example because the settings have changed, so are all
+    /// after it: they are stored again before anything new is proposed.
     pub async fn finish_oldest(&mut self) -> Result<(), String> {
-        let Some((proposed, part)) = self.in_flight.pop_front() else {
-            return Ok(());
-        };
-        match proposed.outcome().await.map_err(|error| error.to_string())? {
-            MirrorOutcome::Stored { .. } => Ok(()),
-            // For example, the settings were changed meanwhile.
-            MirrorOutcome::Refused(_) => self.gateway.store(self.shard, self.origin, part).await,
+        let mut was_refused = false;
+        while let Some((proposed, part)) = self.in_flight.pop_front() {
+            if let MirrorOutcome::Refused(_) = proposed.outcome().await.map_err(|error| error.to_string())? {
+                was_refused = true;
+                self.gateway.store(self.shard, self.origin, part).await?;
+            }
+            if !was_refused {
+                break;
+            }
         }
+        Ok(())
     }
 }
