@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use self::frames::Frames;
+pub(super) use self::pipeline::AHEAD_MAX;
 use self::pipeline::Pipeline;
 use super::Gateway;
 use crate::base::Tasks;

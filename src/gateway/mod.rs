@@ -41,7 +41,7 @@ use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::base::Tasks;
@@ -89,6 +89,8 @@ pub struct Gateway {
     /// True when the node stops: forwarded sessions then end, like its own.
     draining: watch::Receiver<bool>,
     following: Following,
+    /// Bounds the entries that mirrors have in flight.
+    mirrors_ahead: Semaphore,
     gathering: Gathering,
     /// Streams that this cluster has asked for, with the mark of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
@@ -120,6 +122,7 @@ impl Gateway {
             guests: Mutex::default(),
             draining,
             following: Following::default(),
+            mirrors_ahead: Semaphore::new(mirror::AHEAD_MAX),
             gathering: Gathering::default(),
             granting: Mutex::default(),
             names: KnownNames::default(),

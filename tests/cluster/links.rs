@@ -1,7 +1,7 @@
 //! Links between clusters: from the configuration, and what both sides say when something is wrong.
 
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose as Purpose, Issuer, KeyPair, SanType};
@@ -189,6 +189,29 @@ async fn a_region_that_starts_again_takes_nothing_that_it_would_have_to_set_asid
     until("the monitor shows it", async || {
         let metrics = eu.node.monitor("/metrics").await;
         metrics.contains("mainstem_gateway_mirror_behind_seconds{stream=\"orders\"} inf")
+    })
+    .await;
+}
+
+/// Entries that are in flight under the former settings are refused, and stored again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_whose_settings_change_while_it_catches_up_misses_nothing() {
+    let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
+    link(&eu, &us, "mirror").await;
+    eu.client().create_stream(spec("orders")).await.unwrap();
+    eu.says("bench pub --stream orders --count 10000 --size 10000");
+    us.says("mirror create orders --from eu");
+    let held = async |region: &Region| {
+        let shard = region.client().get_stream("orders").await.unwrap().shards.remove(0);
+        (shard.tail, shard.messages, shard.bytes)
+    };
+    let all = held(&eu).await;
+    assert_eq!(all.1, 10_000);
+    let edits = AtomicU64::new(0);
+    until("it has everything", async || {
+        let edit = edits.fetch_add(1, Ordering::Relaxed);
+        eu.says(&format!("stream edit orders --max-messages {}", 20_000 + edit));
+        held(&us).await == all
     })
     .await;
 }

@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use tokio::sync::SemaphorePermit;
+
 use super::{ENTRY_BYTES, Origin};
 use crate::broker::copy::ProposedCopy;
 use crate::broker::instructions::of_accepted;
@@ -13,14 +15,17 @@ use crate::machine::MirrorOutcome;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
+/// Entries in flight of one shard.
 const IN_FLIGHT_MAX: usize = 8;
+/// Entries in flight of all shards of a node, beyond the first of each.
+pub const AHEAD_MAX: usize = 64;
 
 /// The entries of one shard that are proposed and not yet applied.
 pub(super) struct Pipeline<'a> {
     gateway: &'a Gateway,
     shard: (&'a Group, &'a Arc<ShardHandle>),
     origin: &'a Origin,
-    in_flight: VecDeque<(ProposedCopy, pb::FollowFrame)>,
+    in_flight: VecDeque<(ProposedCopy, pb::FollowFrame, Option<SemaphorePermit<'a>>)>,
 }
 
 impl<'a> Pipeline<'a> {
@@ -62,9 +67,7 @@ impl<'a> Pipeline<'a> {
                 let instructions = stream.as_deref().and_then(of);
                 part.batches.push(pb::MirroredBatch { instructions, ..batch });
             }
-            if self.in_flight.len() >= IN_FLIGHT_MAX {
-                self.finish_oldest().await?;
-            }
+            let room = self.room().await?;
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),
                 revision: self.gateway.settings(shared, self.origin).await?.get(),
@@ -76,16 +79,29 @@ impl<'a> Pipeline<'a> {
             };
             let proposed = self.gateway.broker.propose_copy(group, mirror).await;
             self.in_flight
-                .push_back((proposed.map_err(|error| error.to_string())?, part));
+                .push_back((proposed.map_err(|error| error.to_string())?, part, room));
         }
         Ok(())
+    }
+
+    /// Waits until another entry may be in flight.
+    async fn room(&mut self) -> Result<Option<SemaphorePermit<'a>>, String> {
+        let gateway = self.gateway;
+        while !self.is_empty() {
+            match gateway.mirrors_ahead.try_acquire() {
+                Ok(room) if self.in_flight.len() < IN_FLIGHT_MAX => return Ok(Some(room)),
+                Ok(_) | Err(_) => {}
+            }
+            self.finish_oldest().await?;
+        }
+        Ok(None)
     }
 
     /// Waits for the oldest entry in flight. If it is refused, for example because the settings have changed, so are all
     /// after it: they are stored again before anything new is proposed.
     pub async fn finish_oldest(&mut self) -> Result<(), String> {
         let mut was_refused = false;
-        while let Some((proposed, part)) = self.in_flight.pop_front() {
+        while let Some((proposed, part, _room)) = self.in_flight.pop_front() {
             if let MirrorOutcome::Refused(_) = proposed.outcome().await.map_err(|error| error.to_string())? {
                 was_refused = true;
                 self.gateway.store(self.shard, self.origin, part).await?;
