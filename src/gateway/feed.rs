@@ -75,6 +75,8 @@ pub(super) async fn follow(
     let part = parts.next().await?;
     let common = Epochs::of(request.epochs).common(from, &part.epochs, tail.max(part.at.tail));
     let is_over = common != Some(from) && !request.gathers;
+    // A mirror may have more than it says: entries of its last call may still be in flight.
+    let may_have_some = from > part.at.floor || !request.gathers;
     let mut feed = Feed {
         broker,
         access,
@@ -83,10 +85,10 @@ pub(super) async fn follow(
         floor: Sequence::FIRST,
         removed: None,
         seen_deletion: part.at.last_deletion,
-        // Something of what the other side has may have been deleted while it did not listen.
         deleted_more: false,
         removal: stream.removal.clone(),
-        deleted_from: (from > part.at.floor && part.at.last_deletion > 0).then_some(part.at.floor),
+        // Something of what the other side has may have been deleted while it did not listen.
+        deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(part.at.floor),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
         draining: gateway.draining.clone(),
