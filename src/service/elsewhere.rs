@@ -10,6 +10,8 @@ use crate::wire::internal::CopyRole;
 
 /// How long a producer's session waits for the end of a hand-over before the producer is told of it.
 const HAND_OVER: Duration = Duration::from_secs(1);
+/// How long an order waits for shards to learn that another cluster writes their stream.
+const SETTLE: Duration = Duration::from_secs(15);
 
 /// Whether it is being decided which cluster writes the stream next.
 fn is_on_its_way(stream: &StreamView) -> bool {
@@ -67,6 +69,17 @@ impl Service {
             let decided = async { while is_on_its_way(&now()) && changes.changed().await.is_ok() {} };
             let _ = tokio::time::timeout(HAND_OVER, decided).await;
         }
+        now()
+    }
+
+    /// The stream once its shards act as the catalog says, or after a timeout. In a region that has just started, the catalog
+    /// may hear of a take-over before the shards have leaders.
+    pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
+        let view = self.broker.view();
+        let now = || view.stream_by_id(stream.id).unwrap_or_else(|| stream.clone());
+        let mut changes = view.watch();
+        let settled = async { while !now().is_copy_settled() && changes.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(SETTLE, settled).await;
         now()
     }
 

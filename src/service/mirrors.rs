@@ -272,6 +272,7 @@ impl Service {
         let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
         self.control.catch_up().await.map_err(Refusal::from)?;
         let stream = self.stream(&request.namespace, &request.name).await?;
+        let stream = self.with_copy_settled(stream).await;
         let own = stream.copy.clone().unwrap_or_default();
         let next = takeover::rejoin(&own).map_err(cannot)?;
         if !stream.is_copy_settled() {
