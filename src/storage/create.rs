@@ -12,7 +12,7 @@ use super::floors::DurableFloors;
 use super::identity::{self, FORMAT_FILE, FORMAT_VERSION, IDENTITY_FILE, Identity, TextFault};
 use super::lock::LOCK_FILE;
 use super::options::StoreOptions;
-use super::rebuild::{ASIDE, RENEWAL_FILE, Rebuild};
+use super::rebuild::{ASIDE, REBUILD_FILE, Rebuild};
 use super::witness::Witness;
 use crate::model::NodeId;
 
@@ -95,7 +95,7 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
         return Err(text_damage(dir, IDENTITY_FILE, "it is missing"));
     }
     // A node that starts over has its former data in the same directory.
-    names.retain(|n| n != LOCK_FILE && n != "lost+found" && n != RENEWAL_FILE && !n.starts_with(ASIDE));
+    names.retain(|n| n != LOCK_FILE && n != "lost+found" && n != REBUILD_FILE && !n.starts_with(ASIDE));
     match names.first() {
         None => Ok(None),
         Some(name) => Err(OpenError::NotADataDir {

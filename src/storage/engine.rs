@@ -175,6 +175,14 @@ fn open_state_once(
     )
 }
 
+/// Opens the index of state/ for reading. Unlike a real open, this deletes no file that the manifest does not name.
+pub fn peek_state(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
+    let mut o = base_options("skip_stats_update_on_db_open=true")?;
+    o.set_max_open_files(64);
+    o.set_block_based_table_factory(&table(cache));
+    open_with_retries(|| DB::open_for_read_only(&o, dir, false))
+}
+
 /// A write to log/ that is on disk when it returns.
 pub fn synced() -> WriteOptions {
     let mut w = WriteOptions::default();

@@ -61,16 +61,20 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
         while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER) {
             let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
-            if rest[6] == 0 && length == 0 {
+            if rest[6] == 0 && length == 0 && !is_bad {
                 break;
             }
+            let Ok((kind, _)) = parse(rest) else {
+                // Its length may be what is wrong: the next record can begin anywhere.
+                (is_bad, at) = (true, at + 1);
+                continue;
+            };
             at += HEADER + length;
-            match parse(rest) {
+            match kind {
                 // An intact record follows: then this is damage, which RocksDB reports.
-                Ok((WHOLE | FIRST, _)) if is_bad => return None,
-                Ok((WHOLE | LAST, _)) if !is_bad => good_end = number * BLOCK + at,
-                Ok(_) => {}
-                Err(_) => is_bad = true,
+                WHOLE | FIRST if is_bad => return None,
+                WHOLE | LAST if !is_bad => good_end = number * BLOCK + at,
+                _ => {}
             }
         }
     }

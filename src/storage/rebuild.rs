@@ -14,7 +14,7 @@ use super::lock::{DirLock, LOCK_FILE};
 use crate::model::NodeId;
 
 /// Name of the file.
-pub(super) const RENEWAL_FILE: &str = "RENEWAL";
+pub(super) const REBUILD_FILE: &str = "RENEWAL";
 /// The file that describes damage found in the directory's data.
 const DAMAGED_FILE: &str = "DAMAGED";
 /// The prefix of the folders with data that was set aside.
@@ -37,7 +37,7 @@ pub struct Rebuild {
 impl Rebuild {
     /// The rebuild under way in a data directory, if any.
     pub fn load(dir: &Path) -> io::Result<Option<Self>> {
-        let text = match identity::read_text(dir, RENEWAL_FILE) {
+        let text = match identity::read_text(dir, REBUILD_FILE) {
             Ok(None) => return Ok(None),
             Ok(Some(text)) => text,
             Err(e) => return Err(io::Error::other(e.to_string())),
@@ -46,7 +46,7 @@ impl Rebuild {
             io::Error::other(format!(
                 "{} is damaged: a node that starts over has left it; remove the whole data directory and let the node join \
                  again",
-                dir.join(RENEWAL_FILE).display()
+                dir.join(REBUILD_FILE).display()
             ))
         };
         let text = text.map_err(|_| bad())?;
@@ -77,7 +77,7 @@ impl Rebuild {
     /// Tests whether [`begin`](Self::begin) could write its files: after the members have agreed, it would be too late
     /// to find out. Blocks.
     pub fn try_out(&self, dir: &Path) -> io::Result<()> {
-        let path = dir.join(format!("{RENEWAL_FILE}.tmp"));
+        let path = dir.join(format!("{REBUILD_FILE}.tmp"));
         let mut file = fs::File::create(&path)?;
         file.write_all(self.to_text().as_bytes())?;
         file.sync_all()?;
@@ -86,7 +86,7 @@ impl Rebuild {
 
     /// Starts the rebuild, which cannot be undone: the members have agreed. Blocks.
     pub fn begin(&self, dir: &Path) -> io::Result<()> {
-        identity::write_atomically(dir, RENEWAL_FILE, &self.to_text())
+        identity::write_atomically(dir, REBUILD_FILE, &self.to_text())
     }
 
     /// Whether the directory still has the given-up store, or parts of it.
@@ -102,7 +102,7 @@ impl Rebuild {
         for entry in fs::read_dir(dir)? {
             let name = entry?.file_name();
             let text = name.to_string_lossy();
-            let stays = [LOCK_FILE, RENEWAL_FILE, IDENTITY_FILE, "lost+found"].contains(&&*text);
+            let stays = [LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*text);
             if !stays && !text.starts_with(ASIDE) {
                 fs::rename(dir.join(&name), aside.join(&name))?;
             }
@@ -116,7 +116,7 @@ impl Rebuild {
 
     /// Ends the rebuild: the new store is a member.
     pub fn finish(dir: &Path) -> io::Result<()> {
-        match fs::remove_file(dir.join(RENEWAL_FILE)) {
+        match fs::remove_file(dir.join(REBUILD_FILE)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             Ok(()) | Err(_) => identity::sync_dir(dir),
         }
@@ -274,7 +274,7 @@ mod tests {
         let (dir, _) = member();
         let rebuild = Rebuild::of(dir.path(), 5).expect("it is in a cluster");
         rebuild.begin(dir.path()).expect("written");
-        let path = dir.path().join(RENEWAL_FILE);
+        let path = dir.path().join(REBUILD_FILE);
         let text = fs::read_to_string(&path)
             .expect("text")
             .replace("damaged-5", "../../../x");

@@ -180,6 +180,9 @@ impl StateDb {
         }
         batch.set_applied(manifest.group, manifest.applied, &manifest.marker);
         self.write(batch)?;
+        self.flush()?;
+        // Damage to the last record of the engine's manifest passes for a torn write. If that were the flush above, the new
+        // data would be opened with the old applied marker.
         self.flush()
     }
 

@@ -21,17 +21,21 @@ use super::engine::{self, How};
 use super::error::{Area, FOLDER_MISSING, OpenError};
 use super::fault::{self, Fault};
 use super::floors::DurableFloors;
+use super::keys::Key;
 use super::lock::DirLock;
 use super::log::LogState;
 use super::options::StoreOptions;
+use super::record::{take_u64, unframe};
 use super::shared::Shared;
 use super::space::SpaceMeter;
 use super::state::{FlushSignal, StateDb, StateInner};
 use super::state_stage::{INCOMING_DIR, INSTALL_FILE};
-use crate::model::GroupId;
+use crate::model::{GroupId, LogIndex};
 
+/// `logs`: of all groups on this node.
 pub(super) fn open(
     opts: &StoreOptions,
+    logs: &BTreeMap<GroupId, LogState>,
     cache: &Cache,
     shared: &Arc<Shared>,
     meter: &Arc<SpaceMeter>,
@@ -56,6 +60,12 @@ pub(super) fn open(
         Ok(true) => {}
         Ok(false) => return Err(damaged(FOLDER_MISSING.into())),
         Err(e) => return Err(failed("looking for state/", Fault::System, e.to_string())),
+    }
+    // If the manifest has lost records, opening would delete the files that they named, which may hold the only copy.
+    if !is_installing(&opts.dir)
+        && let Some(applied) = peek_applied(&dir, cache, logs)
+    {
+        check(&applied, logs, opts)?;
     }
     let durable_floors = Arc::new(DurableFloors::default());
     let db = open_db(&dir, opts, cache, &durable_floors)
@@ -84,7 +94,22 @@ pub(super) fn open(
     }));
     let loaded = state.load().and_then(|()| state.recover_incoming());
     loaded.map_err(|e| failed("reading state/", e.fault(), e.to_string()))?;
+    check(&state.applied_groups().into_iter().collect(), logs, opts)?;
     Ok(state)
+}
+
+/// How far the groups are applied, read without changing anything. `None`: it cannot be read, and opening says why.
+fn peek_applied(dir: &Path, cache: &Cache, logs: &BTreeMap<GroupId, LogState>) -> Option<BTreeMap<GroupId, LogIndex>> {
+    let db = engine::peek_state(dir, cache).ok()?;
+    let mut applied = BTreeMap::new();
+    for group in logs.keys() {
+        let key = Key::Applied(*group).encode();
+        if let Some(value) = db.get_pinned(&key).ok()? {
+            let index = take_u64(&mut unframe(Area::State, &key, &value).ok()?)?;
+            applied.insert(*group, LogIndex::new(index));
+        }
+    }
+    Some(applied)
 }
 
 fn open_db(dir: &Path, opts: &StoreOptions, cache: &Cache, floors: &Arc<DurableFloors>) -> Result<DB, rocksdb::Error> {
@@ -106,12 +131,11 @@ fn is_installing(dir: &Path) -> bool {
 }
 
 /// Verifies that the state has everything that the log has purged: otherwise it is lost on this node.
-pub(super) fn check(
-    state: &StateDb,
+fn check(
+    applied: &BTreeMap<GroupId, LogIndex>,
     groups: &BTreeMap<GroupId, LogState>,
     opts: &StoreOptions,
 ) -> Result<(), OpenError> {
-    let applied: BTreeMap<_, _> = state.applied_groups().into_iter().collect();
     let behind: Vec<_> = groups
         .iter()
         .filter(|(_, log)| !log.quarantined)

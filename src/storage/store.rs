@@ -95,8 +95,7 @@ impl Store {
         meter
             .measure(&opts.dir, &shared)
             .map_err(|e| io("measuring free space", e))?;
-        let state = state_open::open(&opts, &cache, &shared, &meter, &lock)?;
-        state_open::check(&state, &opened.groups, &opts)?;
+        let state = state_open::open(&opts, &opened.groups, &cache, &shared, &meter, &lock)?;
         witness.settle(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.open_again(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())

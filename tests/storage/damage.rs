@@ -215,10 +215,17 @@ fn log_has_the_rest(store: &Store, log: &LogContent) -> bool {
 
 /// Opens a damaged copy. Whatever is served must be what was written.
 fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: &str) {
+    let data = || {
+        let mut all = files(&dir.join("state"));
+        all.retain(|file| file.extension().is_some_and(|kind| kind == "sst" || kind == "blob"));
+        all
+    };
+    let before = data();
     let store = match open(dir) {
         Ok(store) => store,
         Err(error) => {
             assert!(error.is_damage(), "{case}: {error}");
+            assert_eq!(data(), before, "{case}: a refused start has deleted files");
             tally.at_open += 1;
             return;
         }
