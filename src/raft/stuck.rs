@@ -16,10 +16,12 @@ use super::Groups;
 
 /// Ten times as long as a write takes on a slow disk.
 const STUCK: Duration = Duration::from_secs(15);
+/// After so many checks the node ends: each heartbeat leaves a little in memory that waits for the disk.
+const LOOKS_MAX: u32 = 3_600;
 const LOOK: Duration = Duration::from_secs(1);
 const HAND_OVER: Duration = Duration::from_secs(2);
 
-/// Checks every second until cancelled.
+/// Checks every second until cancelled, or until the disk has been stuck for an hour.
 pub async fn leave_stuck_disk(groups: Arc<Groups>, token: CancellationToken) {
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -36,6 +38,9 @@ pub async fn leave_stuck_disk(groups: Arc<Groups>, token: CancellationToken) {
         groups.is_stuck.store(looks >= 2, Ordering::Relaxed);
         if looks < 2 {
             continue;
+        }
+        if looks >= LOOKS_MAX && groups.peers().is_some() {
+            return tracing::error!("the disk has synced nothing for an hour: the node ends");
         }
         led.retain(|group| group.leads() && group.members().voters.len() > 1);
         let handed_over = led.iter().map(|group| async move {
