@@ -39,7 +39,7 @@ pub struct Judgement {
     pub standing: Standing,
     /// A majority of several nodes agrees with it now, or did, and nothing has contradicted it since.
     pub confirmed: bool,
-    /// How far the slowest clock that stamps messages is behind this one. Two clocks that each agree with a third one may be almost
+    /// How far the slowest clock that stamps messages is behind the time that this node goes by. Two clocks that each agree with a third one may be almost
     /// twice as far apart as clocks that agree.
     pub lag_us: u64,
 }
@@ -61,10 +61,14 @@ impl Judgement {
     /// The next judgement, from the reported times and this earlier one. The cluster has `members` nodes, including
     /// this one; nodes that are unreachable or have reported nothing have no vote.
     pub fn after(self, members: usize, voices: &[Voice]) -> Self {
-        let behind = voices.iter().filter(|voice| voice.ahead_us < 0);
-        let behind = behind.map(|voice| voice.ahead_us.unsigned_abs());
-        let lag_us = behind.filter(|lag| *lag < 2 * DISAGREEMENT_US_MAX).max().unwrap_or(0);
         let (standing, confirmed) = self.standing_after(members, voices);
+        let followed = match standing {
+            Standing::Off { ahead_us } => ahead_us,
+            Standing::Agrees | Standing::Unheard | Standing::Split { .. } => 0,
+        };
+        let behind = voices.iter().filter(|voice| voice.ahead_us < followed);
+        let behind = behind.map(|voice| voice.ahead_us.abs_diff(followed));
+        let lag_us = behind.filter(|lag| *lag < 2 * DISAGREEMENT_US_MAX).max().unwrap_or(0);
         Self {
             standing,
             confirmed,
@@ -125,8 +129,8 @@ impl Judgement {
     pub fn spread_us(self) -> u64 {
         match self.standing {
             Standing::Split { ahead_us, earliest_us } => ahead_us.abs_diff(earliest_us),
-            Standing::Agrees => self.lag_us,
-            Standing::Off { .. } | Standing::Unheard => 0,
+            Standing::Agrees | Standing::Off { .. } => self.lag_us,
+            Standing::Unheard => 0,
         }
     }
 
@@ -158,6 +162,13 @@ mod tests {
             standing, confirmed, ..
         } = before.after(members, voices);
         (standing, confirmed)
+    }
+
+    #[test]
+    fn a_clock_that_is_off_allows_for_the_slowest_of_the_others() {
+        let voices = [voice(-HOUR, true), voice(-HOUR - 25_000_000, true)];
+        let judgement = Judgement::UNHEARD.after(3, &voices);
+        assert_eq!((judgement.ahead_us(), judgement.spread_us()), (-HOUR, 25_000_000));
     }
 
     /// Each agrees with the middle one, and all stamp messages.
