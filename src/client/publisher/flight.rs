@@ -26,7 +26,7 @@ use crate::model::limits::{PRODUCER_IDLE_PARTS, PRODUCER_IDLE_US};
 use crate::wire::v1;
 
 /// Errors about the present state. They say nothing about whether an earlier attempt stored the batch.
-const IS_OF_NOW: [&str; 3] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND"];
+const IS_OF_NOW: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
 
 /// A batch that has a producer sequence.
 #[derive(Debug)]
@@ -256,8 +256,10 @@ impl Flight {
                 return Ok(None);
             }
             let lane = &mut self.lanes[at];
-            let is_divisible = lane.is_divisible();
+            let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
+            // If it is refused, it uses up its number, and the batches behind it would be stored.
+            entry.is_probe |= lane.strict && !divisible;
             // With any other sequence, a server that has forgotten the producer answers with an error.
             if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= KNOWN_FOR) {
                 return Err(forgotten());
@@ -277,7 +279,7 @@ impl Flight {
                 producer_sequence: entry.sequence,
                 batch: entry.batch.bytes.clone(),
                 expect: entry.batch.expect.clone(),
-                divisible: is_divisible && entry.batch.messages > 1,
+                divisible,
             }));
         }
         Ok(None)

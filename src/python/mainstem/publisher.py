@@ -51,7 +51,7 @@ _KNOWN_SECONDS = 240.0
 _ASTRAY_SECONDS = 3.0
 _ASTRAY = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
 # These refusals speak of the present state, not of an earlier attempt.
-_OF_NOW = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND"}
+_OF_NOW = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"}
 
 
 class Publisher(Live):

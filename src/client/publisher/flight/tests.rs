@@ -372,3 +372,30 @@ async fn a_shared_publisher_is_finished_by_whoever_has_it() {
     assert_eq!(stored(&peer)[0].len(), 5_000);
     assert_eq!(publisher.send("s", b"late").await.unwrap_err().reason, reason::CLOSED);
 }
+
+/// A refused message that is alone uses up its number, so the server would store what follows it.
+#[test]
+fn a_publisher_that_stops_at_a_failure_sends_nothing_behind_a_single_message() {
+    let mut flight = Flight::new(true);
+    flight.opened(1, self::flight().window);
+    let now = Moment::now();
+    flight.admit(batch(b"refused"), Instant::now());
+    flight.admit(batch(b"behind"), Instant::now());
+    assert_eq!(next(&mut flight, now).unwrap().map(|(number, _)| number), Some(1));
+    assert_eq!(next(&mut flight, now).unwrap(), None);
+}
+
+#[test]
+fn damage_says_nothing_about_an_earlier_attempt() {
+    let mut flight = flight();
+    flight.admit(batch(b"stored"), Instant::now());
+    next(&mut flight, Moment::now()).unwrap();
+    flight.disconnected();
+    next(&mut flight, Moment::now()).unwrap();
+    let damaged = refusal(1, "DAMAGED", v1::RetryClass::CannotWork);
+    let (landed, _) = flight.refused(&damaged, Instant::now()).unwrap();
+    assert_eq!(
+        landed[0].outcome.as_ref().unwrap_err().retry,
+        RetryClass::MayHaveHappened
+    );
+}
