@@ -334,17 +334,8 @@ impl Gateway {
     /// Waits for a moment until every shard of a stream acts as the catalog says.
     async fn settles(&self, stream: StreamId) -> bool {
         let view = self.control.view();
-        let mut changes = view.watch();
-        let settled = async {
-            loop {
-                changes.borrow_and_update();
-                let is_settled = view.stream_by_id(stream).is_some_and(|stream| stream.is_copy_settled());
-                if is_settled || changes.changed().await.is_err() {
-                    return is_settled;
-                }
-            }
-        };
-        tokio::time::timeout(MOMENT, settled).await.unwrap_or(false)
+        let stream = view.stream_when(stream, MOMENT, StreamView::is_copy_settled).await;
+        stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
     /// Whether another cluster lets this one mirror a stream.

@@ -63,24 +63,16 @@ impl Service {
     /// before it would have to find out by itself when it is over.
     pub(super) async fn decided(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
-        let now = || view.stream_by_id(stream.id).unwrap_or_else(|| stream.clone());
-        if is_on_its_way(&now()) {
-            let mut changes = view.watch();
-            let decided = async { while is_on_its_way(&now()) && changes.changed().await.is_ok() {} };
-            let _ = tokio::time::timeout(HAND_OVER, decided).await;
-        }
-        now()
+        let decided = view.stream_when(stream.id, HAND_OVER, |stream| !is_on_its_way(stream));
+        decided.await.unwrap_or_else(|| stream.clone())
     }
 
     /// The stream once its shards act as the catalog says, or after a timeout. In a region that has just started, the catalog
     /// may hear of a take-over before the shards have leaders.
     pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
-        let now = || view.stream_by_id(stream.id).unwrap_or_else(|| stream.clone());
-        let mut changes = view.watch();
-        let settled = async { while !now().is_copy_settled() && changes.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(SETTLE, settled).await;
-        now()
+        let settled = view.stream_when(stream.id, SETTLE, StreamView::is_copy_settled);
+        settled.await.unwrap_or(stream)
     }
 
     /// The next frame of a producer's session. While its stream is being handed over, none is taken.

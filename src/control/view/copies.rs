@@ -1,9 +1,10 @@
 //! Streams that depend on others: copies of other clusters' streams, and those that have sources.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{StreamView, View};
-use crate::model::ShardId;
+use crate::model::{ShardId, StreamId};
 
 impl View {
     /// The stream that a shard belongs to.
@@ -17,6 +18,22 @@ impl View {
     pub fn stream_of_first_shard(&self, shard: ShardId) -> Option<Arc<StreamView>> {
         let stream = self.stream_of(shard)?;
         (stream.shards.first()?.shard == shard).then_some(stream)
+    }
+
+    /// The stream as soon as it meets a condition, or as it is after the timeout. `None`: it is not in the catalog.
+    pub async fn stream_when(
+        &self,
+        id: StreamId,
+        timeout: Duration,
+        is_met: impl Fn(&StreamView) -> bool,
+    ) -> Option<Arc<StreamView>> {
+        let is_over = || self.stream_by_id(id).is_none_or(|stream| is_met(&stream));
+        if !is_over() {
+            let mut changes = self.watch();
+            let met = async { while !is_over() && changes.changed().await.is_ok() {} };
+            let _ = tokio::time::timeout(timeout, met).await;
+        }
+        self.stream_by_id(id)
     }
 
     /// Streams that other clusters write, have written, or may write.

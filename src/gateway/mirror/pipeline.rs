@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use tokio::sync::SemaphorePermit;
 
-use super::{ENTRY_BYTES, Origin};
+use super::Origin;
+use super::store::next_entry;
 use crate::broker::copy::ProposedCopy;
-use crate::broker::instructions::of_accepted;
 use crate::gateway::Gateway;
 use crate::machine::MirrorOutcome;
 use crate::raft::{Group, ShardHandle};
@@ -60,13 +60,10 @@ impl<'a> Pipeline<'a> {
         let stream = self.gateway.broker.view().stream_by_id(self.origin.stream);
         let mut batches = std::mem::take(&mut frame.batches).into_iter().peekable();
         while batches.peek().is_some() {
-            let (mut part, mut bytes) = (frame.clone(), 0);
-            while let Some(batch) = batches.next_if(|batch| bytes == 0 || bytes + batch.batch.len() <= ENTRY_BYTES) {
-                bytes += batch.batch.len();
-                let of = |stream| of_accepted(stream, &batch.batch, frame.has_schedules);
-                let instructions = stream.as_deref().and_then(of);
-                part.batches.push(pb::MirroredBatch { instructions, ..batch });
-            }
+            let part = pb::FollowFrame {
+                batches: next_entry(&mut batches, stream.as_deref(), frame.has_schedules),
+                ..frame.clone()
+            };
             let room = self.room().await?;
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),

@@ -1,14 +1,31 @@
 //! Stores what another cluster has sent of a shard.
 
+use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::{ENTRY_BYTES, Origin};
 use crate::broker::instructions::of_accepted;
+use crate::control::view::StreamView;
 use crate::gateway::Gateway;
 use crate::machine::{MirrorOutcome, MirrorRefusal};
 use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
+
+/// Takes as many batches as one entry holds, and adds what their headers ask for.
+pub(super) fn next_entry(
+    batches: &mut Peekable<impl Iterator<Item = pb::MirroredBatch>>,
+    stream: Option<&StreamView>,
+    has_schedules: bool,
+) -> Vec<pb::MirroredBatch> {
+    let (mut entry, mut bytes) = (Vec::new(), 0);
+    while let Some(batch) = batches.next_if(|batch| entry.is_empty() || bytes + batch.batch.len() <= ENTRY_BYTES) {
+        bytes += batch.batch.len();
+        let instructions = stream.and_then(|stream| of_accepted(stream, &batch.batch, has_schedules));
+        entry.push(pb::MirroredBatch { instructions, ..batch });
+    }
+    entry
+}
 
 impl Gateway {
     /// Stores what came, in entries of bounded size.
@@ -26,16 +43,7 @@ impl Gateway {
         let mut deleted = Some(frame.deleted);
         let mut are_ids_stored = frame.ids.is_none();
         loop {
-            let mut some = Vec::new();
-            let mut bytes = 0;
-            while let Some(batch) = batches.next_if(|batch| some.is_empty() || bytes + batch.batch.len() <= ENTRY_BYTES)
-            {
-                bytes += batch.batch.len();
-                let instructions = stream.as_ref();
-                let instructions =
-                    instructions.and_then(|stream| of_accepted(stream, &batch.batch, frame.has_schedules));
-                some.push(pb::MirroredBatch { instructions, ..batch });
-            }
+            let some = next_entry(&mut batches, stream.as_deref(), frame.has_schedules);
             let at = shared.positions();
             // The last of the messages may replace what is gone, so that goes with them; unless the other copy has nothing of what is here.
             let (deleted, floor) = match batches.peek() {
