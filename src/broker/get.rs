@@ -152,7 +152,8 @@ impl Broker {
                     append_time,
                     record,
                 }),
-                None => self.look_for(stream, access, wanted, consistency).await,
+                // Boxed: its state is large, and rarely needed.
+                None => Box::pin(self.look_for(stream, access, wanted, consistency)).await,
             };
             bytes += found.as_ref().map_or(0, |found| found.record.bytes());
             all.push(found);

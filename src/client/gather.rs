@@ -15,6 +15,8 @@ use super::error::ClientError;
 /// long, since the server may be far away.
 const UNDER_WAY_LATE: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(10);
+/// How often a sender lets other tasks run while the callers that it has answered have not called again.
+const YIELDS_MAX: usize = 8;
 
 struct Waiting<Q, A> {
     call: Q,
@@ -101,13 +103,21 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
         }
         let (calls, limits) = (self.calls.clone(), self.limits);
         tokio::spawn(async move {
+            let mut expected = 1;
             loop {
                 // Callers that go on at once with their next call are to be in time for the next request.
-                tokio::task::yield_now().await;
+                for _ in 0..YIELDS_MAX {
+                    tokio::task::yield_now().await;
+                    if calls.lock().waiting.len() >= expected {
+                        break;
+                    }
+                }
                 let Some((questions, answers)) = next(&calls, limits) else {
                     return;
                 };
-                for (answer, result) in answers.into_iter().zip(send(questions).await) {
+                let results = Box::pin(send(questions)).await;
+                expected = calls.lock().waiting.len() + answers.len();
+                for (answer, result) in answers.into_iter().zip(results) {
                     let _ = answer.send(result);
                 }
             }

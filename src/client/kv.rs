@@ -259,15 +259,23 @@ impl Bucket {
 
     async fn write(&self, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
         let id = format!("{:032x}", rand::random::<u128>());
-        let subject = message.subject.clone();
-        let expect = revision.map(|revision| Expect::subject_last_sequence(subject.as_str(), revision));
         let message = message.with_message_id(id.as_str());
-        let Some(expect) = expect else {
-            let bytes = message.subject.len() + message.payload.len();
-            let (client, stream) = (self.client.clone(), self.stream.clone());
-            let send = move |messages| publish_each(client.clone(), stream.clone(), messages);
-            return self.puts.call(message, bytes, send).await;
-        };
+        match revision {
+            // Boxed: its state is large, and would be copied with every put.
+            Some(revision) => Box::pin(self.write_at(message, id, revision)).await,
+            None => {
+                let bytes = message.subject.len() + message.payload.len();
+                let (client, stream) = (self.client.clone(), self.stream.clone());
+                let send = move |messages| publish_each(client.clone(), stream.clone(), messages);
+                self.puts.call(message, bytes, send).await
+            }
+        }
+    }
+
+    /// Writes a message with this id if its key has this revision.
+    async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<u64, ClientError> {
+        let subject = message.subject.clone();
+        let expect = Expect::subject_last_sequence(subject.as_str(), revision);
         let error = match self.client.publish(&self.stream, vec![message], Some(expect)).await {
             Ok(acks) => return Ok(revision_of(acks.first())),
             Err(error) => error,

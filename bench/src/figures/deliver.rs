@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
+use mainstem::client::Message;
 use mainstem::client::proto::ConsumerSpec;
+use tokio::sync::mpsc;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
@@ -28,20 +30,33 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let publisher = server.client().await?.publisher(STREAM).open().await?;
     let begun = Instant::now();
     let (warmup, all) = (lab.warmup, lab.warmup + lab.measure * 3);
-    let publishing = tokio::spawn(async move {
+    let (acks, mut unanswered) = mpsc::channel(100_000);
+    // On a thread of its own: the runtime's timers are up to 2 ms late, which would count as latency.
+    let runtime = tokio::runtime::Handle::current();
+    let publishing = tokio::task::spawn_blocking(move || {
         let payloads = Payloads::new(MESSAGE_BYTES - 8, 0);
-        let mut tick = tokio::time::interval(TICK);
         let mut number = 0;
-        while begun.elapsed() < all {
-            let due = tick.tick().await.into_std();
-            let due = u64::try_from(due.saturating_duration_since(begun).as_micros())?;
-            let mut payload = due.to_le_bytes().to_vec();
-            payload.extend_from_slice(&payloads.nth(number));
-            publisher.send(&format!("{STREAM}.0"), &payload).await?;
+        while TICK * number < all {
+            let due = TICK * number;
+            std::thread::sleep(due.saturating_sub(begun.elapsed()));
+            let mut payload = u64::try_from(due.as_micros())?.to_le_bytes().to_vec();
+            payload.extend_from_slice(&payloads.nth(number.into()));
+            let message = Message::new(format!("{STREAM}.0"), payload);
+            let _ = acks.blocking_send((due, runtime.block_on(publisher.publish(&message))?));
             number += 1;
         }
-        publisher.close().await?;
+        runtime.block_on(publisher.close())?;
         anyhow::Ok(number)
+    });
+    let acknowledged = tokio::spawn(async move {
+        let mut times = Histogram::<u64>::new(3)?;
+        while let Some((due, ack)) = unanswered.recv().await {
+            ack.await?;
+            if due > warmup {
+                times.record(u64::try_from(begun.elapsed().saturating_sub(due).as_micros())?)?;
+            }
+        }
+        anyhow::Ok(times.value_at_quantile(0.5) as f64 / 1e3)
     });
     let mut times = Histogram::<u64>::new(3)?;
     let mut delivered = 0;
@@ -88,5 +103,8 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Bar::ValueBelow(15.0)),
         None,
     );
+    let acknowledged = [acknowledged.await??];
+    rows.push(&format!("{name}/ack-p50"), "ms", &acknowledged, None, None, None);
+    rows.note("until the publisher has its ack: no message is delivered sooner");
     Ok(rows.done())
 }
