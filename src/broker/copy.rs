@@ -3,8 +3,6 @@
 
 use std::sync::Arc;
 
-use prost::Message;
-
 use super::error::ReadError;
 use super::reader::{ShardReader, storage};
 use super::relay_codec::stamp_to_pb;
@@ -188,11 +186,8 @@ impl Broker {
         while self.router().waits_for_disk(group.id) {
             tokio::time::sleep(super::route::DISK_LOOK).await;
         }
-        let command = pb::GroupCommand {
-            feature_level: self.view().feature_level(),
-            op: Some(pb::group_command::Op::Mirror(mirror)),
-        };
-        let pending = group.propose(command.encode_to_vec().into()).await?;
+        let op = pb::group_command::Op::Mirror(mirror);
+        let pending = group.submit(self.view().feature_level(), op).await?;
         Ok(ProposedCopy(group.id, pending))
     }
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
@@ -86,28 +85,24 @@ fn early(shift: Shift) -> pb::EarlyStamp {
 /// Proposes one expiry. True if there is more to remove than one entry may.
 async fn expire(group: &Group, shard: &ShardHandle, expiry: &Expiry, feature_level: u32) -> bool {
     let (at, shard) = (shard.positions(), shard.shard);
-    let command = pb::GroupCommand {
-        feature_level,
-        op: Some(pb::group_command::Op::Expire(pb::Expire {
-            shard_id: shard.get(),
-            time_us: expiry.of_age_us(at.max_age_us.unwrap_or(0)),
-            revision: at.revision.get(),
-            ids_us: expiry.of_age_us(at.duplicate_window_us),
-            producers_us: expiry.of_age_us(at.producer_idle_us),
-            due_us: at.due.timed.map_or(0, |_| expiry.now_us()),
-            early: match at.due.timed {
-                Some(_) => expiry.too_early().into_iter().map(early).collect(),
-                None => Vec::new(),
-            },
-        })),
-    };
-    let proposed = async { group.propose(command.encode_to_vec().into()).await?.wait().await };
-    let Ok(outcome) = tokio::time::timeout(ANSWER, proposed).await else {
+    let op = pb::group_command::Op::Expire(pb::Expire {
+        shard_id: shard.get(),
+        time_us: expiry.of_age_us(at.max_age_us.unwrap_or(0)),
+        revision: at.revision.get(),
+        ids_us: expiry.of_age_us(at.duplicate_window_us),
+        producers_us: expiry.of_age_us(at.producer_idle_us),
+        due_us: at.due.timed.map_or(0, |_| expiry.now_us()),
+        early: match at.due.timed {
+            Some(_) => expiry.too_early().into_iter().map(early).collect(),
+            None => Vec::new(),
+        },
+    });
+    let Ok(outcome) = tokio::time::timeout(ANSWER, group.execute(feature_level, op)).await else {
         tracing::debug!(%shard, "an expiry is not applied yet; it is looked at again");
         return false;
     };
     match outcome {
-        Ok((_, _, Applied::Command(GroupOutcome::Expired(expired)))) => expired.more,
+        Ok((_, Applied::Command(GroupOutcome::Expired(expired)))) => expired.more,
         Ok(_) => false,
         Err(e) => {
             tracing::debug!(%shard, error = %e, "expiry was not proposed");

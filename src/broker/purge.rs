@@ -1,4 +1,4 @@
-//! Purges shards that other nodes lead.
+//! Purges a shard where it is led, here or on another node.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,8 +13,8 @@ use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
 use crate::machine::{GroupOutcome, PurgeRefusal};
 use crate::model::{GroupId, ShardId};
-use crate::raft::transport::PeerMethod;
-use crate::raft::{Applied, ProposeError};
+use crate::raft::transport::{CallFailure, PeerMethod};
+use crate::raft::{Applied, Group, ProposeError};
 use crate::wire::internal as pb;
 use pb::relay_purged::Result as Reply;
 
@@ -58,37 +58,74 @@ impl Broker {
             // The shard may be moving to another group.
             group = self.view().owner_of(shard).unwrap_or(known);
             let unknown = || PublishError::from(ProposeError::Unknown { group });
-            let call = pb::RelayPurge {
-                group_id: group.get(),
-                purge: Some(purge.clone()),
-                feature_level: self.view().feature_level(),
-            };
-            let payload: Bytes = call.encode_to_vec().into();
-            let node = match (&self.router().peers, self.router().route(group)) {
-                (Some(peers), Route::Here(_)) => Some((peers, peers.node())),
-                (Some(peers), Route::There(node)) => Some((peers, node)),
-                (Some(_), Route::Nowhere) | (None, _) => None,
-            };
-            if let Some((peers, node)) = node {
-                match peers.call(node, PeerMethod::Purge, payload.clone(), TIMEOUT).await {
-                    Ok(answer) => match pb::RelayPurged::decode(answer).ok().and_then(|a| a.result) {
-                        Some(Reply::Done(done)) => return Ok(done),
-                        Some(Reply::Elsewhere(elsewhere)) => self.router().learn_leader(group, node, &elsewhere),
-                        Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
-                        Some(Reply::Denied(denied)) => {
-                            return Err(denied_as(denied).map_or_else(unknown, PublishError::PurgeRefused));
-                        }
-                        None => return Err(unknown()),
-                    },
-                    // A repetition would also remove messages published in between.
-                    Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
-                    Err(_) => self.router().lost(group, node),
+            let reply = match (self.router().route(group), &self.router().peers) {
+                (Route::Here(replica), _) => {
+                    let purged = tokio::time::timeout(TIMEOUT, self.purge_here(&replica, purge.clone()));
+                    match purged.await.map_err(|_| unknown())? {
+                        Ok(reply) => Some(reply),
+                        Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
+                        Err(_) => None,
+                    }
                 }
+                (Route::There(node), Some(peers)) => {
+                    let call = pb::RelayPurge {
+                        group_id: group.get(),
+                        purge: Some(purge.clone()),
+                        feature_level: self.view().feature_level(),
+                    };
+                    let payload = call.encode_to_vec().into();
+                    match peers.call(node, PeerMethod::Purge, payload, TIMEOUT).await {
+                        Ok(answer) => {
+                            let reply = pb::RelayPurged::decode(answer).ok().and_then(|a| a.result);
+                            if let Some(Reply::Elsewhere(elsewhere)) = &reply {
+                                self.router().learn_leader(group, node, elsewhere);
+                            }
+                            Some(reply.ok_or_else(unknown)?)
+                        }
+                        // A repetition would also remove messages published in between.
+                        Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
+                        Err(_) => {
+                            self.router().lost(group, node);
+                            None
+                        }
+                    }
+                }
+                (Route::There(_), None) | (Route::Nowhere, _) => None,
+            };
+            match reply {
+                Some(Reply::Done(done)) => return Ok(done),
+                Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
+                Some(Reply::Denied(denied)) => {
+                    return Err(denied_as(denied).map_or_else(unknown, PublishError::PurgeRefused));
+                }
+                Some(Reply::Elsewhere(_)) | None => {}
             }
             tokio::time::sleep(PAUSE).await;
         }
         let waited = begun.elapsed();
         Err(PublishError::NoLeader { group, waited })
+    }
+
+    /// Proposes one entry of a purge to the local replica.
+    async fn purge_here(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
+        let op = pb::group_command::Op::Purge(purge);
+        let outcome = group.execute(self.view().feature_level(), op).await;
+        match outcome.map(|(_, applied)| applied) {
+            Ok(Applied::Command(GroupOutcome::Purged(Ok(done)))) => Ok(Reply::Done(pb::RelayPurgeDone {
+                messages: done.messages,
+                next: done.next,
+            })),
+            Ok(Applied::Command(GroupOutcome::Purged(Err(e)))) => Ok(refused_as(&e)),
+            Ok(Applied::Command(GroupOutcome::Moved { to })) => {
+                Err(refused(format!("the shard has just been moved to {to}")))
+            }
+            Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Refused("the shard is not there any more".into())),
+            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().elsewhere(group.id))),
+            Err(e) => Err(CallFailure {
+                message: e.to_string(),
+                retry: e.retry_class(),
+            }),
+        }
     }
 }
 
@@ -118,35 +155,9 @@ pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let purge = call.purge.ok_or_else(|| malformed("it purges nothing"))?;
     broker.view().learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
-    let answer = |result| encoded(&pb::RelayPurged { result: Some(result) });
-    let elsewhere = || answer(Reply::Elsewhere(broker.router().elsewhere(id)));
-    let Some(group) = broker.groups().get(id).filter(|g| g.leads()) else {
-        return elsewhere();
+    let reply = match broker.groups().get(id).filter(Group::leads) {
+        Some(group) => broker.purge_here(&group, purge).await?,
+        None => Reply::Elsewhere(broker.router().elsewhere(id)),
     };
-    let command = pb::GroupCommand {
-        feature_level: broker.view().feature_level(),
-        op: Some(pb::group_command::Op::Purge(purge)),
-    };
-    let outcome = match group.propose(command.encode_to_vec().into()).await {
-        Ok(mut pending) => pending.wait().await,
-        Err(e) => Err(e),
-    };
-    match outcome {
-        Ok((_, _, Applied::Command(GroupOutcome::Purged(Ok(done))))) => answer(Reply::Done(pb::RelayPurgeDone {
-            messages: done.messages,
-            next: done.next,
-        })),
-        Ok((_, _, Applied::Command(GroupOutcome::Purged(Err(e))))) => answer(refused_as(&e)),
-        Ok((_, _, Applied::Command(GroupOutcome::Moved { to }))) => {
-            Err(refused(format!("the shard has just been moved to {to}")))
-        }
-        Ok((_, _, Applied::Command(_) | Applied::Done)) => {
-            answer(Reply::Refused("the shard is not there any more".into()))
-        }
-        Err(ProposeError::NotLeader { .. }) => elsewhere(),
-        Err(e) => Err(crate::raft::transport::CallFailure {
-            message: e.to_string(),
-            retry: e.retry_class(),
-        }),
-    }
+    encoded(&pb::RelayPurged { result: Some(reply) })
 }

@@ -178,7 +178,9 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
     let (tx, mut replies) = mpsc::channel::<(u64, Outcome)>(count.max(1));
     let ingest = broker.ingest_of(shard, group);
     let submitted = Instant::now();
+    let mut within = call.within_us.into_iter();
     for (item, tag) in call.items.into_iter().zip(0..) {
+        let within = within.next().filter(|us| *us > 0).map(Duration::from_micros);
         let Some(part) = permit.split(item.batch.len()) else {
             break;
         };
@@ -194,7 +196,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
             source: item.source,
             permit: part,
             relayed: true,
-            until: None,
+            until: within.and_then(|within| submitted.checked_add(within)),
             reply: ReplyTo {
                 tag,
                 submitted,

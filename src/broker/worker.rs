@@ -19,6 +19,7 @@
 //! to the new group as soon as the catalog shows that it has the shard. Order and sequences stay correct, because the
 //! seal is in the former group's log behind everything stored there, and the producers' sequences move along.
 
+mod company;
 mod given_up;
 mod overdue;
 mod settle;
@@ -34,6 +35,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::company::Company;
 use self::given_up::GivenUp;
 use super::counts::BrokerMetrics;
 use super::error::PublishError;
@@ -109,6 +111,13 @@ impl Waiting {
         !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
     }
 
+    /// See [`pb::RelayPublish::within_us`].
+    fn within_us(&self) -> u64 {
+        let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
+        let micros = |until| u64::try_from(left(until).as_micros()).unwrap_or(u64::MAX);
+        self.until.map_or(0, |until| micros(until).max(1))
+    }
+
     fn producer(&self) -> Option<(u64, u64)> {
         self.item.producer.as_ref().map(|p| (p.producer_id, p.epoch))
     }
@@ -181,6 +190,7 @@ pub(super) struct Worker {
     /// How many consecutive checks found no progress.
     lost_looks: u32,
     given_up: GivenUp,
+    company: Company,
     closed: Closed,
 }
 
@@ -209,6 +219,7 @@ impl Worker {
             pause: PAUSE_MIN,
             lost_looks: 0,
             given_up: GivenUp::default(),
+            company: Company::default(),
             closed,
         }
     }
@@ -229,7 +240,11 @@ impl Worker {
             }
             let group = self.group();
             let waits_for_disk = self.router.waits_for_disk(group);
-            let full = waits_for_disk || self.in_flight.len() >= ENTRIES_IN_FLIGHT;
+            let gathers = self
+                .in_flight
+                .back()
+                .and_then(|_| self.company.waits_until(Instant::now()));
+            let full = waits_for_disk || gathers.is_some() || self.in_flight.len() >= ENTRIES_IN_FLIGHT;
             let held = self.resume.is_some();
             if !full && !held && !self.again.is_empty() {
                 self.send(None).await;
@@ -252,6 +267,7 @@ impl Worker {
                 }
                 _ = look.tick(), if !alone && !settled => self.look(),
                 () = async { tokio::time::sleep(DISK_LOOK).await }, if waits_for_disk => {}
+                () = async { tokio::time::sleep_until(gathers.unwrap_or_else(Instant::now)).await }, if gathers.is_some() => {}
                 () = token.cancelled() => break,
             }
         }
@@ -298,6 +314,7 @@ impl Worker {
             let has_room = bytes < ENTRY_BYTES && body_bytes < ENTRY_BODY_BYTES && gathered.len() < ENTRY_ITEMS_MAX;
             next = if has_room { self.next() } else { None };
         }
+        self.company.sent(gathered.len(), bytes, Instant::now());
         gathered
     }
 
@@ -422,6 +439,7 @@ impl Worker {
             shard_id: self.shard.get(),
             items,
             feature_level: self.router.view.feature_level(),
+            within_us: waiting.iter().map(Waiting::within_us).collect(),
         };
         let payload = call.encode_to_vec().into();
         for (waiting, item) in waiting.iter_mut().zip(call.items) {

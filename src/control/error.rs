@@ -2,7 +2,7 @@
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
-use crate::machine::{MetaRefusal, PurgeRefusal};
+use crate::machine::MetaRefusal;
 use crate::raft::ProposeError;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -13,8 +13,6 @@ pub enum AdminError {
     NotFound { namespace: String, name: String },
     #[error("{0}")]
     Refused(MetaRefusal),
-    #[error("{0}")]
-    PurgeRefused(PurgeRefusal),
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error("the cluster's metadata is not ready on this node: {0}")]
@@ -39,7 +37,6 @@ impl AdminError {
             AdminError::Invalid(_) => reason::BAD_SPEC,
             AdminError::NotFound { .. } => reason::STREAM_NOT_FOUND,
             AdminError::Refused(refusal) => refusal.reason(),
-            AdminError::PurgeRefused(refusal) => refusal.reason(),
             AdminError::Propose(e) => e.reason(),
             AdminError::NoQuorum(_) => reason::NO_QUORUM,
             AdminError::Peer {

@@ -223,11 +223,9 @@ impl Control {
                 return Err(AdminError::NoQuorum("a majority of its voters does not answer".into()));
             }
         }
-        let command = pb::GroupCommand {
-            feature_level,
-            op: Some(pb::group_command::Op::Meta(command)),
-        };
-        let mut pending = group.propose(command.encode_to_vec().into()).await?;
+        let mut pending = group
+            .submit(feature_level, pb::group_command::Op::Meta(command))
+            .await?;
         let (index, _, applied) = if self.peers.is_some() {
             let mut looks = tokio::time::interval(Duration::from_millis(100));
             loop {

@@ -17,6 +17,7 @@ mod reconcile;
 mod removal;
 mod removed;
 pub mod reports;
+mod rescued;
 mod start;
 pub mod takeover;
 mod version;
@@ -26,12 +27,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use prost::Message;
-
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::some_of;
-use crate::machine::{GroupOutcome, MetaOutcome, MetaRefusal};
+use crate::machine::{MetaOutcome, MetaRefusal};
 use crate::model::{GroupId, LogIndex, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, Groups, ProposeError};
@@ -217,12 +216,7 @@ impl Control {
         group: &Group,
         op: pb::group_command::Op,
     ) -> Result<(LogIndex, Applied), ProposeError> {
-        let command = pb::GroupCommand {
-            feature_level: self.view.feature_level(),
-            op: Some(op),
-        };
-        let (index, _, applied) = group.propose(command.encode_to_vec().into()).await?.wait().await?;
-        Ok((index, applied))
+        group.execute(self.view.feature_level(), op).await
     }
 
     fn refused(namespace: &str, name: &str, refusal: MetaRefusal) -> AdminError {
@@ -534,32 +528,5 @@ impl Control {
             .await?;
         self.changed(namespace, name, outcome, |s| s.state != v1::StreamState::Creating)
             .await
-    }
-
-    /// Removes messages of a shard. Returns how many.
-    pub async fn purge_shard(&self, group: &Group, purge: pb::Purge) -> Result<u64, AdminError> {
-        let (mut purged, mut is_begun) = (0, false);
-        let mut next = purge;
-        loop {
-            let applied = self.propose_shard(group, pb::group_command::Op::Purge(next)).await;
-            let applied = applied.map_err(|error| match is_begun {
-                false => error,
-                true => ProposeError::Unknown { group: group.id },
-            })?;
-            is_begun = true;
-            match applied {
-                Applied::Command(GroupOutcome::Purged(outcome)) => {
-                    let outcome = outcome.map_err(AdminError::PurgeRefused)?;
-                    purged += outcome.messages;
-                    match outcome.next {
-                        None => return Ok(purged),
-                        Some(more) => next = more,
-                    }
-                }
-                Applied::Command(_) | Applied::Done => {
-                    return Err(AdminError::NotReady("the shard was removed".into()));
-                }
-            }
-        }
     }
 }

@@ -394,7 +394,7 @@ async fn clear_out(control: &Control) {
             continue;
         }
         // It may have run again since the change was decided, and have what the others lack.
-        if let Some(owner) = owner.filter(|_| is_yet_to_go)
+        if let Some(owner) = owner.filter(|owner| is_yet_to_go || control.is_forgotten_replica(*owner))
             && !control.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "a replica that is to go stays until a majority has everything without it");
@@ -462,7 +462,9 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
 /// ascending order.
 fn is_left(control: &Control, shard: ShardId, group: GroupId) -> bool {
     let view = &control.view;
-    let given = |cluster: pb::ClusterRecord| shard.get() < cluster.next_shard_id;
+    let given = |cluster: pb::ClusterRecord| {
+        shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id)
+    };
     match view.owner_of(shard) {
         None => view.cluster().is_some_and(given),
         Some(owner) => {
@@ -487,7 +489,7 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
         return false;
     };
     let Some(record) = control.view.group_record(group) else {
-        return group.get() < cluster.next_group_id;
+        return group.get() < cluster.next_group_id && !control.holds_forgotten(group);
     };
     match owner {
         // It cannot go on, and its successor is placed on this node.
@@ -548,6 +550,12 @@ fn quarantine(control: &Control) {
         let forgotten: Vec<u64> = records.flat_map(|record| record.forgotten_shards.clone()).collect();
         unknown.retain(|shard| !forgotten.contains(&shard.get()));
     }
+    // Groups that the catalog does not list do not run.
+    let forgotten = control.forgotten_shards().unwrap_or_default();
+    let unknown: BTreeSet<ShardId> = unknown
+        .into_iter()
+        .chain(forgotten.into_iter().map(|(shard, _)| shard))
+        .collect();
     if unknown.is_empty() {
         control.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);
     } else {

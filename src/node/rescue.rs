@@ -158,9 +158,26 @@ fn with_own(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
 
 fn carry_out(args: &RescueArgs, left: &Left, replica: ReplicaId) -> Result<(), String> {
     let store = open(&args.data_dir)?;
-    let made = left.make_only_voter(&store, replica).map_err(|e| e.to_string());
+    let made = note_of_rescue(&store, left)
+        .and_then(|note| left.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
     store.close().map_err(|e| e.to_string())?;
     made
+}
+
+/// The command that tells the catalog of its loss. `None`: there may be nodes of cluster version 1, which do not know it.
+fn note_of_rescue(store: &Store, left: &Left) -> Result<Option<pb::GroupCommand>, String> {
+    let record = store.state().meta_record(MetaKind::Cluster, b"");
+    let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
+    let cluster = pb::ClusterRecord::decode(record).map_err(|e| format!("the catalog's record of the cluster: {e}"))?;
+    let feature_level = cluster.cluster_version.max(left.version());
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let command = pb::MetaCommand {
+        time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
+        request_id: String::new(),
+        op: Some(pb::meta_command::Op::Rescued(pb::Rescued {})),
+    };
+    let op = Some(pb::group_command::Op::Meta(command));
+    Ok((feature_level >= 2).then_some(pb::GroupCommand { feature_level, op }))
 }
 
 fn open(dir: &Path) -> Result<std::sync::Arc<Store>, String> {

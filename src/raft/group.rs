@@ -11,6 +11,7 @@ use openraft::impls::{EmptyNode, ProgressResponder};
 use openraft::raft::ClientWriteResult;
 use openraft::{Config, Raft, ReadPolicy, SnapshotPolicy};
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +20,7 @@ use super::log_store::{GroupLog, TAIL_BYTES_MAX};
 use super::members::LeaderView;
 use super::purge::{LogKeep, Others, PurgeHold};
 use super::registry::GroupsOptions;
+use super::rounds::Rounds;
 use super::state_machine::GroupStateMachine;
 use super::transport::{PeerNetwork, Peers};
 use super::types::{Applied, Mainstem, Proposal, RaftInstant};
@@ -26,6 +28,7 @@ use crate::base::RetryClass;
 use crate::base::metric_names as names;
 use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
+use crate::wire::internal as pb;
 
 /// How long a state machine may take to end: the duration of one write.
 const END: Duration = Duration::from_secs(10);
@@ -198,6 +201,8 @@ pub struct Group {
     proposals: metrics::Counter,
     pub(super) hold: Arc<PurgeHold>,
     checked: Arc<Checked>,
+    /// Reads that come together share a round of heartbeats.
+    reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
     keep: LogKeep,
     peers: Option<Peers>,
     /// When the last heartbeat of a leader arrived.
@@ -294,6 +299,7 @@ impl Group {
             proposals: metrics::counter!(names::RAFT_PROPOSALS_TOTAL),
             hold,
             checked,
+            reads: Arc::default(),
             keep: options.keep,
             peers: options.peers.clone(),
             heard: Arc::default(),
@@ -370,6 +376,23 @@ impl Group {
         Ok(Pending { group: self.id, answer })
     }
 
+    /// Proposes an operation, to be applied by the rules of this feature level.
+    pub async fn submit(&self, feature_level: u32, op: pb::group_command::Op) -> Result<Pending, ProposeError> {
+        let op = Some(op);
+        let command = pb::GroupCommand { feature_level, op };
+        self.propose(command.encode_to_vec().into()).await
+    }
+
+    /// As [`submit`](Self::submit), and waits until it is applied.
+    pub async fn execute(
+        &self,
+        feature_level: u32,
+        op: pb::group_command::Op,
+    ) -> Result<(LogIndex, Applied), ProposeError> {
+        let (index, _, applied) = self.submit(feature_level, op).await?.wait().await?;
+        Ok((index, applied))
+    }
+
     /// Returns when everything committed before the call is applied here and this replica led after the call began.
     pub async fn read_barrier(&self) -> Result<(), BarrierError> {
         self.read_index().await.map(|_| ())
@@ -378,6 +401,10 @@ impl Group {
     /// As [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve
     /// such a read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
+        self.reads.next(self.confirm_lead()).await
+    }
+
+    async fn confirm_lead(&self) -> Result<LogIndex, BarrierError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(LogIndex::new(read.log_id().index)),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(BarrierError::NotLeader {

@@ -17,6 +17,7 @@ mod purge;
 mod recording;
 mod registry;
 mod rescue;
+mod rounds;
 mod shard;
 mod snapshot;
 mod standing;

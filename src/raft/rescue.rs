@@ -8,12 +8,14 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::impls::EmptyNode;
+use prost::Message;
 
 use super::codec::{self, Marker};
 use super::log_store::GroupLog;
-use super::types::{Entry, LeaderId, LogId, Membership, Vote};
+use super::types::{Entry, LeaderId, LogId, Membership, Proposal, Vote};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::storage::{Done, StorageError, Store};
+use crate::wire::internal as pb;
 
 /// The state of a group's replica on a node that is not running.
 pub struct Left {
@@ -24,10 +26,23 @@ pub struct Left {
     is_log_behind: bool,
     voted: u64,
     members: Membership,
+    /// The highest cluster version that the log shows.
+    version: u32,
 }
 
 fn failed(e: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(e)
+}
+
+/// The cluster version that all nodes knew when a command was written.
+fn version_of(command: &Proposal) -> io::Result<u32> {
+    let command = pb::GroupCommand::decode(command.0.clone()).map_err(failed)?;
+    if let Some(pb::group_command::Op::Meta(meta)) = &command.op
+        && let Some(pb::meta_command::Op::SetClusterVersion(set)) = &meta.op
+    {
+        return Ok(set.version);
+    }
+    Ok(command.feature_level)
 }
 
 impl Left {
@@ -42,10 +57,13 @@ impl Left {
         let mut members = marker
             .map(|marker| marker.membership.membership().clone())
             .unwrap_or_default();
+        let mut version = 1;
         // As in every replica, the last membership in the log counts, committed or not.
         for entry in log.read_range(0, last.index + 1, usize::MAX)? {
-            if let EntryPayload::Membership(later) = entry.payload {
-                members = later;
+            match entry.payload {
+                EntryPayload::Membership(later) => members = later,
+                EntryPayload::Normal(command) => version = version.max(version_of(&command)?),
+                EntryPayload::Blank => {}
             }
         }
         let meta = store.log().meta(group).map_err(failed)?;
@@ -57,6 +75,7 @@ impl Left {
             is_log_behind: ahead.is_some(),
             voted: vote.map_or(0, |vote| vote.leader_id.term),
             members,
+            version,
         }))
     }
 
@@ -78,8 +97,18 @@ impl Left {
             .collect()
     }
 
-    /// Makes a replica, the owner of this log, the only voter. Durable on return.
-    pub fn make_only_voter(&self, store: &Store, replica: ReplicaId) -> io::Result<()> {
+    /// The highest cluster version that the log shows. It may have been raised in entries that are purged.
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Makes a replica, the owner of this log, the only voter; `first` is then applied before anything else. Durable on return.
+    pub fn make_only_voter(
+        &self,
+        store: &Store,
+        replica: ReplicaId,
+        first: Option<pb::GroupCommand>,
+    ) -> io::Result<()> {
         // A new term, so that no other replica has an entry with this id.
         let term = self.voted.max(self.last.leader_id.term) + 1;
         let leader_id = LeaderId {
@@ -89,10 +118,12 @@ impl Left {
         let mut nodes: BTreeMap<u64, EmptyNode> = self.members.nodes().map(|(id, _)| (*id, EmptyNode::new())).collect();
         nodes.insert(replica.get(), EmptyNode::new());
         let alone = Membership::new(vec![BTreeSet::from([replica.get()])], nodes).map_err(failed)?;
-        let entry = Entry {
-            log_id: LogId::new(leader_id, self.last.index + 1),
-            payload: EntryPayload::Membership(alone),
-        };
+        let first = first.map(|command| EntryPayload::Normal(Proposal(command.encode_to_vec().into())));
+        let payloads = [EntryPayload::Membership(alone)].into_iter().chain(first);
+        let entries = payloads.zip(self.last.index + 1..).map(|(payload, index)| {
+            let log_id = LogId::new(leader_id, index);
+            (LogIndex::new(index), codec::encode_entry(&Entry { log_id, payload }))
+        });
         let (log, group) = (store.log(), self.group);
         if self.is_log_behind {
             // The new entry follows what is applied, and the log goes on from there.
@@ -101,8 +132,7 @@ impl Left {
         }
         let vote: Bytes = codec::encode_vote(&Vote::new(term, replica.get()));
         wait(|done| log.save_vote(group, vote, done))?;
-        let entries = vec![(LogIndex::new(entry.log_id.index), codec::encode_entry(&entry))];
-        wait(|done| log.append(group, entries, done))
+        wait(|done| log.append(group, entries.collect(), done))
     }
 }
 

@@ -354,19 +354,8 @@ impl Service {
         for (done, (access, tail)) in shards.iter().enumerate() {
             let shard = access.place.shard;
             let purge = upto.of_shard(shard, &request.filter, *tail).map_err(Refusal::from)?;
-            let purging = async {
-                match access.replica().filter(|_| self.broker.is_alone()) {
-                    Some(group) => {
-                        let purging = self.control.purge_shard(group, purge);
-                        purging.await.map_err(Refusal::from)
-                    }
-                    None => {
-                        let purging = self.broker.purge_at_leader(access, purge);
-                        purging.await.map_err(Refusal::from)
-                    }
-                }
-            };
-            purged += purging.await.map_err(|refusal| match done {
+            let purging = self.broker.purge_at_leader(access, purge);
+            purged += purging.await.map_err(Refusal::from).map_err(|refusal| match done {
                 0 => refusal,
                 // Done again, it would take from the first shards what was published since.
                 _ => refusal.half_done(),

@@ -145,6 +145,9 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
         .publish("after", vec![Message::new("after", b"y".to_vec())], None)
         .await;
     assert!(sent.is_ok(), "{sent:?}");
+    // The lost nodes may have given the next ids.
+    let after = client.get_stream("after").await.unwrap();
+    assert!(after.shards[0].group_id > 1_000_000, "{after:?}");
     let known = client.list_streams("").await.unwrap();
     let names: Vec<String> = known.into_iter().filter_map(|stream| Some(stream.spec?.name)).collect();
     assert_eq!(names, ["after", "before"]);

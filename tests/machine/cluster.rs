@@ -429,20 +429,13 @@ fn one_change_at_a_time_and_no_late_report() {
 fn a_shard_goes_from_group_to_group_in_steps() {
     let mut catalog = Catalog::new(3);
     let (stream_id, shard_id, from) = catalog.stream("s", 3, false);
-    let plan = |to_group| {
-        Op::PlanShardMove(pb::PlanShardMove {
-            shard_id,
-            stream_id: stream_id.clone(),
-            to_group,
-            ..pb::PlanShardMove::default()
-        })
-    };
-    assert!(matches!(
-        catalog.refused(plan(Some(from))),
-        MetaRefusal::BadChange { .. }
-    ));
-    catalog.done(plan(None));
-    assert!(matches!(catalog.refused(plan(None)), MetaRefusal::InFlight { .. }));
+    let plan = Op::PlanShardMove(pb::PlanShardMove {
+        shard_id,
+        stream_id: stream_id.clone(),
+        ..pb::PlanShardMove::default()
+    });
+    catalog.done(plan.clone());
+    assert!(matches!(catalog.refused(plan), MetaRefusal::InFlight { .. }));
     let place = |catalog: &Catalog| {
         let stream = catalog.machine.stream_by_name("default", "s").unwrap();
         stream.shards[0]

@@ -18,6 +18,7 @@ mod producers;
 mod regions;
 mod removal;
 mod reports;
+mod rescued;
 mod reuse;
 mod rollup;
 mod schedules;

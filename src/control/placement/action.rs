@@ -123,7 +123,6 @@ impl Step {
             Step::SplitShard { stream, shard, .. } => Some(Op::PlanShardMove(pb::PlanShardMove {
                 shard_id: shard.get(),
                 stream_id: stream.to_string(),
-                to_group: None,
                 reason: ChangeReason::Scale as i32,
             })),
             Step::FinishMove { stream, shard, move_id } => Some(Op::ShardMoveDone(pb::ShardMoveDone {

@@ -61,7 +61,7 @@ impl MetaMachine {
         if stream.copy == set.copy {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
-        let revision = stream.revision + 1;
+        let revision = stream.next_revision();
         let is_same = of_shards(stream.copy.as_ref()) == of_shards(set.copy.as_ref());
         let stream = self.put_stream(
             sink,
@@ -104,7 +104,7 @@ impl MetaMachine {
                 replicas: &set.ended_replicas,
             },
         )?;
-        let revision = stream.revision + 1;
+        let revision = stream.next_revision();
         // First, so that every observer knows whose the old shards are before they leave the stream.
         self.put_stream(
             sink,

@@ -37,7 +37,7 @@ impl MetaMachine {
     /// The value of `loosened_revision` after an update of the stream.
     pub(super) fn loosen(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
         match self.is_checked() && is_looser(old, new) {
-            true => stream.revision + 1,
+            true => stream.next_revision(),
             false => stream.loosened_revision,
         }
     }

@@ -11,6 +11,7 @@ mod place;
 mod quorum;
 mod remotes;
 mod requests;
+mod rescued;
 mod reuse;
 mod streams;
 mod subjects;
@@ -241,6 +242,7 @@ impl MetaMachine {
             Op::PinRemote(pin) => self.pin_remote(sink, pin),
             Op::SetCopy(set) => self.set_copy(sink, set),
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
+            Op::Rescued(_) => self.rescued(sink, time_us),
         };
         outcome.unwrap_or_else(MetaOutcome::Refused)
     }

@@ -1,4 +1,4 @@
-//! Moves of shards between groups on the same nodes, in the steps planned, sealed, adopted, done. At any time one group
+//! Moves of shards into groups of their own on the same nodes, in the steps planned, sealed, adopted, done. At any time one group
 //! owns the shard: `group_id` of its placement. See docs/decisions/0004.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,39 +121,19 @@ impl MetaMachine {
         }
         let from = self.known_group(stream.shards[at].group_id)?;
         self.may_move(&from)?;
-        self.ends_moves(&from, |moving| moving.to_group == from.group_id)?;
-        let to = match plan.to_group {
-            Some(to) => {
-                let to = self.known_group(to)?;
-                self.may_move(&to)?;
-                self.ends_moves(&to, |moving| moving.from_group == to.group_id)?;
-                if to.group_id == from.group_id || nodes(&to) != nodes(&from) {
-                    return Err(bad(format!(
-                        "a shard moves between two groups on the same nodes; {} is on {:?}, {} on {:?}",
-                        from.group_id,
-                        nodes(&from),
-                        to.group_id,
-                        nodes(&to)
-                    )));
-                }
-                to.group_id
-            }
-            None => {
-                let group_id = cluster.next_group_id;
-                cluster.next_group_id += 1;
-                let spec = super::spec_of(&stream);
-                let on: Vec<NodeId> = nodes(&from).into_iter().map(NodeId::new).collect();
-                let group = pb::GroupRecord {
-                    group_id,
-                    replicas: new_replicas(&mut cluster, &on),
-                    replica_count: spec.replicas,
-                    placement: spec.placement.clone(),
-                    ..pb::GroupRecord::default()
-                };
-                self.put_group(sink, group);
-                group_id
-            }
+        self.receives_none(&from)?;
+        let to = cluster.next_group_id;
+        cluster.next_group_id += 1;
+        let spec = super::spec_of(&stream);
+        let on: Vec<NodeId> = nodes(&from).into_iter().map(NodeId::new).collect();
+        let group = pb::GroupRecord {
+            group_id: to,
+            replicas: new_replicas(&mut cluster, &on),
+            replica_count: spec.replicas,
+            placement: spec.placement.clone(),
+            ..pb::GroupRecord::default()
         };
+        self.put_group(sink, group);
         let move_id = cluster.next_move_id.max(1);
         cluster.next_move_id = move_id + 1;
         let moving = pb::ShardMove {
@@ -182,10 +162,10 @@ impl MetaMachine {
 
     /// A group either gives shards away or accepts some, never both at a time: while a shard is leaving, a group may be
     /// unable to send its state to another replica, but the target group still can.
-    fn ends_moves(&self, group: &pb::GroupRecord, begins: impl Fn(&pb::ShardMove) -> bool) -> Result<(), MetaRefusal> {
+    fn receives_none(&self, group: &pb::GroupRecord) -> Result<(), MetaRefusal> {
         let on_their_way = self.moves.get(&GroupId::new(group.group_id)).into_iter();
         let mut moves = on_their_way.flat_map(BTreeMap::values);
-        match moves.find(|moving| begins(moving)) {
+        match moves.find(|moving| moving.to_group == group.group_id) {
             None => Ok(()),
             Some(moving) => Err(MetaRefusal::InFlight {
                 what: format!(

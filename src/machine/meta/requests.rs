@@ -204,6 +204,7 @@ pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
         | Op::SetRemote(_)
         | Op::RemoveRemote(_)
         | Op::PinRemote(_)
+        | Op::Rescued(_)
         | Op::SetCopy(_) => {
             let mut bytes = Vec::new();
             op.encode(&mut bytes);

@@ -95,7 +95,7 @@ impl MetaMachine {
         let is_removed = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Removed && !stream.doomed;
         let removed: Vec<_> = self.streams.values().filter(is_removed).cloned().collect();
         for stream in removed {
-            let revision = stream.revision + 1;
+            let revision = stream.next_revision();
             self.put_stream(
                 sink,
                 pb::StreamRecord {
@@ -140,7 +140,7 @@ impl MetaMachine {
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
         match was_active && self.is_checked() {
-            true => stream.revision + 1,
+            true => stream.next_revision(),
             false => stream.publish_revision,
         }
     }

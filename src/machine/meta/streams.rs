@@ -159,7 +159,7 @@ impl MetaMachine {
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
-                revision: stream.revision + 1,
+                revision: stream.next_revision(),
                 publish_revision,
                 former_subjects,
                 loosened_revision,
@@ -215,7 +215,7 @@ impl MetaMachine {
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
-                revision: stream.revision + 1,
+                revision: stream.next_revision(),
                 publish_revision: self.next_publish_revision(&stream),
                 state: StreamState::Removed as i32,
                 removed_us: Some(time_us),
@@ -254,7 +254,7 @@ impl MetaMachine {
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
-                revision: stream.revision + 1,
+                revision: stream.next_revision(),
                 publish_revision: self.next_publish_revision(&stream),
                 state: StreamState::Creating as i32,
                 removed_us: None,

@@ -1,0 +1,51 @@
+//! The catalog after `mainstem rescue`. Its lost entries may have given ids and revisions, and restored streams: none of these ids
+//! and revisions is given again, and no removed stream ends soon.
+
+use super::{MetaMachine, MetaOutcome, MetaRefusal, is_live};
+use crate::machine::port::ShardSink;
+use crate::wire::internal::v1 as pb;
+
+/// More ids and revisions than the lost entries can have given.
+const SKIPPED: u64 = 1_000_000_000;
+/// Removed streams can be restored for at least this long after a rescue: a week.
+const GRACE_US: u64 = 7 * 24 * 3_600 * 1_000_000;
+
+impl pb::ClusterRecord {
+    /// Whether an id of this kind may have been given by an entry that a rescue has lost.
+    pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
+        let mut firsts = self.skipped.iter().map(kind);
+        firsts.any(|first| (first..first + SKIPPED).contains(&id))
+    }
+}
+
+impl pb::StreamRecord {
+    /// The revision that its next change gets.
+    pub(super) fn next_revision(&self) -> u64 {
+        (self.revision + 1).max(self.revision_floor)
+    }
+}
+
+impl MetaMachine {
+    pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64) -> Result<MetaOutcome, MetaRefusal> {
+        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
+        cluster.skipped.push(pb::SkippedIds {
+            group_id: cluster.next_group_id,
+            replica_id: cluster.next_replica_id,
+            shard_id: cluster.next_shard_id,
+        });
+        cluster.next_group_id += SKIPPED;
+        cluster.next_replica_id += SKIPPED;
+        cluster.next_shard_id += SKIPPED;
+        cluster.next_move_id += SKIPPED;
+        let streams = self.streams.values().map(|stream| pb::StreamRecord::clone(stream));
+        for mut stream in streams.collect::<Vec<_>>() {
+            // The revision itself stays: otherwise the catalog's older settings, which may keep less, would come back unasked.
+            stream.revision_floor = stream.next_revision() + SKIPPED;
+            if !is_live(&stream) && !stream.doomed {
+                stream.removed_until_us = stream.removed_until_us.max(time_us.saturating_add(GRACE_US));
+            }
+            self.put_stream(sink, stream);
+        }
+        Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
+    }
+}
