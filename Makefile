@@ -39,7 +39,7 @@ SCHEDULES ?= 200
 SEEDS ?= 500
 FIGURE ?=
 
-.PHONY: help deps env build install demo demo-regions test test-upgrade check tidy fix bench torture clean-data
+.PHONY: help deps env build install demo demo-regions test test-python test-upgrade check tidy fix bench torture clean-data
 
 help: ## These lines
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -73,6 +73,10 @@ demo-regions: $(if $(PROGRAM),,build) ## Two regions: a mirror, a lost region, a
 # Tests of clusters mostly wait for their processes: more at a time than there are processors.
 test: deps ## Everything that must pass
 	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-$$(($$(nproc) * 3 / 2))} cargo test --locked --workspace --no-fail-fast
+	$(MAKE) test-python
+
+test-python: ## Only the Python client, against the program that `make test` has built
+	MAINSTEM_PROGRAM="$(CARGO_TARGET_DIR)/debug/mainstem" src/python/check.sh
 
 # The program that was released, built from git beside today's; its data and its nodes must work with every later one.
 RELEASED := 3a0114e

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mainstem::client::proto::{ConsumerSpec, RetentionPolicy, StreamSpec};
+use mainstem::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, RetentionPolicy, StreamSpec};
 use mainstem::client::{Client, ClientConfig};
 
 use crate::consumers::{client_of, number, publish, stream};
 use crate::harness::net::Flow;
-use crate::harness::{Cluster, Options, until};
+use crate::harness::{Cluster, Node, Options, until};
 
 fn spec(name: &str) -> ConsumerSpec {
     ConsumerSpec {
@@ -175,4 +175,79 @@ async fn a_consumer_that_takes_the_name_of_a_removed_one_gets_everything() {
 async fn a_shard_asks_whether_its_consumers_are_still_there() {
     let (_cluster, client) = removed_while_one_is_away().await;
     until("nothing is kept for it", async || kept(&client).await == 0).await;
+}
+
+/// What was sent counts as done, so the client must not drop it with its session.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exclusive_client_without_acks_keeps_what_it_has_when_its_session_ends() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    let (client, _) = on_every_node(&mut cluster).await;
+    let once = ConsumerSpec {
+        sharing: ConsumerSharing::Exclusive.into(),
+        ack: AckPolicy::None.into(),
+        ..spec("once")
+    };
+    client.create_consumer("jobs", once.clone()).await.unwrap();
+    publish(&client, 0..50).await;
+    let mut consumer = client.consumer("jobs", "once").open().await.unwrap();
+    let done = async |count| {
+        let shards = client.get_consumer("jobs", "once").await.unwrap().shards;
+        shards[0].acknowledged == count
+    };
+    until("all are sent", async || done(50).await).await;
+    let edited = ConsumerSpec {
+        description: "edited".into(),
+        ..once
+    };
+    let paths = vec!["description".to_owned()];
+    client.update_consumer("jobs", edited, paths).await.unwrap();
+    publish(&client, 50..51).await;
+    until("the next session has begun", async || done(51).await).await;
+    for n in 0..51 {
+        assert_eq!(number(&consumer.next().await.unwrap().unwrap().payload), n);
+    }
+}
+
+/// The ack is given in time, and cannot be sent before the message is overdue.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_is_acknowledged_during_an_outage_does_not_come_again() {
+    let mut cluster = Cluster::networked(3, Options::plain()).await;
+    let client = client_of(cluster.addresses());
+    client.create_stream(stream(1, 3)).await.unwrap();
+    let short = ConsumerSpec {
+        ack_wait_us: Some(3_000_000),
+        ..spec("c")
+    };
+    client.create_consumer("jobs", short).await.unwrap();
+    publish(&client, 0..1).await;
+    let mut consumer = client.consumer("jobs", "c").open().await.unwrap();
+    let message = consumer.next().await.unwrap().unwrap();
+    for node in 0..3 {
+        cluster.kill(node).await;
+    }
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    let confirmed = tokio::spawn(message.ack_confirmed());
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.nodes.iter_mut().for_each(Node::launch);
+    confirmed.await.unwrap().unwrap();
+    publish(&client, 1..2).await;
+    assert_eq!(number(&consumer.next().await.unwrap().unwrap().payload), 1);
+}
+
+/// The first shard decides who has it. An error would have the client repeat the call, and take it from the next one.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_is_released_although_a_shard_is_away() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    let (_, first, away) = spread(&mut cluster, stream(6, 1)).await;
+    let client = client_of(vec![cluster.nodes[first].client_addr()]);
+    let exclusive = ConsumerSpec {
+        sharing: ConsumerSharing::Exclusive.into(),
+        ..spec("one")
+    };
+    client.create_consumer("jobs", exclusive).await.unwrap();
+    publish(&client, 0..7).await;
+    let mut consumer = client.consumer("jobs", "one").open().await.unwrap();
+    consumer.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
+    cluster.kill(away).await;
+    assert!(client.release_consumer("jobs", "one").await.unwrap().is_some());
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mainstem::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, RetentionPolicy, StreamSpec};
 use mainstem::client::{Client, ClientConfig, Consumer, Message};
@@ -26,7 +26,7 @@ pub(super) fn stream(shards: u32, replicas: u32) -> StreamSpec {
     }
 }
 
-fn spec(name: &str) -> ConsumerSpec {
+pub(super) fn spec(name: &str) -> ConsumerSpec {
     ConsumerSpec {
         name: name.into(),
         ack_wait_us: Some(3_000_000),
@@ -49,99 +49,6 @@ pub(super) async fn publish(client: &Client, numbers: std::ops::Range<u64>) {
 
 pub(super) fn number(payload: &[u8]) -> u64 {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
-}
-
-/// What the clients of a consumer have seen.
-#[derive(Default)]
-struct Seen {
-    /// When, and how long after the worker got the message.
-    confirmed: BTreeMap<u64, (Instant, Duration)>,
-    deliveries: BTreeMap<u64, u32>,
-    wrong: Vec<String>,
-}
-
-/// Handles messages, with pauses now and then, until it is told to end.
-async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) {
-    let mut consumer = client.consumer("jobs", "workers").prefetch(20).open().await.unwrap();
-    while let Some(next) = token.run_until_cancelled(consumer.next()).await {
-        let Some(message) = next.unwrap() else { break };
-        let n = number(&message.payload);
-        {
-            let mut seen = seen.lock();
-            *seen.deliveries.entry(n).or_default() += 1;
-            if let Some((at, took)) = seen.confirmed.get(&n).copied() {
-                let (attempt, ago) = (message.attempt(), at.elapsed());
-                let wrong =
-                    format!("{n} came again, attempt {attempt}, {ago:?} after its ack was confirmed in {took:?}");
-                seen.wrong.push(wrong);
-            }
-        }
-        if n.is_multiple_of(97) && message.attempt() == 1 {
-            message.nak(Duration::from_millis(50));
-            continue;
-        }
-        let begun = Instant::now();
-        // Without an answer it may come again.
-        if message.ack_confirmed().await.is_ok() {
-            seen.lock().confirmed.insert(n, (Instant::now(), begun.elapsed()));
-        }
-    }
-    consumer.close().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_confirmed_ack_holds_while_nodes_die() {
-    // Its nodes keep their addresses.
-    let mut cluster = Cluster::networked(3, Options::plain()).await;
-    let client = client_of(cluster.addresses());
-    client.create_stream(stream(3, 3)).await.unwrap();
-    let workers = ConsumerSpec {
-        // When an ack comes later, the message may be on its way to another client.
-        ack_wait_us: Some(10_000_000),
-        ..spec("workers")
-    };
-    client.create_consumer("jobs", workers).await.unwrap();
-    let (seen, token) = (Arc::new(Mutex::new(Seen::default())), CancellationToken::new());
-    let workers: Vec<_> = (0..3)
-        .map(|at| {
-            let mut addresses = cluster.addresses();
-            addresses.rotate_left(at);
-            tokio::spawn(work(client_of(addresses), seen.clone(), token.clone()))
-        })
-        .collect();
-    let total = 450;
-    let publishing = tokio::spawn({
-        let client = client.clone();
-        async move {
-            for part in 0..30 {
-                publish(&client, part * total / 30..(part + 1) * total / 30).await;
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
-        }
-    });
-    for victim in 0..3 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.kill(victim).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        cluster.nodes[victim].restart().await;
-        cluster.wait().healthy().await;
-    }
-    publishing.await.unwrap();
-    until("everything is done", async || {
-        seen.lock().confirmed.len() as u64 == total
-    })
-    .await;
-    token.cancel();
-    for worker in workers {
-        worker.await.unwrap();
-    }
-    let consumer = client.get_consumer("jobs", "workers").await.unwrap();
-    for shard in &consumer.shards {
-        assert_eq!((shard.pending, shard.next), (0, shard.tail), "{shard:?}");
-    }
-    let seen = seen.lock();
-    assert!(seen.wrong.is_empty(), "{:?}", seen.wrong);
-    assert_eq!(seen.deliveries.len() as u64, total);
 }
 
 pub(super) fn says(node: &Node, line: &str) -> String {
@@ -305,7 +212,7 @@ async fn a_consumer_that_nobody_uses_goes_if_it_was_to() {
 /// More runs of them than a shard's leader keeps at hand.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_dead_letters_are_listed_and_replayed() {
-    let node = Node::start(Options::plain()).await;
+    let mut node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(1, 1)).await.unwrap();
     client.create_consumer("jobs", spec("workers")).await.unwrap();
@@ -314,18 +221,39 @@ async fn all_dead_letters_are_listed_and_replayed() {
     for _ in 0..2_600 {
         let message = consumer.next().await.unwrap().unwrap();
         match number(&message.payload).is_multiple_of(2) {
-            true => message.term(),
+            true => {
+                let reason = format!("{} {}", message.sequence, "ü".repeat(200));
+                message.term_with(&reason);
+            }
             false => message.ack(),
         }
     }
     consumer.close().await.unwrap();
+    node.term();
+    node.wait_exit().await;
+    node.restart().await;
     let listed = says(&node, "consumer dlq ls jobs workers --jsonl");
     assert_eq!(listed.lines().count(), 1_300);
+    for (line, at) in listed.lines().zip(0..) {
+        let letter: Value = serde_json::from_str(line).unwrap();
+        // Those of the last ones are kept, cut between two characters.
+        let begin = format!("{} ", letter["sequence"]);
+        let kept = (at >= 300).then(|| begin.clone() + &"ü".repeat((256 - begin.len()) / 2));
+        assert_eq!(letter["reason"].as_str(), kept.as_deref());
+    }
     let said = says(&node, "consumer dlq replay jobs workers");
     assert!(
         said.contains("1300 messages") || said.contains("1,300 messages"),
         "{said}"
     );
+    // A reason ends with its dead letter.
+    let client = client_of(vec![node.client_addr()]);
+    let mut consumer = client.consumer("jobs", "workers").open().await.unwrap();
+    for _ in 0..1_300 {
+        consumer.next().await.unwrap().unwrap().term();
+    }
+    consumer.close().await.unwrap();
+    assert!(!says(&node, "consumer dlq ls jobs workers").contains("given up"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

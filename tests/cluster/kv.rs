@@ -1,6 +1,8 @@
 //! Buckets: the last value that was acknowledged is the one that is read, whatever happens to the nodes.
 
 use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
 use std::time::Duration;
 
 use mainstem::client::{BucketSettings, Client, ClientConfig};
@@ -157,6 +159,13 @@ async fn a_bucket_from_the_command_line() {
     assert_eq!(history.lines().count(), 3, "{history}");
     assert!(history.contains("(removed)") && !history.contains("one"), "{history}");
     assert_eq!(says("kv ls settings"), "a.b\n");
+    let mut watch = cli(&node.client_addr(), node.place(), "kv watch settings a.>");
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    let is_watched = lines.take(3).any(|line| line.unwrap().contains("four"));
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert!(is_watched);
     says("kv put settings a.c stays");
     says("kv put settings a.c goes --ttl 500ms");
     assert_eq!(says("kv get settings a.c"), "goes");

@@ -12,6 +12,8 @@ mod consumer_orders;
 mod consumer_pace;
 mod consumer_ranks;
 mod consumer_reach;
+mod consumer_restarts;
+mod consumer_settings;
 mod consumers;
 mod counters;
 mod dev;

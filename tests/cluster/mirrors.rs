@@ -304,8 +304,8 @@ async fn a_reader_that_waits_is_told_when_a_region_goes_on_without_what_it_has_r
     let said = us.says("mirror promote orders --force --yes");
     assert!(said.contains("written here"), "{said}");
     publish(&us.client(), "orders", (0..20).map(|n| format!("new {n}"))).await;
-    let told = reading.await.unwrap();
-    let error = told.expect_err("it goes on behind messages that it has not seen");
+    let ended = reading.await.unwrap();
+    let error = ended.expect_err("it goes on behind messages that it has not seen");
     assert_eq!(error.reason, "BAD_CURSOR", "{error}");
 }
 

@@ -375,9 +375,9 @@ impl Wait<'_> {
                 let Ok(api) = super::Api::connect(&cluster.nodes[i].client_addr()).await else {
                     continue;
                 };
-                let told = tokio::time::timeout(Duration::from_secs(5), api.stream(stream)).await;
-                let Ok(Ok(told)) = told else { continue };
-                let leaders: Option<Vec<u64>> = told.shards.iter().map(|shard| shard.leader_node).collect();
+                let reported = tokio::time::timeout(Duration::from_secs(5), api.stream(stream)).await;
+                let Ok(Ok(reported)) = reported else { continue };
+                let leaders: Option<Vec<u64>> = reported.shards.iter().map(|shard| shard.leader_node).collect();
                 found = leaders.and_then(|leaders| leaders.first().map(|node| *node as usize - 1));
                 if found.is_some() {
                     return true;

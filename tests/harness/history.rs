@@ -409,10 +409,10 @@ impl History {
                 a.digests.len()
             );
             match (a.state, first) {
-                (State::There { first: told }, _) => {
-                    if !whole || first != Some(told) {
+                (State::There { first: reported }, _) => {
+                    if !whole || first != Some(reported) {
                         let by = if a.found { "found before" } else { "acknowledged" };
-                        wrong.push(format!("{at}: {by} at {told}, now {}", brief(records)));
+                        wrong.push(format!("{at}: {by} at {reported}, now {}", brief(records)));
                     }
                     tally.acked_batches += 1;
                 }

@@ -206,10 +206,10 @@ impl Producer {
     /// Whoever resumes is told of what was acknowledged to it.
     fn is_remembered(&self, opened: &v1::PublishOpened) {
         for (shard, done) in (0..).zip(&self.done) {
-            let told = opened.last_producer_sequence.get(&shard).copied().unwrap_or(0);
-            if told < *done {
+            let reported = opened.last_producer_sequence.get(&shard).copied().unwrap_or(0);
+            if reported < *done {
                 self.history.violated(format!(
-                    "{} shard {shard}: producer {:?} had {done} acknowledged, and is told {told}",
+                    "{} shard {shard}: producer {:?} had {done} acknowledged, and is told {reported}",
                     self.stream, self.id
                 ));
             }

@@ -217,7 +217,7 @@ impl Node {
     pub async fn try_ready(&mut self) -> Result<(), ExitStatus> {
         let start = Instant::now();
         loop {
-            if let Some((ports, peer)) = self.told_ports() {
+            if let Some((ports, peer)) = self.written_ports() {
                 self.ports = Some(ports);
                 if self.peer.is_some() {
                     self.peer = Some(peer.expect("an address"));
@@ -280,21 +280,21 @@ impl Node {
     /// Where it listens now: a node that is rebuilt starts itself again, at other ports.
     fn ports_now(&self) -> Ports {
         let known = self.ports.as_ref().expect("ready");
-        self.told_ports().map_or_else(|| known.clone(), |(ports, _)| ports)
+        self.written_ports().map_or_else(|| known.clone(), |(ports, _)| ports)
     }
 
     /// What it has written of itself when it became ready; the second is its address for peers.
-    fn told_ports(&self) -> Option<(Ports, Option<String>)> {
+    fn written_ports(&self) -> Option<(Ports, Option<String>)> {
         let text = std::fs::read_to_string(self.ports_file()).ok()?;
-        let told: serde_json::Value = serde_json::from_str(&text).expect("the ports file is written at once");
+        let written: serde_json::Value = serde_json::from_str(&text).expect("the ports file is written at once");
         if let Some(child) = &self.child {
             assert_eq!(
-                told["pid"].as_u64(),
+                written["pid"].as_u64(),
                 Some(u64::from(child.id())),
                 "the ports file names the process"
             );
         }
-        let of = |name: &str| told[name].as_str().map(str::to_owned);
+        let of = |name: &str| written[name].as_str().map(str::to_owned);
         let ports = Ports {
             client: of("client").expect("an address"),
             monitor: of("monitor").expect("an address"),

@@ -69,10 +69,12 @@ impl Model {
     }
 
     /// Messages that are with clients, or wait for one.
-    fn pending(&self) -> u64 {
-        let is_pending =
-            |state: &&MessageState| matches!(state, MessageState::Held { .. } | MessageState::Waiting { .. });
-        self.states.values().filter(is_pending).count() as u64
+    fn pending(&self) -> impl Iterator<Item = u64> {
+        let is_pending = |state| matches!(state, MessageState::Held { .. } | MessageState::Waiting { .. });
+        self.states
+            .iter()
+            .filter(move |(_, state)| is_pending(**state))
+            .map(|(sequence, _)| *sequence)
     }
 
     /// Whether messages may be delivered that never were.
@@ -136,7 +138,8 @@ impl Model {
     }
 }
 
-fn play(seed: u64, retention: RetentionPolicy) {
+/// `restarts`: after every step. Returns all that was written.
+fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut replica = Replica::keeping(retention);
     let mut models = Vec::new();
@@ -158,12 +161,26 @@ fn play(seed: u64, retention: RetentionPolicy) {
             numbers: BTreeMap::new(),
         });
     }
-    let mut now = 1_000;
+    let (mut now, mut purged) = (1_000, 1);
     for _ in 0..150 {
         now += random.random_range(0..WAIT / 2);
-        match random.random_range(0..10) {
-            0..2 => replica.publish(random.random_range(1..20), now),
-            2 => replica.restart(),
+        match random.random_range(0..30) {
+            0..6 => replica.publish(random.random_range(1..20), now),
+            // Of messages that clients have, too: they must not count as pending for ever.
+            6 => {
+                purged = random.random_range(purged..=replica.shard().tail().get());
+                replica.apply(Op::Purge(pb::Purge {
+                    shard_id: SHARD.get(),
+                    before_sequence: Some(purged),
+                    ..pb::Purge::default()
+                }));
+                for model in &mut models {
+                    model
+                        .states
+                        .extend((1..purged).map(|sequence| (sequence, MessageState::Done)));
+                    model.next = model.next.max(purged);
+                }
+            }
             _ => {
                 let tail = replica.shard().tail().get();
                 let model_at = random.random_range(0..models.len());
@@ -210,18 +227,26 @@ fn play(seed: u64, retention: RetentionPolicy) {
                 assert_eq!(replica.consume(again), claims);
                 let status = replica.shard().consumer(model.id).unwrap().status();
                 assert_eq!(
-                    (status.next, status.pending),
-                    (model.next, model.pending()),
+                    (status.next, status.pending, status.ack_floor),
+                    (
+                        model.next,
+                        model.pending().count() as u64,
+                        model.pending().next().unwrap_or(model.next)
+                    ),
                     "seed {seed}"
                 );
             }
         }
-        check_retained(&replica, &models, retention, seed);
+        if restarts {
+            replica.restart();
+        }
+        check_retained(&replica, &models, (retention, purged), seed);
     }
+    replica.store.0.take().writes
 }
 
 /// Messages leave exactly when they may.
-fn check_retained(replica: &Replica, models: &[Model], retention: RetentionPolicy, seed: u64) {
+fn check_retained(replica: &Replica, models: &[Model], (retention, purged): (RetentionPolicy, u64), seed: u64) {
     let tail = replica.shard().tail().get();
     let is_done = |sequence: &u64| match retention {
         RetentionPolicy::Unspecified | RetentionPolicy::Limits => false,
@@ -229,7 +254,7 @@ fn check_retained(replica: &Replica, models: &[Model], retention: RetentionPolic
             .iter()
             .all(|model| model.states.get(sequence) == Some(&MessageState::Done)),
     };
-    let expected: Vec<u64> = (1..tail).filter(|sequence| !is_done(sequence)).collect();
+    let expected: Vec<u64> = (purged..tail).filter(|sequence| !is_done(sequence)).collect();
     let retained = replica.store.retained(replica.shard().floor());
     let retained: Vec<u64> = retained.into_iter().map(|(sequence, _)| sequence).collect();
     assert_eq!(retained, expected, "seed {seed}, {retention:?}");
@@ -238,10 +263,18 @@ fn check_retained(replica: &Replica, models: &[Model], retention: RetentionPolic
 
 #[test]
 fn consumers_keep_to_the_model() {
-    for seed in 0..50 {
-        play(seed, RetentionPolicy::Limits);
-        play(seed, RetentionPolicy::Interest);
-        play(seed, RetentionPolicy::WorkQueue);
+    for seed in 0..30 {
+        for retention in [
+            RetentionPolicy::Limits,
+            RetentionPolicy::Interest,
+            RetentionPolicy::WorkQueue,
+        ] {
+            let is_same = play(seed, retention, false) == play(seed, retention, true);
+            assert!(
+                is_same,
+                "seed {seed}, {retention:?}: a replica that restarts writes other bytes"
+            );
+        }
     }
 }
 

@@ -61,7 +61,14 @@ impl Broker {
         let begun = Instant::now();
         let shard = access.place.shard;
         // An attempt that has failed may be in the log nevertheless.
-        let is_change = matches!(what, What::Set(_) | What::Remove(_));
+        let is_change = match &what {
+            What::Set(_) | What::Remove(_) => true,
+            What::Consume(consume) => consume.settled.iter().any(|settled| {
+                use pb::SettledKind::{Dropped, Ended, Revived};
+                matches!(settled.kind(), Dropped | Ended | Revived)
+            }),
+            What::Look(_) => false,
+        };
         let mut may_have = false;
         let failed = |error: ReadError, may_have: bool| match may_have {
             true => ReadError::Unknown(error.to_string()),
@@ -152,11 +159,7 @@ impl Broker {
     }
 
     async fn change(&self, group: &Group, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
-        let command = pb::GroupCommand {
-            feature_level: self.view().feature_level(),
-            op: Some(op),
-        };
-        let (_, _, applied) = group.propose(command.encode_to_vec().into()).await?.wait().await?;
+        let (_, applied) = group.execute(self.view().feature_level(), op).await?;
         let not_here = ProposeError::NotLeader {
             group: group.id,
             leader: None,
@@ -287,6 +290,12 @@ fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayCo
     found.sort_by(|(one, _), (other, _)| one.cmp(other));
     found.truncate(look.max.max(1) as usize);
     let dead = found.first().filter(|_| look.dead_from > 0 && !look.name.is_empty());
+    let reasons = dead
+        .into_iter()
+        .flat_map(|(_, status)| status.reasons.range(look.dead_from..));
+    let reasons = reasons
+        .map(|(sequence, reason)| (*sequence, reason.to_string()))
+        .collect();
     let dead = dead.map(|(_, status)| {
         status
             .dead_letters
@@ -297,6 +306,7 @@ fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayCo
     let is_list = look.name.is_empty();
     pb::RelayConsumers {
         dead: Claimed::to_numbers(dead),
+        reasons,
         tail,
         missing: Vec::new(),
         consumers: found.iter().map(|(_, status)| figures(status, tail, is_list)).collect(),

@@ -39,7 +39,7 @@ enum ConsumerCommand {
     /// Create a consumer; creating the identical one again succeeds
     #[command(visible_alias = "add")]
     Create(Box<CreateArgs>),
-    /// List the consumers of a stream, and how far they are
+    /// List the consumers of a stream, and how far they are; also `consumer report`
     #[command(visible_aliases = ["list", "report"])]
     Ls {
         /// The stream
@@ -403,13 +403,18 @@ async fn letters(client: &Client, which: &Which, jsonl: bool) -> Result<(), Fail
             if jsonl {
                 let mut line = message_json(&message);
                 line["attempt"] = letter.attempt.into();
+                line["reason"] = Some(letter.reason).filter(|reason| !reason.is_empty()).into();
                 output::line(line)?;
                 continue;
             }
             let payload = output::printable(&message.payload, 200);
             let at = format!("{}:{}", message.shard, message.sequence);
+            let reason = match letter.reason.as_str() {
+                "" => String::new(),
+                reason => format!(" (given up: {})", output::printable(reason.as_bytes(), 256)),
+            };
             output::line(format!(
-                "{at} {} deliveries {} {payload}",
+                "{at} {} deliveries{reason} {} {payload}",
                 letter.attempt, message.subject
             ))?;
         }

@@ -10,7 +10,7 @@ use crate::cli::output::{self, Format, FormatArg, message_json, printable};
 use crate::cli::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
 use crate::cli::units::{self, Begin, Moment, Subjects, show_count, show_cursor, show_size, show_time_us};
 use crate::client::proto::get_request::By;
-use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, Truncated};
+use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 
 /// Maximum size of payloads in memory: larger results come in several pages.
@@ -191,17 +191,23 @@ pub(in crate::cli) fn ends(tails: &[(u32, u64)]) -> String {
     ends.chain(more).collect::<Vec<_>>().join(", ")
 }
 
-/// Get one message: its payload on the standard output, the rest on the standard error
+/// Get one message: its payload on the standard output, the rest on the standard error. Several are printed as lines of JSON
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
     /// The stream
     name: String,
-    /// The message's sequence
-    #[arg(required_unless_present_any = ["last_by_subject", "at"], conflicts_with_all = ["last_by_subject", "at"])]
-    sequence: Option<u64>,
-    /// The last message with this subject
-    #[arg(long, alias = "last-for", value_name = "SUBJECT", conflicts_with_all = ["at", "shard"])]
-    last_by_subject: Option<String>,
+    /// The message's sequence, or those of several
+    #[arg(
+        required_unless_present_any = ["last_by_subject", "next_by_subject", "at"],
+        conflicts_with_all = ["last_by_subject", "at"]
+    )]
+    sequence: Vec<u64>,
+    /// The last message with this subject; can be repeated
+    #[arg(long, alias = "last-for", value_name = "SUBJECT", conflicts_with_all = ["at", "shard", "next_by_subject"])]
+    last_by_subject: Vec<String>,
+    /// The first message that matches this filter, from SEQUENCE on or from the beginning
+    #[arg(long, alias = "next-for", value_name = "FILTER", conflicts_with = "at")]
+    next_by_subject: Option<String>,
     /// The first message at or after this time, in whichever shard
     #[arg(long, alias = "first-at-time", value_name = "TIME", value_parser = units::moment)]
     at: Option<Moment>,
@@ -219,6 +225,9 @@ type Got = (StoredMessage, Option<Freshness>);
 impl GetArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let client = client.clone().with_consistency(self.consistency.get());
+        if self.sequence.len() + self.last_by_subject.len() > 1 {
+            return self.print_several(&client).await;
+        }
         let (message, freshness) = self.get(&client).await?;
         if let Some(fresh) = &freshness {
             output::status(freshness_note(fresh));
@@ -234,8 +243,39 @@ impl GetArgs {
         Ok(())
     }
 
+    /// The message with this sequence, or the next one from there on that matches.
+    fn by(&self, sequence: u64) -> By {
+        let shard = self.shard.unwrap_or(0);
+        match self.next_by_subject.clone() {
+            None => By::Sequence(GetBySequence { shard, sequence }),
+            Some(subject) => By::NextBySubject(GetNextBySubject {
+                shard,
+                sequence,
+                subject,
+            }),
+        }
+    }
+
+    /// Prints those that are there, and fails if any is not.
+    async fn print_several(&self, client: &Client) -> Result<(), Failure> {
+        let lasts = self.last_by_subject.iter().cloned();
+        let lasts = lasts.map(|subject| By::LastBySubject(GetLastBySubject { subject }));
+        let wanted = self.sequence.iter().map(|sequence| self.by(*sequence)).chain(lasts);
+        let mut missing = None;
+        for found in client.get_many(&self.name, wanted.collect()).await? {
+            match found {
+                Ok(message) => output::line(message_json(&message))?,
+                Err(error) => missing.replace(error).into_iter().for_each(output::status),
+            }
+        }
+        missing.map_or(Ok(()), |error| Err(error.into()))
+    }
+
     async fn get(&self, client: &Client) -> Result<Got, Failure> {
-        match (self.sequence, &self.last_by_subject, self.at) {
+        match (self.sequence.first().copied(), self.last_by_subject.first(), self.at) {
+            (from, _, _) if self.next_by_subject.is_some() => {
+                Ok(client.get(&self.name, self.by(from.unwrap_or(1))).await?)
+            }
             (Some(sequence), _, _) => self.by_sequence(client, sequence).await,
             (None, Some(subject), _) => {
                 let subject = subject.clone();

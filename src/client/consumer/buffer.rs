@@ -91,7 +91,10 @@ impl PrefetchBuffer {
             if count == 0 {
                 continue;
             }
-            return match kept_for {
+            // The process stood still: another client may have them by now, and what follows them must not come first.
+            let is_lost = kept_for.is_some() && !state.waiting.iter().all(Delivered::is_in_time);
+            let count = if is_lost { state.waiting.len() } else { count };
+            return match kept_for.filter(|_| !is_lost) {
                 None => {
                     state.has_asked = false;
                     let gone = state.waiting.drain(..count);

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::connection::Connection;
 use super::error::ClientError;
 use super::message::StoredMessage;
+use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
 
 use buffer::PrefetchBuffer;
@@ -297,10 +298,12 @@ impl Delivered {
                 false => self.holder,
             },
             attempt: self.attempt,
+            reason: String::new(),
         }
     }
 
-    fn send(&self, kind: AckKind, delay: Duration) {
+    fn send(&self, ack: Ack) {
+        let kind = ack.kind();
         if matches!(kind, AckKind::Done | AckKind::Dead) {
             self.note_late();
         } else if kind == AckKind::Return {
@@ -310,7 +313,7 @@ impl Delivered {
             self.settle_earlier(kind == AckKind::Done);
         }
         // Without a session, the message is delivered again.
-        self.outbox.push(Command::Ack(self.ack_of(kind, delay), None));
+        self.outbox.push(Command::Ack(ack, None));
     }
 
     /// An ack may be for the messages before it, too.
@@ -337,9 +340,9 @@ impl Delivered {
         }
     }
 
-    /// It is done. The ack is sent soon, and repeated until a server has confirmed it.
+    /// It is done. The ack is sent within 10 ms, and repeated until a server has confirmed it.
     pub fn ack(self) {
-        self.send(AckKind::Done, Duration::ZERO);
+        self.send(self.ack_of(AckKind::Done, Duration::ZERO));
     }
 
     /// It is done. Returns when the ack is durable: the message is never delivered again.
@@ -354,7 +357,7 @@ impl Delivered {
 
     /// Deliver it again, after this time. Of a keyed consumer, the later messages of its key wait for it.
     pub fn nak(self, delay: Duration) {
-        self.send(AckKind::Return, delay);
+        self.send(self.ack_of(AckKind::Return, delay));
     }
 
     /// More time is needed: the wait for the ack begins again.
@@ -365,6 +368,15 @@ impl Delivered {
 
     /// No client can handle it: it becomes a dead letter.
     pub fn term(self) {
-        self.send(AckKind::Dead, Duration::ZERO);
+        self.term_with("");
+    }
+
+    /// As [`term`](Self::term), with a reason that is listed with the dead letter. Its first 256 bytes are kept.
+    pub fn term_with(self, reason: &str) {
+        let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
+        self.send(Ack {
+            reason: kept.map(|(_, char)| char).collect(),
+            ..self.ack_of(AckKind::Dead, Duration::ZERO)
+        });
     }
 }

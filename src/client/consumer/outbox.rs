@@ -9,7 +9,7 @@ use tokio::sync::{Notify, oneshot};
 use tonic::Code;
 
 use crate::error::{ClientError, RetryClass, reason};
-use crate::wire::v1::Ack;
+use crate::wire::v1::{Ack, AckKind};
 
 /// With so much waiting, messages that are only in progress are not reported.
 const BUSY: usize = 100_000;
@@ -17,6 +17,10 @@ const BUSY: usize = 100_000;
 const LATE: Duration = Duration::from_secs(60);
 /// So many of them are kept without looking at their age.
 const LATE_MIN: usize = 1_000;
+/// So many commands are worth a frame, however soon after the last one.
+const WORTH_A_FRAME: usize = 32;
+/// The credit of a larger message is returned at once.
+const SMALL_BYTES: u64 = 16 << 10;
 
 pub(super) enum Command {
     /// It waits for a message, and there is none.
@@ -26,6 +30,17 @@ pub(super) enum Command {
     Ack(Ack, Option<oneshot::Sender<()>>),
     /// It ends, and has not looked at these.
     Close(Vec<Ack>, oneshot::Sender<Result<(), ClientError>>),
+}
+
+impl Command {
+    /// Whether nobody is likely to wait for its effect.
+    fn may_wait(&self) -> bool {
+        match self {
+            Command::Taken(bytes) => *bytes <= SMALL_BYTES,
+            Command::Ack(ack, confirmed) => ack.kind() == AckKind::Done && confirmed.is_none(),
+            Command::Want | Command::Close(..) => false,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -71,6 +86,13 @@ fn drop_old(late: &mut HashMap<(u32, u64), Instant>, late_max: &mut usize) {
     }
 }
 
+/// The messages that are done with by an ack, by shard and sequence.
+pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> {
+    let is_over = matches!(ack.kind(), AckKind::Done | AckKind::Dead);
+    let (shard, count) = (ack.shard, if is_over { ack.count } else { 0 });
+    (ack.sequence..ack.sequence + count).map(move |sequence| (shard, sequence))
+}
+
 impl Outbox {
     /// Adds a command. If the session is over, whoever waits for its outcome is told so.
     pub fn push(&self, command: Command) {
@@ -90,19 +112,22 @@ impl Outbox {
         }
     }
 
-    /// Waits for commands, and takes up to so many. Safe to cancel.
-    pub async fn take(&self, max: usize) -> Vec<Command> {
+    /// Waits for commands, and takes up to so many. Until `calm_until`, a few that may wait are left for more to come. Safe to cancel.
+    pub async fn take(&self, max: usize, calm_until: Option<Instant>) -> Vec<Command> {
         loop {
             let more = self.more.notified();
-            let taken: Vec<Command> = {
-                let mut state = self.state.lock();
-                let count = state.waiting.len().min(max);
-                state.waiting.drain(..count).collect()
-            };
-            if !taken.is_empty() {
-                return taken;
+            let calm_until = calm_until.filter(|until| Instant::now() < *until);
+            {
+                let waiting = &mut self.state.lock().waiting;
+                let may_wait = || waiting.len() < WORTH_A_FRAME && waiting.iter().all(Command::may_wait);
+                if !waiting.is_empty() && (calm_until.is_none() || !may_wait()) {
+                    return waiting.drain(..waiting.len().min(max)).collect();
+                }
             }
-            more.await;
+            match calm_until {
+                Some(until) => drop(tokio::time::timeout_at(until.into(), more).await),
+                None => more.await,
+            }
         }
     }
 
@@ -203,6 +228,17 @@ impl Outbox {
         drop_old(late, late_max);
     }
 
+    /// The same for all acks that are not sent yet.
+    pub fn note_waiting_late(&self) {
+        let mut places = Vec::new();
+        for command in &self.state.lock().waiting {
+            if let Command::Ack(ack, _) = command {
+                places.extend(settled_by(ack));
+            }
+        }
+        self.note_late(places);
+    }
+
     /// The consumer has begun again: what was settled before comes again, and counts.
     pub fn forget_late(&self) {
         let mut state = self.state.lock();
@@ -239,5 +275,35 @@ impl Outbox {
         let left = std::mem::take(&mut state.waiting);
         drop(state);
         drop(left);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_few_acks_that_nobody_waits_for_are_held_back() {
+        let outbox = Outbox::default();
+        let ack = |kind: AckKind, confirmed| {
+            let kind = kind.into();
+            outbox.push(Command::Ack(Ack { kind, ..Ack::default() }, confirmed));
+        };
+        let later = Some(Instant::now() + Duration::from_secs(60));
+        let taken = |calm_until| outbox.take(100, calm_until).now_or_never().map(|all| all.len());
+        ack(AckKind::Done, None);
+        assert_eq!((taken(later), taken(None)), (None, Some(1)));
+        ack(AckKind::Done, None);
+        ack(AckKind::Done, Some(oneshot::channel().0));
+        assert_eq!(taken(later), Some(2));
+        ack(AckKind::Return, None);
+        assert_eq!(taken(later), Some(1));
+        (0..WORTH_A_FRAME).for_each(|_| ack(AckKind::Done, None));
+        assert_eq!(taken(later), Some(WORTH_A_FRAME));
+        ack(AckKind::Done, None);
+        let soon = Some(Instant::now() + Duration::from_millis(5));
+        assert_eq!(outbox.take(100, soon).await.len(), 1);
     }
 }

@@ -9,13 +9,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::outbox::{Command, Outbox};
+use super::outbox::{Command, Outbox, settled_by};
 use super::{Delivered, Standing};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::silence::{SILENT_READER, STUCK, stuck};
 use crate::connection::{Backoff, Connection, Inbox, Repeat, may_repeat};
 use crate::error::{ClientError, RetryClass, reason};
-use crate::model::limits::ACK_WAIT_DEFAULT_US;
+use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
 use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_session_response::Frame as In};
@@ -24,6 +24,10 @@ use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_sessi
 const ACKS_MAX: usize = 10_000;
 /// Frames that may wait for the connection.
 const FRAMES: usize = 16;
+/// After a frame with acks, further ones wait this long for each other: each frame costs a synced write on every replica …
+const ACKS_EVERY: Duration = Duration::from_millis(10);
+/// … unless the prefetch, or the consumer's limit of pending messages, is below this: then the next messages may depend on them.
+const ROOM_MIN: u64 = 256;
 
 #[derive(Debug)]
 struct Line {
@@ -55,12 +59,7 @@ impl Sent {
 
     /// The messages that are done with.
     fn settled(&self) -> impl Iterator<Item = (u32, u64)> {
-        let is_over = |ack: &&v1::Ack| matches!(ack.kind(), v1::AckKind::Done | v1::AckKind::Dead);
-        let messages = |ack: &v1::Ack| {
-            let (shard, all) = (ack.shard, ack.sequence..ack.sequence + ack.count);
-            all.map(move |sequence| (shard, sequence))
-        };
-        self.acks.iter().filter(is_over).flat_map(messages)
+        self.acks.iter().flat_map(settled_by)
     }
 }
 
@@ -78,6 +77,9 @@ pub(super) struct Session {
     is_keyed: bool,
     /// The server takes back what such a consumer has when its session ends.
     is_exclusive: bool,
+    /// See [`ACKS_EVERY`].
+    may_hold_acks: bool,
+    last_acks: Option<Instant>,
     /// The consumer's id; 0: not known yet.
     consumer: u64,
     /// With which revision it began again last.
@@ -136,6 +138,8 @@ impl Session {
             keeps_order: false,
             is_keyed: false,
             is_exclusive: false,
+            may_hold_acks: false,
+            last_acks: None,
             consumer: 0,
             reset_revision: 0,
             session: 0,
@@ -255,6 +259,11 @@ impl Session {
                 Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US)).mul_f64(0.9)
             }
         };
+        let pending_max = match spec.max_ack_pending {
+            0 => ACK_PENDING_DEFAULT,
+            max => max.into(),
+        };
+        self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ROOM_MIN;
         self.used = v1::ReadCredit::default();
         outbox.ack_all(spec.ack() == v1::AckPolicy::All);
         self.holder = holder;
@@ -272,7 +281,8 @@ impl Session {
         }
         self.line = Some(line);
         self.is_stopped = false;
-        self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive;
+        // Without acks, what was sent is done, and does not come again.
+        self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
         Ok(())
     }
 
@@ -324,8 +334,14 @@ impl Session {
                 // Messages may come again before the server has the acks that are repeated.
                 outbox.note_late(self.sent.iter().flat_map(Sent::settled));
                 self.open(outbox).await?;
+                // The same goes for the acks that were given meanwhile.
+                outbox.note_waiting_late();
             }
             let Some(line) = &mut self.line else { continue };
+            let calm_until = self
+                .last_acks
+                .filter(|_| self.may_hold_acks)
+                .map(|last| last + ACKS_EVERY);
             tokio::select! {
                 stale = self.buffer.stale(self.keeps_order.then_some(self.ack_wait)) => {
                     for (ack, gone) in stale {
@@ -347,7 +363,7 @@ impl Session {
                     };
                     self.send(Out::Acks(stop)).await;
                 }
-                commands = outbox.take(ACKS_MAX) => self.obey(commands).await,
+                commands = outbox.take(ACKS_MAX, calm_until) => self.obey(commands).await,
                 frame = line.frames.message(Some(SILENT_READER)) => self.take(frame, outbox),
                 () = tokio::time::sleep(STUCK) => self.take(Err(stuck()), outbox),
             }
@@ -379,6 +395,7 @@ impl Session {
             }
         }
         if !acks.is_empty() {
+            self.last_acks = Some(Instant::now());
             self.number += 1;
             let number = self.number;
             self.sent.push_back(Sent::new(number, acks.clone(), waiting));

@@ -89,6 +89,8 @@ limits! {
     ACK_PENDING_DEFAULT: u64 = 10_000, "ack_pending_default", "Unacknowledged messages of a consumer in a shard: enough for several clients at full speed.";
     ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "They are kept in memory.";
     ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Half a minute, as users of other systems expect.";
+    DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Of the reason for which a client gives a message up; the rest is cut off.";
+    DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Such reasons that a consumer keeps in a shard, those of the last messages; they are kept in memory.";
     BACKOFF_MAX: usize = 16, "backoff_max", "Waits for acks, one for each delivery of a message.";
 
     // ---- work of one entry

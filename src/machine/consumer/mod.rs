@@ -6,6 +6,7 @@
 mod ack_times;
 mod claim;
 mod keys;
+mod reasons;
 mod runs;
 mod settle;
 mod status;
@@ -23,12 +24,13 @@ use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
 
+use reasons::Reasons;
 use runs::{Run, RunState, Runs};
 
 pub use ack_times::AckTimes;
 pub use status::ConsumerStatus;
 
-/// The part of a consumer's records that has everything but its runs.
+/// The part of a consumer's records that has everything but its runs and reasons.
 const STATE: u64 = 0;
 /// With so many runs, nothing new is claimed: they are kept in memory.
 const RUNS_MAX: usize = 1 << 20;
@@ -123,6 +125,7 @@ pub struct ConsumerState {
     time: TimeUs,
     /// The dead letters, as they are listed for clients.
     letters: Arc<Vec<Claimed>>,
+    reasons: Reasons,
     /// Of its settings. Empty: all messages are for its clients.
     filters: Vec<Filter>,
 }
@@ -147,6 +150,7 @@ impl ConsumerState {
             acknowledged: 0,
             time: TimeUs::new(0),
             letters: Arc::default(),
+            reasons: Reasons::default(),
         }
     }
 
@@ -154,8 +158,11 @@ impl ConsumerState {
     pub fn load<'a>(id: u64, records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
         let fail = |why: String| LoadError::new(format!("consumer {id:016x}"), why);
         let mut loaded = None;
-        let mut runs = Runs::default();
+        let (mut runs, mut reasons) = (Runs::default(), Reasons::default());
         for (part, record) in records {
+            if reasons.load(part, record) {
+                continue;
+            }
             if part != STATE {
                 runs.load(part - 1, record)?;
                 continue;
@@ -184,10 +191,15 @@ impl ConsumerState {
                 acknowledged: state.acknowledged,
                 time: TimeUs::new(state.time_us),
                 letters: Arc::default(),
+                reasons: Reasons::default(),
             });
         }
         let loaded = loaded.ok_or_else(|| fail("its state is missing".into()))?;
-        let mut loaded = Self { runs, ..loaded };
+        let mut loaded = Self {
+            runs,
+            reasons,
+            ..loaded
+        };
         loaded.list_letters();
         Ok(loaded)
     }
@@ -196,6 +208,7 @@ impl ConsumerState {
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         write(STATE, Some(self.state().encode_to_vec()));
         self.runs.write(|chunk, record| write(chunk + 1, record));
+        self.reasons.write(write);
     }
 
     fn state(&self) -> pb::ConsumerState {
@@ -224,6 +237,10 @@ impl ConsumerState {
             hash.update(&run.count.to_le_bytes());
             hash.update(&run.attempt.to_le_bytes());
             hash.update(&run.key.to_le_bytes());
+        }
+        for (sequence, reason) in self.reasons.shown().iter() {
+            hash.update(&sequence.to_le_bytes());
+            hash.update(reason.as_bytes());
         }
     }
 
@@ -267,6 +284,7 @@ impl ConsumerState {
                 .collect(),
             holder: (self.holder, self.generation),
             dead_letters: self.letters.clone(),
+            reasons: self.reasons.shown().clone(),
             next_time: self.runs.next_time(self.room() > 0),
             has_room: self.has_room(),
         }
@@ -432,6 +450,7 @@ impl ConsumerState {
         };
         let claims = consume.claims.iter().map(|claim| self.claim(claim, tail)).collect();
         if self.runs.take_dead_changed() {
+            self.reasons.retain(|sequence| self.runs.is_dead(sequence));
             self.list_letters();
         }
         let times = std::mem::take(&mut done.times);

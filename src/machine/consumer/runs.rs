@@ -168,6 +168,12 @@ impl Runs {
         (first + run.count > sequence).then_some((*first, *run))
     }
 
+    /// Whether a message is a dead letter.
+    pub fn is_dead(&self, sequence: u64) -> bool {
+        let last = self.by_sequence.range(..=sequence).next_back();
+        last.is_some_and(|(first, run)| first + run.count > sequence && run.state == RunState::Dead)
+    }
+
     /// A run whose client has not acknowledged it in time.
     pub fn overdue(&self, now: TimeUs) -> Option<(u64, Run)> {
         let (due, first) = self.held.first()?;

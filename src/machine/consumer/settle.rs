@@ -80,10 +80,11 @@ impl ConsumerState {
                     };
                     Some(Run { state, ..run })
                 }
-                SettledKind::Dead if !is_dead => Some(Run {
-                    state: RunState::Dead,
-                    ..run
-                }),
+                SettledKind::Dead if !is_dead => {
+                    self.reasons.add(range, &settled.reason);
+                    let state = RunState::Dead;
+                    Some(Run { state, ..run })
+                }
                 SettledKind::Revived if is_dead => Some(Run {
                     attempt: 0,
                     state: RunState::Waiting { from: TimeUs::new(0) },

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::Claimed;
+use super::reasons::ReasonsShown;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
@@ -25,6 +26,8 @@ pub struct ConsumerStatus {
     pub holder: (u64, u64),
     /// The first ones.
     pub dead_letters: Arc<Vec<Claimed>>,
+    /// Why clients have given dead letters up.
+    pub reasons: ReasonsShown,
     /// When messages are to be delivered again, at the earliest.
     pub next_time: Option<TimeUs>,
     /// New messages may be claimed.

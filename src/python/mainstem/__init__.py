@@ -4,7 +4,7 @@
 """
 
 from mainstem import aio
-from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, StreamInfo
+from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, SubjectInfo
 from mainstem.blocking import Client, Consumer, Delivery, Publisher, Reader
 from mainstem.errors import (
     AlreadyExists,
@@ -47,11 +47,13 @@ __all__ = [
     "Retry",
     "ServerInfo",
     "ShardInfo",
+    "Source",
     "Start",
     "StoredMessage",
     "StreamFull",
     "StreamInfo",
     "StreamNotFound",
+    "SubjectInfo",
     "TimedOut",
     "Truncated",
     "Unavailable",

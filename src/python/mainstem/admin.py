@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, TypedDict
 
@@ -14,6 +14,30 @@ from mainstem.v1 import consumer_pb2 as consumer
 from mainstem.v1 import types_pb2 as types
 
 PartitionBy = Literal["subject", "key"] | Iterable[int]
+
+
+@dataclass(frozen=True)
+class Source:
+    """Another stream whose messages are added to a stream, each once."""
+
+    stream: str
+    filter: str = ""
+    """Only messages whose subject matches. Default: all."""
+    subject: str = ""
+    """The subject that they get: `*` and `>` stand for what those of the filter have matched. Default: their own."""
+    cluster: str = ""
+    """The linked cluster that has it. Default: this one."""
+
+
+@dataclass(frozen=True)
+class SubjectInfo:
+    """The messages of one subject in one shard."""
+
+    subject: str
+    shard: int
+    messages: int
+    first_sequence: int
+    last_sequence: int
 
 
 class StreamSettings(TypedDict, total=False):
@@ -48,6 +72,7 @@ class StreamSettings(TypedDict, total=False):
     """Only nodes in these zones hold its replicas."""
     tags: Mapping[str, str]
     """Only nodes with these tags hold its replicas."""
+    sources: Iterable[Source]
     allow_rollup: bool
     """Messages may replace earlier ones: `rollup` of a message."""
     allow_schedules: bool
@@ -150,6 +175,8 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
             if value not in _RETENTION:
                 raise invalid(f"retention is one of {', '.join(_RETENTION)}, not {value!r}")
             spec.retention = _RETENTION[value]
+        elif setting == "sources":
+            spec.sources.extend(types.StreamSource(**asdict(source)) for source in value)
         elif setting == "transform":
             spec.transform.filter, spec.transform.subject = value
         elif setting == "partition_by":
@@ -263,9 +290,19 @@ class NewConsumerSettings(ConsumerSettings, total=False):
     keyed: bool
     """The sessions share the messages, those of one subject or key with one session at a time, in order."""
     headers_only: bool
+    last_per_subject: bool
+    """It begins with the last message of each subject, and goes on with new ones. Without `start`."""
 
 
 ACK_WAIT_US = 30_000_000
+_PLAIN_OF_CONSUMER = {
+    "bytes_per_second",
+    "description",
+    "headers_only",
+    "last_per_subject",
+    "max_ack_pending",
+    "max_deliver",
+}
 _REPLAY = {"instant": consumer.REPLAY_POLICY_INSTANT, "original": consumer.REPLAY_POLICY_ORIGINAL}
 _SHARING = {"exclusive": consumer.CONSUMER_SHARING_EXCLUSIVE, "keyed": consumer.CONSUMER_SHARING_KEYED}
 _ACK = {"explicit": consumer.ACK_POLICY_EXPLICIT, "all": consumer.ACK_POLICY_ALL, "none": consumer.ACK_POLICY_NONE}
@@ -278,7 +315,7 @@ def consumer_spec(
     spec, paths = consumer.ConsumerSpec(namespace=namespace, stream=stream, name=name), []
     for setting, value in settings.items():
         path = setting
-        if setting in ("description", "max_deliver", "max_ack_pending", "headers_only", "bytes_per_second"):
+        if setting in _PLAIN_OF_CONSUMER:
             setattr(spec, setting, value)
         elif setting == "start":
             spec.start.CopyFrom(Start.of(value).at)

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from mainstem import rpc
-from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, consumer_spec, stream_spec
+from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
 from mainstem.connection import CLOSE_SECONDS, DEFAULT_SERVER, Config, Connection, Live, Repeat
-from mainstem.consumer import Consumer, Delivered, Delivery
+from mainstem.consumer import Consumer, DeadLetter, Delivery
 from mainstem.errors import MessageNotFound, error_of
 from mainstem.messages import (
     Ack,
@@ -31,7 +31,7 @@ from mainstem.messages import (
     span_us,
 )
 from mainstem.publisher import Messages, Publisher, expectation
-from mainstem.reader import Reader
+from mainstem.reader import Reader, filters_of
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1 import publish_pb2, read_pb2
@@ -297,6 +297,17 @@ class Client(Live):
         except MessageNotFound:
             return None
 
+    async def subjects(self, stream: str, filters: str | Iterable[str] = ()) -> list[SubjectInfo]:
+        """The subjects that have messages, or those that match one of the filters, with their counts."""
+        request = read_pb2.ListSubjectsRequest(namespace=self._namespace, stream=stream, filters=filters_of(filters))
+        found: list[SubjectInfo] = []
+        while True:
+            page = await self._connection.call(rpc.LIST_SUBJECTS, request, stream=stream)
+            found += (SubjectInfo(one.subject, one.shard, one.messages, one.first, one.last) for one in page.subjects)
+            if not page.next:
+                return found
+            request.after = page.next
+
     async def _get(self, stream: str, request: read_pb2.GetRequest) -> StoredMessage:
         request.namespace, request.stream = self._namespace, stream
         answer = await self._connection.call(rpc.GET, request, stream=stream)
@@ -495,15 +506,15 @@ class Client(Live):
         )
         return ConsumerInfo.of((await self._connection.call(rpc.RESET_CONSUMER, request)).consumer)
 
-    async def dead_letters(self, stream: str, name: str) -> list[Delivered]:
+    async def dead_letters(self, stream: str, name: str) -> list[DeadLetter]:
         """Messages that were delivered as often as allowed, or given up with `term`."""
         request = wire.ListDeadLettersRequest(namespace=self._namespace, stream=stream, name=name)
-        found: list[Delivered] = []
+        found: list[DeadLetter] = []
         while True:
             page = await self._connection.call(rpc.LIST_DEAD_LETTERS, request)
             for letter in page.letters:
-                found.append(Delivered.from_proto(letter.message))
-                found[-1].attempt = letter.attempt
+                found.append(DeadLetter.from_proto(letter.message))
+                found[-1].attempt, found[-1].reason = letter.attempt, letter.reason
             if not page.HasField("next"):
                 return found
             request.after.CopyFrom(page.next)

@@ -317,6 +317,7 @@ class Client(Live):
     get_last_of = blocking(aio.Client.get_last_of)
     get_next = blocking(aio.Client.get_next)
     get_first = blocking(aio.Client.get_first)
+    subjects = blocking(aio.Client.subjects)
 
     create_stream = blocking(aio.Client.create_stream)
     update_stream = blocking(aio.Client.update_stream)

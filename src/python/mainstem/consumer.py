@@ -13,7 +13,7 @@ from mainstem.feed import Feed
 from mainstem.messages import Span, span_us
 from mainstem.v1 import consumer_pb2 as wire
 
-__all__ = ["Consumer", "Delivered", "Delivery"]
+__all__ = ["Consumer", "DeadLetter", "Delivered", "Delivery"]
 
 E = TypeVar("E", bound=Delivered)
 
@@ -51,9 +51,19 @@ async def in_progress(message: Delivered) -> None:
     await message._tie.feed.answer([message], wire.ACK_KIND_IN_PROGRESS)
 
 
-async def term(message: Delivered) -> None:
-    """Nobody can handle the message: it becomes a dead letter."""
-    await message._tie.feed.answer([message], wire.ACK_KIND_DEAD)
+async def term(message: Delivered, reason: str = "") -> None:
+    """Nobody can handle the message: it becomes a dead letter, with the first 256 bytes of the reason."""
+    text = reason[:256].encode(errors="replace").decode()
+    await message._tie.feed.answer([message], wire.ACK_KIND_DEAD, reason=text)
+
+
+class DeadLetter(Delivered):
+    """A message that no client gets any more."""
+
+    __slots__ = ("reason",)
+
+    reason: str
+    """What was said with `term`; empty if nothing was."""
 
 
 class Delivery(Delivered):

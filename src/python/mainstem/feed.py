@@ -165,7 +165,7 @@ class Feed(Generic[D]):
     # ---- acks
 
     async def answer(
-        self, messages: Sequence[Delivered], kind: Any, *, delay_us: int = 0, confirm: bool = False
+        self, messages: Sequence[Delivered], kind: Any, *, delay_us: int = 0, reason: str = "", confirm: bool = False
     ) -> None:
         """Says something about messages."""
         self._connection.check_loop()
@@ -176,7 +176,7 @@ class Feed(Generic[D]):
             acks: list[wire.Ack] = []
             for message, earlier in settled:
                 _add_done(acks, earlier)
-                _add(acks, message, kind, delay_us)
+                _add(acks, message, kind, delay_us, reason)
             try:
                 if acks:
                     await self._consume(acks, 0, 0.0)
@@ -185,7 +185,7 @@ class Feed(Generic[D]):
                 raise
             return
         for message, earlier in settled:
-            self.say(message, kind, delay_us, earlier)
+            self.say(message, kind, delay_us, earlier, reason)
         if confirm:
             await self.flush()
 
@@ -201,10 +201,12 @@ class Feed(Generic[D]):
         through = kind == wire.ACK_KIND_DONE and self._spec.ack == wire.ACK_POLICY_ALL
         return self.buffer.settled(message, is_done=is_done, with_earlier=through)
 
-    def say(self, message: Delivered, kind: Any, delay_us: int = 0, earlier: Sequence[Place] = ()) -> None:
+    def say(
+        self, message: Delivered, kind: Any, delay_us: int = 0, earlier: Sequence[Place] = (), reason: str = ""
+    ) -> None:
         """Gives an ack to the session, for these earlier messages, too."""
         _add_done(self._acks, earlier)
-        _add(self._acks, message, kind, delay_us)
+        _add(self._acks, message, kind, delay_us, reason)
         self._said += 1
         if not self.is_closed:
             self._run_on()
@@ -503,7 +505,9 @@ class Feed(Generic[D]):
             if said.kind in (wire.ACK_KIND_DONE, wire.ACK_KIND_DEAD)
             for at in range(said.count)
         }
-        self.buffer.disconnected(done, is_exclusive=self._spec.sharing == wire.CONSUMER_SHARING_EXCLUSIVE)
+        # Without acks, what was sent is done, and does not come again.
+        comes_again = self._spec.sharing == wire.CONSUMER_SHARING_EXCLUSIVE and self._spec.ack != wire.ACK_POLICY_NONE
+        self.buffer.disconnected(done, is_exclusive=comes_again)
 
 
 def _add_done(acks: list[wire.Ack], places: Iterable[Place]) -> None:
@@ -511,8 +515,11 @@ def _add_done(acks: list[wire.Ack], places: Iterable[Place]) -> None:
         _add_one(acks, place, wire.ACK_KIND_DONE)
 
 
-def _add(acks: list[wire.Ack], message: Delivered, kind: Any, delay_us: int = 0) -> None:
-    _add_one(acks, message.at, kind, delay_us, message.session, message.attempt)
+def _add(acks: list[wire.Ack], message: Delivered, kind: Any, delay_us: int = 0, reason: str = "") -> None:
+    if reason:
+        acks.append(wire.Ack(shard=message.shard, sequence=message.sequence, count=1, kind=kind, reason=reason))
+    else:
+        _add_one(acks, message.at, kind, delay_us, message.session, message.attempt)
 
 
 def _add_one(
@@ -526,7 +533,7 @@ def _add_one(
     last = acks[-1] if acks else None
     is_next = last and (last.shard, last.sequence + last.count) == place
     said = (kind, delay_us, session, attempt)
-    if last and is_next and (last.kind, last.delay_us, last.session, last.attempt) == said:
+    if last and is_next and not last.reason and (last.kind, last.delay_us, last.session, last.attempt) == said:
         last.count += 1
         return
     shard, sequence = place

@@ -54,6 +54,7 @@ PUBLISH_SESSION = Streaming(
 
 GET = Unary(_V1 + "ReadService/Get", read.GetRequest, read.GetResponse)
 GET_MANY = Unary(_V1 + "ReadService/GetMany", read.GetManyRequest, read.GetManyResponse)
+LIST_SUBJECTS = Unary(_V1 + "ReadService/ListSubjects", read.ListSubjectsRequest, read.ListSubjectsResponse)
 READ_SESSION = Streaming(_V1 + "ReadService/ReadSession", read.ReadSessionRequest, read.ReadSessionResponse)
 
 CREATE_CONSUMER = Unary(_CONSUMERS + "CreateConsumer", consumer.CreateConsumerRequest, consumer.CreateConsumerResponse)

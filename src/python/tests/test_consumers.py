@@ -11,7 +11,7 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 import mainstem
-from mainstem import Client, Message, Start, aio
+from mainstem import Client, Message, Source, Start, aio
 
 from .conftest import Server
 
@@ -51,7 +51,7 @@ def test_messages_come_again_until_they_are_dead(client: Client, stream: str) ->
     with client.consumer(stream, "c") as consumer:
         first, second, third = (next(consumer) for _ in range(3))
         first.nak(delay=0.1)
-        second.term()
+        second.term("no such account")
         third.ack(confirm=True)
         again = next(consumer)
         assert (again.payload, again.attempt) == (b"a", 2)
@@ -59,7 +59,7 @@ def test_messages_come_again_until_they_are_dead(client: Client, stream: str) ->
         end = time.monotonic() + 5
         while len(letters := client.dead_letters(stream, "c")) < 2 and time.monotonic() < end:
             time.sleep(0.05)
-        assert {letter.payload for letter in letters} == {b"a", b"b"}
+        assert {letter.payload: letter.reason for letter in letters} == {b"a": "", b"b": "no such account"}
         assert client.settle_dead_letters(stream, "c", letters[:1]) == 1
         assert next(consumer).payload == letters[0].payload
     assert client.settle_dead_letters(stream, "c", drop=True) == 1
@@ -251,3 +251,19 @@ def test_a_repeated_ack_is_for_the_earlier_messages_again(client: Client, server
 
     asyncio.run(work())
     assert client.consumer_info(stream, "c").pending == 0
+
+
+def test_a_source_is_republished_counted_and_consumed_by_last_subject(client: Client, stream: str) -> None:
+    copy = f"{stream}-copy"
+    client.create_stream(stream)
+    client.publish_many(stream, [Message(f"{stream}.{key}", str(n)) for n, key in enumerate("aba")])
+    client.create_stream(copy, sources=[Source(stream, f"{stream}.*", f"{copy}.*")])
+    end = time.monotonic() + 20
+    while client.stream(copy).messages < 3 and time.monotonic() < end:
+        time.sleep(0.05)
+    counted = [(one.subject, one.messages, one.last_sequence) for one in client.subjects(copy)]
+    assert counted == [(f"{copy}.a", 2, 3), (f"{copy}.b", 1, 2)]
+    assert [one.subject for one in client.subjects(copy, f"{copy}.b")] == [f"{copy}.b"]
+    client.create_consumer(copy, "latest", last_per_subject=True)
+    with client.consumer(copy, "latest") as consumer:
+        assert [next(consumer).payload for _ in range(2)] == [b"1", b"2"]

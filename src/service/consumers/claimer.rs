@@ -27,6 +27,9 @@ const GAP_MAX: u64 = 4_096;
 const BEHIND: Duration = Duration::from_secs(5);
 /// How long it looks for messages that match among those that were claimed.
 const LOOK_MAX: Duration = Duration::from_secs(3);
+/// A claim whose answer takes longer than this, and than a tenth of the ack wait, is made again: clients count the ack wait from
+/// the arrival of a message, with that margin.
+const SLOW: Duration = Duration::from_secs(1);
 
 pub(super) enum TakeError {
     /// The shard does not have the consumer any more.
@@ -77,8 +80,8 @@ pub(super) struct Claimer {
     /// So many messages of what was claimed may be delivered: with filters, more are claimed than the consumer's limit allows.
     left: u64,
     pending_max: u64,
-    /// A claim whose answer did not come, with its generation.
-    unanswered: Option<u64>,
+    /// A claim whose answer did not come: its generation, and when it was first made.
+    unanswered: Option<(u64, Instant)>,
     /// Of a consumer with a rate limit: how many bytes of what was claimed may still be sent. The last message may exceed it.
     allowed: Option<i64>,
     /// Of a session: when it gets messages that others want, too.
@@ -194,6 +197,16 @@ impl Claimer {
         if !self.claimed.is_empty() {
             return Ok(true);
         }
+        self.claim_once(messages, generation, wait).await?;
+        let is_slow = self.claimed_at.elapsed() > SLOW.max(self.ack_wait / 10);
+        if is_slow && self.session != 0 && !self.claimed.is_empty() {
+            self.give_back().await?;
+            self.claim_once(messages, generation, wait).await?;
+        }
+        Ok(!self.claimed.is_empty())
+    }
+
+    async fn claim_once(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<(), TakeError> {
         if !self.unused.is_empty() {
             self.give_back().await?;
         }
@@ -209,14 +222,15 @@ impl Claimer {
             takes_over: false,
             generation,
         };
-        let begun = Instant::now();
-        self.unanswered = Some(generation);
+        let first = self.unanswered.filter(|_| self.session != 0);
+        let begun = first.map_or_else(Instant::now, |(_, begun)| begun);
+        self.unanswered = Some((generation, begun));
         self.call(self.passed(), Some(claim), wait).await?;
         self.unanswered = None;
         self.forget_passed();
         (self.number, self.claimed_at, self.left) = (number, begun, self.pending_max);
         self.claimed = Claimed::from_numbers(&self.said.claimed).into();
-        Ok(!self.claimed.is_empty())
+        Ok(())
     }
 
     fn passed(&self) -> Vec<pb::Settled> {
@@ -245,9 +259,18 @@ impl Claimer {
     pub fn forget_if_overdue(&mut self) -> bool {
         let is_overdue = self.claimed_at.elapsed() >= self.ack_wait;
         if is_overdue {
+            // The leader may count from later. It is told before the next claim, so that these come before newer ones.
+            if self.session != 0 {
+                self.note_unused();
+            }
             self.forget();
         }
         is_overdue
+    }
+
+    fn note_unused(&mut self) {
+        let claimed = self.claimed.drain(..);
+        self.unused.extend(claimed.flat_map(|run| [run.first.get(), run.count]));
     }
 
     fn settled(&self, kind: SettledKind, ranges: Vec<u64>) -> pb::Settled {
@@ -409,9 +432,7 @@ impl Claimer {
     pub async fn give_back(&mut self) -> Result<(), TakeError> {
         let mut settled = self.passed();
         // They may go to another client although the answer does not come. Then the leader is told again before the next claim.
-        let claimed = std::mem::take(&mut self.claimed);
-        self.unused
-            .extend(claimed.iter().flat_map(|run| [run.first.get(), run.count]));
+        self.note_unused();
         if !self.unused.is_empty() {
             settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
         }
@@ -443,9 +464,9 @@ impl Claimer {
 
     /// Ends the session. `returns`: what it holds goes to other clients at once.
     pub async fn end(&mut self, returns: bool) -> Result<(), TakeError> {
-        if let Some(generation) = self.unanswered {
+        if let Some((generation, _)) = self.unanswered {
             // Repeated, it is answered as it would have been.
-            self.claim(1, generation, Duration::ZERO).await?;
+            self.claim_once(1, generation, Duration::ZERO).await?;
         }
         // What was not sent does not count as delivered.
         self.give_back().await?;

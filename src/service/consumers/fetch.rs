@@ -14,6 +14,7 @@ use crate::base::reason;
 use crate::base::tasks::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
+use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::service::outgoing::ANSWER_BYTES;
 use crate::service::read::message_of;
 use crate::service::{Refusal, Service};
@@ -59,12 +60,21 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
             | SettledKind::Passed
             | SettledKind::Revived => (0, 0),
         };
+        let mut reason = if kind == SettledKind::Dead {
+            ack.reason
+        } else {
+            String::new()
+        };
+        // Cut, not refused: that would end the session, and the message would come again.
+        while reason.len() > DEAD_REASON_BYTES_MAX {
+            reason.pop();
+        }
         let settled = by_shard.entry(ack.shard).or_default();
         let range = [ack.sequence, ack.count.max(1)];
         match settled
             .last_mut()
             .filter(|last| last.kind() == kind && last.delay_us == ack.delay_us)
-            .filter(|last| (last.session, last.attempt) == (session, attempt))
+            .filter(|last| (last.session, last.attempt) == (session, attempt) && last.reason == reason)
         {
             Some(last) => match last.ranges.last_chunk_mut::<2>() {
                 Some([first, count]) if first.checked_add(*count) == Some(ack.sequence) => {
@@ -78,6 +88,7 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
                 delay_us: ack.delay_us,
                 session,
                 attempt,
+                reason,
             }),
         }
     }
@@ -129,6 +140,7 @@ impl Page {
             let delivery = v1::Delivery {
                 message: Some(message_of(shard, sequence, taken.delivery.append_time, record)),
                 attempt: taken.attempt,
+                reason: String::new(),
             };
             let bytes = delivery.encoded_len();
             let bytes = 1 + length_delimiter_len(bytes) + bytes;
@@ -229,13 +241,14 @@ impl Service {
             room: bytes_max.min(ANSWER_BYTES - OVERHEAD),
             is_full: false,
         };
+        let mut delivered = vec![Vec::new(); shards];
         let mut memory;
         loop {
             // Before anything is claimed: what cannot be returned would count as delivered.
             memory = Some(self.memory(page.room)?);
             let mut failed = None;
-            for claimer in &mut *claimers {
-                if let Err(error) = self.fill(&mut page, claimer, &spec).await {
+            for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
+                if let Err(error) = self.fill(&mut page, claimer, &spec, delivered).await {
                     // If this fails as well, the messages come again after the ack wait.
                     let _ = claimer.give_back().await;
                     failed = Some(error);
@@ -270,13 +283,25 @@ impl Service {
             self.fit(memory, bytes)?;
             self.broker.metrics().read(answer.deliveries.len() as u64, bytes as u64);
         }
+        // Last: after this the call must not be refused.
+        for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
+            if spec.ack() == AckPolicy::None && !delivered.is_empty() {
+                // If it fails, the messages may come again.
+                let _ = claimer.acknowledge(delivered).await;
+            }
+        }
         Ok((answer, memory))
     }
 
-    /// Adds the messages of one shard to the answer.
-    async fn fill(&self, page: &mut Page, claimer: &mut Claimer, spec: &v1::ConsumerSpec) -> Result<(), TakeError> {
+    /// Adds the messages of one shard to the answer, and their ranges to `delivered`.
+    async fn fill(
+        &self,
+        page: &mut Page,
+        claimer: &mut Claimer,
+        spec: &v1::ConsumerSpec,
+        delivered: &mut Vec<u64>,
+    ) -> Result<(), TakeError> {
         while page.left() > 0 && !claimer.is_spent() && claimer.claim(page.left(), 0, Duration::ZERO).await? {
-            let mut delivered = Vec::new();
             while page.left() > 0
                 && let Some(taken) = claimer.next(page.left(), page.room as u64).await?
             {
@@ -293,9 +318,6 @@ impl Service {
                         delivered.extend([from.get(), end.since(from)]);
                     }
                 }
-            }
-            if spec.ack() == AckPolicy::None && !delivered.is_empty() {
-                claimer.acknowledge(delivered).await?;
             }
         }
         claimer.give_back().await

@@ -23,15 +23,15 @@ const LETTERS: u32 = 100;
 const LETTERS_MAX: u32 = 1_000;
 
 impl Service {
-    /// The first dead letters of a shard, from a sequence on.
-    async fn letters(&self, known: &Known, access: &ShardAccess, from: u64) -> Result<Vec<Claimed>, Refusal> {
+    /// The first dead letters of a shard from a sequence on, with the reasons that clients gave.
+    async fn letters(&self, known: &Known, access: &ShardAccess, from: u64) -> Result<pb::RelayConsumers, Refusal> {
         let look = pb::RelayConsumerLook {
             name: known.spec().name,
             max: 1,
             dead_from: from.max(1),
             ..pb::RelayConsumerLook::default()
         };
-        Ok(Claimed::from_numbers(&self.look(access, look).await?.dead))
+        self.look(access, look).await
     }
 
     pub async fn list_dead_letters(
@@ -56,7 +56,8 @@ impl Service {
             let shard = access.place.index;
             let mut from = if shard == after.shard { after.sequence + 1 } else { 1 };
             loop {
-                let runs = self.letters(&known, access, from).await?;
+                let mut letters = self.letters(&known, access, from).await?;
+                let runs = Claimed::from_numbers(&letters.dead);
                 let sequences = runs.iter().flat_map(|run| {
                     let all = run.first.get().max(from)..run.first.get() + run.count;
                     all.map(|sequence| (sequence, run.attempt))
@@ -77,6 +78,7 @@ impl Service {
                     };
                     answer.letters.push(v1::Delivery {
                         message: Some(message),
+                        reason: letters.reasons.remove(&sequence).unwrap_or_default(),
                         // With filters, it was looked at once more to tell that it matches.
                         attempt: match known.spec().max_deliver {
                             0 => attempt,
@@ -103,6 +105,21 @@ impl Service {
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
+        let mut settled = 0;
+        match self.settle_letters(&known, &request, &mut settled).await {
+            Ok(()) => Ok(v1::SettleDeadLettersResponse { settled }),
+            Err(refusal) if settled > 0 => Err(refusal.half_done()),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Counts in `settled` what is done.
+    async fn settle_letters(
+        &self,
+        known: &Known,
+        request: &v1::SettleDeadLettersRequest,
+        settled: &mut u64,
+    ) -> Result<(), Refusal> {
         let mut named: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for letter in &request.letters {
             named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
@@ -111,13 +128,12 @@ impl Service {
             true => SettledKind::Dropped,
             false => SettledKind::Revived,
         };
-        let mut settled = 0;
         for access in &known.shards {
             // What becomes a dead letter again meanwhile is left alone.
             let mut from = 1;
             loop {
                 let ranges = match request.letters.is_empty() {
-                    true => self.letters(&known, access, from).await?,
+                    true => Claimed::from_numbers(&self.letters(known, access, from).await?.dead),
                     false => Vec::new(),
                 };
                 from = ranges.last().map_or(from, |last| last.first.get() + last.count);
@@ -138,9 +154,9 @@ impl Service {
                 let Answered::Consumed(done) = self.broker.ask_consumer(access, What::Consume(consume)).await? else {
                     return Err(unexpected());
                 };
-                settled += done.settled;
+                *settled += done.settled;
             }
         }
-        Ok(v1::SettleDeadLettersResponse { settled })
+        Ok(())
     }
 }

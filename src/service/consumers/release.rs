@@ -1,5 +1,7 @@
 //! Takes an exclusive consumer from the client that has it.
 
+use futures_util::future::join_all;
+
 use super::unexpected;
 use crate::base::reason;
 use crate::service::{Refusal, Service};
@@ -44,12 +46,12 @@ impl Service {
             }],
             ..pb::RelayConsume::default()
         };
-        // In the first one first: if the others do not hear of it, whoever has it next takes it over there.
-        for shard in &known.shards {
-            let Answered::Consumed(_) = self.broker.ask_consumer(shard, What::Consume(consume.clone())).await? else {
-                return Err(unexpected());
-            };
-        }
+        let release = |shard| self.broker.ask_consumer(shard, What::Consume(consume.clone()));
+        let Answered::Consumed(_) = release(first).await? else {
+            return Err(unexpected());
+        };
+        // It is done. If the other shards do not hear of it, whoever has it next takes it over there.
+        join_all(known.shards.iter().skip(1).map(release)).await;
         Ok(v1::ReleaseConsumerResponse {
             holder: match shards.first() {
                 Some(shard) if !shard.holder.is_empty() => shard.holder.clone(),

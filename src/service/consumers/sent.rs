@@ -43,7 +43,7 @@ impl Sent {
         let ack_of = |(sequence, _)| Ack {
             sequence,
             count: 1,
-            ..*ack
+            ..ack.clone()
         };
         earlier.map(ack_of).collect()
     }

@@ -11,3 +11,4 @@ mod schedule;
 mod slow;
 mod upgrade;
 mod verify;
+mod workers;

@@ -1,5 +1,5 @@
 //! Random schedules of accidents under load: nothing that was acknowledged is lost, doubled or reordered, no read is
-//! stale, and when all is mended the cluster is well again by itself.
+//! stale, consumers keep their promises, and when all is mended the cluster is well again by itself.
 //!
 //! `ROUNDS` and `SEED` come from the environment; a round's own seed is printed, and `ROUNDS=1 SEED=…` runs it again.
 
@@ -13,6 +13,7 @@ use rand::{Rng, SeedableRng};
 use super::replace::{Victims, get_well, replace};
 use super::schedule::{Schedule, Step};
 use super::verify;
+use super::workers::Workers;
 use crate::harness::crowd::CONTENDED;
 use crate::harness::net::Link;
 use crate::harness::{Api, Cluster, Crowd, History, Options, TIMEOUT, damage, seed, setting};
@@ -213,6 +214,7 @@ pub async fn run(seed: u64) {
     let mut cluster = Cluster::networked(schedule.nodes, Options::powered()).await;
     let streams = streams(&cluster, schedule.victims.is_empty()).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();
+    let workers = Workers::start(&cluster.addresses()).await;
     let history = Arc::new(History::default());
     let crowd = Crowd::start(&history, &cluster.addresses(), &streams, rng.random());
     println!(
@@ -259,6 +261,7 @@ pub async fn run(seed: u64) {
     for what in ["read to the tail", "last message read", "expectation held"] {
         assert!(counts.of(what) > 0, "SEED={seed}: never {what}: {counts}");
     }
+    let consumed = workers.finish(cluster.addresses(), seed).await;
     let mended = begun.elapsed();
     let tally = verify::at_every_node(&cluster, &history, &names)
         .await
@@ -281,7 +284,7 @@ pub async fn run(seed: u64) {
     }
     let compared = verify::on_disk(&mut cluster).unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}"));
     println!(
-        "SEED={seed} {:6.2} s, well after {:.2} s: {tally:?}, {compared} pairs of batches on disk\nSEED={seed}: {counts}",
+        "SEED={seed} {:6.2} s, well after {:.2} s: {tally:?}, {compared} pairs of batches on disk, {consumed} messages consumed\nSEED={seed}: {counts}",
         begun.elapsed().as_secs_f64(),
         mended.as_secs_f64(),
     );

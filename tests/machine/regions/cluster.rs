@@ -167,8 +167,8 @@ impl Cluster {
 
     /// Whether the catalog knows that all shards act as it says.
     pub fn is_settled(&self) -> bool {
-        let is_told = |place: &pb::ShardPlacement| place.updated_revision >= self.stream.copy_revision;
-        self.stream.shards.iter().all(is_told)
+        let is_updated = |place: &pb::ShardPlacement| place.updated_revision >= self.stream.copy_revision;
+        self.stream.shards.iter().all(is_updated)
     }
 
     pub fn ends(&self) -> [pb::ShardEnd; SHARDS] {

@@ -316,7 +316,7 @@ class MessagePosition(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("shard", "sequence", "count", "kind", "delay_us", "session", "attempt")
+    __slots__ = ("shard", "sequence", "count", "kind", "delay_us", "session", "attempt", "reason")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -324,6 +324,7 @@ class Ack(_message.Message):
     DELAY_US_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     shard: int
     sequence: int
     count: int
@@ -331,15 +332,18 @@ class Ack(_message.Message):
     delay_us: int
     session: int
     attempt: int
-    def __init__(self, shard: _Optional[int] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ..., kind: _Optional[_Union[AckKind, str]] = ..., delay_us: _Optional[int] = ..., session: _Optional[int] = ..., attempt: _Optional[int] = ...) -> None: ...
+    reason: str
+    def __init__(self, shard: _Optional[int] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ..., kind: _Optional[_Union[AckKind, str]] = ..., delay_us: _Optional[int] = ..., session: _Optional[int] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("message", "attempt")
+    __slots__ = ("message", "attempt", "reason")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     message: _types_pb2.StoredMessage
     attempt: int
-    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ...) -> None: ...
+    reason: str
+    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
     __slots__ = ("namespace", "stream", "consumer", "acks", "max_messages", "max_bytes", "wait_us")

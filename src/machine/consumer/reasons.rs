@@ -1,0 +1,66 @@
+//! Why clients have given messages up. A reason is kept while its message is a dead letter, and only for the last ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::model::limits::DEAD_REASONS_MAX;
+
+/// A reason is the part of a consumer's records with this bit and its message's sequence.
+const PART: u64 = 1 << 63;
+
+/// By sequence.
+pub type ReasonsShown = Arc<BTreeMap<u64, Arc<str>>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Reasons {
+    all: ReasonsShown,
+    /// Sequences whose records are to be written or removed.
+    changed: BTreeSet<u64>,
+}
+
+impl Reasons {
+    /// Takes a record, if it is a reason.
+    pub fn load(&mut self, part: u64, record: &[u8]) -> bool {
+        if part >= PART {
+            Arc::make_mut(&mut self.all).insert(part - PART, String::from_utf8_lossy(record).into());
+        }
+        part >= PART
+    }
+
+    pub fn shown(&self) -> &ReasonsShown {
+        &self.all
+    }
+
+    /// Notes why these messages have just become dead letters.
+    pub fn add(&mut self, sequences: Range<u64>, reason: &str) {
+        if reason.is_empty() {
+            return;
+        }
+        let (all, reason) = (Arc::make_mut(&mut self.all), Arc::<str>::from(reason));
+        for sequence in sequences.rev().take(DEAD_REASONS_MAX) {
+            all.insert(sequence, reason.clone());
+            self.changed.insert(sequence);
+        }
+        while all.len() > DEAD_REASONS_MAX {
+            self.changed.extend(all.pop_first().map(|(sequence, _)| sequence));
+        }
+    }
+
+    /// Forgets the reasons of messages that are no dead letters any more.
+    pub fn retain(&mut self, is_dead: impl Fn(u64) -> bool) {
+        let gone: Vec<u64> = self.all.keys().copied().filter(|at| !is_dead(*at)).collect();
+        for sequence in gone {
+            Arc::make_mut(&mut self.all).remove(&sequence);
+            self.changed.insert(sequence);
+        }
+    }
+
+    /// Passes the records that have changed to `write`, by part; `None`: to be removed.
+    pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
+        for sequence in std::mem::take(&mut self.changed) {
+            let reason = self.all.get(&sequence);
+            write(PART | sequence, reason.map(|reason| reason.as_bytes().to_vec()));
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Consumers while nodes end and start again: what is acknowledged never comes again, and everything else does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use mainstem::client::Client;
+use mainstem::client::proto::ConsumerSpec;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::consumers::{client_of, number, publish, spec, stream};
+use crate::harness::{Cluster, Node, Options, until};
+
+/// What the clients of a consumer have seen.
+#[derive(Default)]
+struct Seen {
+    /// When, and how long after the worker got the message.
+    confirmed: BTreeMap<u64, (Instant, Duration)>,
+    deliveries: BTreeMap<u64, u32>,
+    wrong: Vec<String>,
+}
+
+/// Handles messages, with pauses now and then, until it is told to end.
+async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) {
+    let mut consumer = client.consumer("jobs", "workers").prefetch(20).open().await.unwrap();
+    while let Some(next) = token.run_until_cancelled(consumer.next()).await {
+        let Some(message) = next.unwrap() else { break };
+        let n = number(&message.payload);
+        {
+            let mut seen = seen.lock();
+            *seen.deliveries.entry(n).or_default() += 1;
+            if let Some((at, took)) = seen.confirmed.get(&n).copied() {
+                let (attempt, ago) = (message.attempt(), at.elapsed());
+                let wrong =
+                    format!("{n} came again, attempt {attempt}, {ago:?} after its ack was confirmed in {took:?}");
+                seen.wrong.push(wrong);
+            }
+        }
+        if n.is_multiple_of(97) && message.attempt() == 1 {
+            message.nak(Duration::from_millis(50));
+            continue;
+        }
+        let begun = Instant::now();
+        // Without an answer it may come again.
+        if message.ack_confirmed().await.is_ok() {
+            seen.lock().confirmed.insert(n, (Instant::now(), begun.elapsed()));
+        }
+    }
+    consumer.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_confirmed_ack_holds_while_nodes_die() {
+    consume_through_restarts(Options::plain(), async |node| node.kill9().await).await;
+}
+
+/// The released program has no consumers. `MAINSTEM_FORMER` may name a later one to begin with; otherwise the nodes are only
+/// restarted, as for an upgrade.
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_are_upgraded_one_by_one_while_consumers_run() {
+    let options = Options {
+        program: std::env::var_os("MAINSTEM_FORMER").map(Into::into),
+        ..Options::plain()
+    };
+    let stop = async |node: &mut Node| {
+        node.term();
+        assert!(node.wait_exit().await.success(), "{}", node.log());
+        node.options.program = None;
+    };
+    consume_through_restarts(options, stop).await;
+}
+
+/// Ends each of three nodes in turn and starts it again, while messages are published and consumed.
+async fn consume_through_restarts(options: Options, end: impl AsyncFn(&mut Node)) {
+    // Its nodes keep their addresses.
+    let mut cluster = Cluster::networked(3, options).await;
+    let client = client_of(cluster.addresses());
+    client.create_stream(stream(3, 3)).await.unwrap();
+    let workers = ConsumerSpec {
+        // When an ack comes later, the message may be on its way to another client.
+        ack_wait_us: Some(10_000_000),
+        ..spec("workers")
+    };
+    client.create_consumer("jobs", workers).await.unwrap();
+    let (seen, token) = (Arc::new(Mutex::new(Seen::default())), CancellationToken::new());
+    let workers: Vec<_> = (0..3)
+        .map(|at| {
+            let mut addresses = cluster.addresses();
+            addresses.rotate_left(at);
+            tokio::spawn(work(client_of(addresses), seen.clone(), token.clone()))
+        })
+        .collect();
+    let total = 450;
+    let publishing = tokio::spawn({
+        let client = client.clone();
+        async move {
+            for part in 0..30 {
+                publish(&client, part * total / 30..(part + 1) * total / 30).await;
+                tokio::time::sleep(Duration::from_millis(200)).await;
+            }
+        }
+    });
+    for victim in 0..3 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        end(&mut cluster[victim]).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.nodes[victim].restart().await;
+        cluster.wait().healthy().await;
+    }
+    publishing.await.unwrap();
+    until("everything is done", async || {
+        seen.lock().confirmed.len() as u64 == total
+    })
+    .await;
+    token.cancel();
+    for worker in workers {
+        worker.await.unwrap();
+    }
+    let consumer = client.get_consumer("jobs", "workers").await.unwrap();
+    for shard in &consumer.shards {
+        assert_eq!((shard.pending, shard.next), (0, shard.tail), "{shard:?}");
+    }
+    let seen = seen.lock();
+    assert!(seen.wrong.is_empty(), "{:?}", seen.wrong);
+    assert_eq!(seen.deliveries.len() as u64, total);
+}
