@@ -65,6 +65,7 @@ pub struct ShardAccess {
 
 /// How a shard is read from this node.
 #[derive(Clone)]
+#[expect(clippy::large_enum_variant, reason = "the large one is the common one")]
 pub enum ShardSource {
     /// It has a local replica, which may or may not lead.
     Here { shared: Arc<ShardHandle>, group: Group },

@@ -238,6 +238,8 @@ impl Session {
         if self.consumer != 0 && consumer.id != self.consumer {
             return Err(replaced(&self.name));
         }
+        // Messages may come again before the server has the acks that were given without a session.
+        outbox.note_waiting_late();
         if self.consumer != 0 && consumer.reset_revision > self.reset_revision {
             // Its messages come again, also those whose acks are not confirmed.
             outbox.forget_late();
@@ -334,8 +336,6 @@ impl Session {
                 // Messages may come again before the server has the acks that are repeated.
                 outbox.note_late(self.sent.iter().flat_map(Sent::settled));
                 self.open(outbox).await?;
-                // The same goes for the acks that were given meanwhile.
-                outbox.note_waiting_late();
             }
             let Some(line) = &mut self.line else { continue };
             let calm_until = self
@@ -344,6 +344,10 @@ impl Session {
                 .map(|last| last + ACKS_EVERY);
             tokio::select! {
                 stale = self.buffer.stale(self.keeps_order.then_some(self.ack_wait)) => {
+                    if self.keeps_order && stale.iter().any(|(_, gone)| gone.is_some()) {
+                        // What is on its way must not come before what is given back.
+                        self.line = None;
+                    }
                     for (ack, gone) in stale {
                         if let Some(size) = gone {
                             outbox.push(Command::Taken(size));

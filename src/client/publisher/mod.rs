@@ -165,6 +165,8 @@ impl PublisherBuilder {
     ///
     /// With a single caller, this holds across all shards if the message itself is the reason. For other reasons, such
     /// as a full shard, other shards may have later messages: [`on_batch`](Self::on_batch) reports what is stored.
+    ///
+    /// A batch of one message is answered before the next one is sent, so messages that fill a batch go one at a time.
     pub fn stop_at_failure(mut self, stop: bool) -> Self {
         self.config.stop_at_failure = stop;
         self

@@ -246,7 +246,12 @@ impl Claimer {
 
     /// Whether it has messages that nobody else gets.
     pub fn has_any(&self) -> bool {
-        !self.claimed.is_empty() && self.claimed_at.elapsed() < self.ack_wait
+        !self.claimed.is_empty() && !self.is_overdue()
+    }
+
+    /// Whether the ack wait of the last claim is over.
+    pub fn is_overdue(&self) -> bool {
+        self.claimed_at.elapsed() >= self.ack_wait
     }
 
     /// Drops what was claimed: it goes to another client.
@@ -257,7 +262,7 @@ impl Claimer {
     /// Drops what was claimed if its ack wait is over: another client may have it by now, or have acknowledged it. To be asked after every
     /// wait.
     pub fn forget_if_overdue(&mut self) -> bool {
-        let is_overdue = self.claimed_at.elapsed() >= self.ack_wait;
+        let is_overdue = self.is_overdue();
         if is_overdue {
             // The leader may count from later. It is told before the next claim, so that these come before newer ones.
             if self.session != 0 {

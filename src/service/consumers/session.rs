@@ -555,13 +555,11 @@ impl Session {
                 return Ok(false);
             };
             let sending = returned.sending.lock().await;
-            if claimer.forget_if_overdue() {
-                break;
-            }
-            if self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
+            if claimer.is_overdue() || self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
                 for (from, to) in ranges.into_iter().rev() {
                     claimer.put_back(from, to, taken.attempt);
                 }
+                claimer.forget_if_overdue();
                 break;
             }
             credit.messages = credit.messages.saturating_sub(count);
