@@ -17,6 +17,7 @@ mod manual;
 mod others;
 mod past;
 mod standstill;
+mod state;
 mod system;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub use manual::ManualClock;
 pub use others::{Judgement, Standing, Voice};
 pub use past::{Past, Shift};
 use standstill::Standstill;
+pub use state::ClockState;
 pub use system::since_boot_us;
 
 /// From this disagreement between the wall clock and the monotonic one on, or between the clocks of two nodes, expiry
@@ -60,53 +62,6 @@ pub trait TimeSource: Send + Sync + 'static {
     fn wall_us(&self) -> u64;
     /// Microseconds since some fixed point in time. Never goes back; counts time asleep where the system can.
     fn monotonic_us(&self) -> u64;
-}
-
-/// What the last check found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClockState {
-    /// The clocks agree; the timestamps are this far behind the wall clock (negative: ahead), in microseconds.
-    Agree { behind_us: i64 },
-    /// The clocks disagree too much: timestamps continue by the monotonic clock, nothing expires.
-    Jumped { behind_us: i64 },
-    /// The wall clock was not trusted at the start: timestamps continue from the last one, nothing expires.
-    Unconfirmed { behind_us: i64 },
-}
-
-impl ClockState {
-    /// Whether expiry may run.
-    pub fn agrees(self) -> bool {
-        match self {
-            ClockState::Agree { .. } => true,
-            ClockState::Jumped { .. } | ClockState::Unconfirmed { .. } => false,
-        }
-    }
-
-    /// How far the timestamps are behind the wall clock (negative: ahead), in microseconds.
-    pub fn behind_us(self) -> i64 {
-        match self {
-            ClockState::Agree { behind_us }
-            | ClockState::Jumped { behind_us }
-            | ClockState::Unconfirmed { behind_us } => behind_us,
-        }
-    }
-
-    /// The text for the operator; none while the clocks agree.
-    pub fn reason(self) -> Option<String> {
-        let by = humantime::format_duration(Duration::from_secs(self.behind_us().unsigned_abs() / 1_000_000));
-        let way = if self.behind_us() > 0 { "ahead of" } else { "behind" };
-        match self {
-            ClockState::Agree { .. } => None,
-            ClockState::Jumped { .. } => Some(format!(
-                "the wall clock is {by} {way} the time kept since the start: nothing expires until it is put right; \
-                 if the wall clock is right, restart the node (with --accept-clock if it asks for it)"
-            )),
-            ClockState::Unconfirmed { .. } => Some(format!(
-                "the wall clock is {by} {way} the time at which this node last ran: nothing expires, and time goes on \
-                 from there, until it is put right; if the wall clock is right, restart the node with --accept-clock"
-            )),
-        }
-    }
 }
 
 /// The clock of a node. Clones share everything.
@@ -138,6 +93,8 @@ struct Checked {
     doubt: Option<Doubt>,
     /// How the node's own time compares with the others'.
     judgement: Judgement,
+    /// The number of standstills when a majority was last heard.
+    heard_after: u64,
     /// When the node began to stamp by this time.
     began_us: u64,
     past: Past,
@@ -313,6 +270,7 @@ impl Clock {
                     offset_us: offset,
                     doubt,
                     judgement: Judgement::ALONE,
+                    heard_after: 0,
                     began_us: start_us,
                     past: Past::default(),
                 }),
@@ -387,12 +345,11 @@ impl Clock {
     /// The same for what is remembered for so long: if the clock was corrected forwards meanwhile, what was stamped before is younger than
     /// it seems. By a clock that nobody has confirmed nothing is forgotten: 1 is the earliest time, as 0 stands for none.
     pub fn window_of_us(&self, remembered_us: u64) -> u64 {
-        if self.judgement().standing == Standing::Unheard {
+        let (now, window) = (self.now_us(), self.window_us());
+        if self.judgement().standing == Standing::Unheard || self.has_slept() {
             return 1;
         }
-        let now = self.now_us();
-        let past = self.inner.checked.lock().past.expiry_us(now, remembered_us);
-        self.window_us().min(past)
+        window.min(self.inner.checked.lock().past.expiry_us(now, remembered_us))
     }
 
     /// Microseconds on the monotonic clock, for deadlines and durations.
@@ -404,11 +361,21 @@ impl Clock {
     /// Checks first, so that an expiry never runs ahead of the periodic check.
     pub fn expiry(&self) -> Option<Expiry> {
         let agrees = self.check().agrees() && self.judgement().agrees();
-        agrees.then(|| Expiry {
+        let expiry = agrees.then(|| Expiry {
             // What the slowest clock has stamped looks older than it is.
             now_us: self.window_us(),
             past: self.past(),
-        })
+        });
+        expiry.filter(|_| !self.has_slept())
+    }
+
+    /// Whether the others were last heard before a standstill: a machine that wakes up sets both of its clocks forward by
+    /// what its hardware clock says.
+    fn has_slept(&self) -> bool {
+        let standstills = self.standstills();
+        let checked = self.inner.checked.lock();
+        let is_alone = checked.judgement.agrees() && !checked.judgement.confirmed;
+        !is_alone && checked.heard_after != standstills
     }
 
     /// Compares the clocks, follows a small disagreement slowly, and returns the result. To be called about every
@@ -429,6 +396,12 @@ impl Clock {
     pub fn last_standstill(&self) -> Option<std::time::Instant> {
         self.standstills();
         self.inner.standstill.last()
+    }
+
+    /// Whether that was a moment ago: requests that come now may have waited in a socket all the time.
+    pub fn has_just_resumed(&self) -> bool {
+        self.last_standstill()
+            .is_some_and(|at| at.elapsed() < Duration::from_millis(500))
     }
 
     /// Whether that has happened since this moment.
@@ -481,8 +454,9 @@ impl Clock {
 
     /// What this node reports to the others.
     pub fn own_time(&self) -> OwnTime {
+        let has_slept = self.has_slept();
         let checked = self.inner.checked.lock();
-        let confirmed = checked.judgement.confirmed && checked.doubt.is_none();
+        let confirmed = checked.judgement.confirmed && checked.doubt.is_none() && !has_slept;
         let kept = checked.time_at(self.inner.source.monotonic_us());
         let wall = self.inner.source.wall_us();
         let agree = difference(wall, kept).unsigned_abs() < DISAGREEMENT_US_MAX;
@@ -500,7 +474,15 @@ impl Clock {
     /// Evaluates the times that the other nodes of a cluster with `members` nodes (including this one) have reported:
     /// see [`Judgement::after`]. A wall clock that this node did not trust is trusted when a majority agrees with it.
     pub fn hear(&self, members: usize, reports: &[Heard]) -> Judgement {
+        let standstills = self.standstills();
         let mut checked = self.inner.checked.lock();
+        let was_confirmed = checked.judgement.confirmed && checked.heard_after != standstills;
+        if was_confirmed {
+            (checked.judgement.standing, checked.judgement.confirmed) = (Standing::Unheard, false);
+        }
+        if was_confirmed || (reports.len() + 1) * 2 > members {
+            checked.heard_after = standstills;
+        }
         let state = self.check_locked(&mut checked);
         let voices = |own_ahead: i64| -> Vec<Voice> {
             let voice = |report: &Heard| Voice {
@@ -511,12 +493,18 @@ impl Clock {
         };
         let before = checked.judgement;
         let mut judgement = before.after(members, &voices(0));
+        let aheads = voices(0).into_iter().map(|voice| voice.ahead_us);
+        let slowest_us = aheads.filter(|ahead| ahead.unsigned_abs() < DISAGREEMENT_US_MAX).min();
         if !state.agrees() {
             let wall = Judgement::UNHEARD.after(members, &voices(state.behind_us()));
             if wall.agrees() && wall.confirmed {
                 checked.believe_wall(self.inner.source.monotonic_us(), state.behind_us());
                 judgement = wall;
             }
+        }
+        // The others do not count a node that doubts its wall clock, so they would not allow for its stamps being the earliest.
+        if checked.doubt.is_some() && judgement.agrees() {
+            checked.jump(slowest_us.filter(|ahead| *ahead > BACK_MAX_US as i64).unwrap_or(0));
         }
         // Answers have different latencies: that is no reason for timestamps to jump.
         let is_as_before = std::mem::discriminant(&before.standing) == std::mem::discriminant(&judgement.standing);

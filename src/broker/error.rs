@@ -152,7 +152,7 @@ pub enum PublishError {
     Moved { to: GroupId },
     #[error("the node is stopping; nothing was stored")]
     Stopping,
-    #[error("the shard was removed while the publish was under way; nothing was stored")]
+    #[error("the stream was removed while the call was under way; nothing was changed")]
     Removed,
     #[error("data of this node is damaged: {0}")]
     Damaged(String),

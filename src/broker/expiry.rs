@@ -23,7 +23,7 @@ const QUORUM_AGE: Duration = Duration::from_secs(1);
 const ANSWER: Duration = Duration::from_secs(2);
 
 /// `catch_up` is the way to the catalog: a longer age limit counts from the moment at which it was granted, and not only when the
-/// shard has heard of it.
+/// shard has heard of it. So without the catalog nothing ages out, but messages with a time of their own come and go.
 pub(super) async fn run<F>(broker: Arc<Broker>, catch_up: impl Fn() -> F + Send, token: CancellationToken)
 where
     F: Future<Output = bool> + Send,
@@ -40,9 +40,11 @@ where
         };
         let mut due = broker.groups.directory().all();
         due.retain(|shard| leader_if_due(&broker, shard, &expiry).is_some());
-        if due.is_empty() || token.run_until_cancelled(catch_up()).await != Some(true) {
+        if due.is_empty() {
             continue;
         }
+        let ages = token.run_until_cancelled(catch_up()).await == Some(true);
+        due.retain(|shard| ages || is_timed(shard, &expiry));
         for shard in due {
             let Some(group) = leader_if_due(&broker, &shard, &expiry).filter(|_| has_its_settings(&broker, &shard))
             else {
@@ -50,7 +52,11 @@ where
             };
             // One at a time, so that expiry does not displace publishes from the log; as many as are needed to finish.
             broker.metrics.expiry_runs.increment(1);
-            while !token.is_cancelled() && expire(&group, &shard, &expiry, broker.view.feature_level()).await {}
+            let level = broker.view.feature_level();
+            while !token.is_cancelled()
+                && expire(&group, &shard, (&expiry, ages), level).await
+                && (ages || is_timed(&shard, &expiry))
+            {}
         }
     }
 }
@@ -60,12 +66,21 @@ fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Optio
     let at = shard.positions();
     let is_over = |due: Option<TimeUs>, age_us: u64| due.is_some_and(|due| due.get() <= expiry.of_age_us(age_us));
     let is_due = is_over(at.due.messages, at.max_age_us.unwrap_or(0))
-        || at.due.timed.is_some_and(|due| due.get() <= expiry.now_us())
+        || is_timed(shard, expiry)
         || is_over(at.due.ids, at.duplicate_window_us)
         || is_over(at.due.producers, at.producer_idle_us);
     let is_due = is_due && shard.target().is_none();
     let group = is_due.then(|| broker.groups.get(shard.group())).flatten();
     group.filter(|group| group.leads_quorum(QUORUM_AGE))
+}
+
+/// Whether the time of a message has come.
+fn is_timed(shard: &ShardHandle, expiry: &Expiry) -> bool {
+    shard
+        .positions()
+        .due
+        .timed
+        .is_some_and(|due| due.get() <= expiry.now_us())
 }
 
 /// Whether a shard has the settings that its stream has by now. It gets them soon, or is about to be removed.
@@ -83,12 +98,13 @@ fn early(shift: Shift) -> pb::EarlyStamp {
 }
 
 /// Proposes one expiry. True if there is more to remove than one entry may.
-async fn expire(group: &Group, shard: &ShardHandle, expiry: &Expiry, feature_level: u32) -> bool {
+async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bool), feature_level: u32) -> bool {
     let (at, shard) = (shard.positions(), shard.shard);
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
         time_us: expiry.of_age_us(at.max_age_us.unwrap_or(0)),
-        revision: at.revision.get(),
+        // A shard lets nothing age out by a revision that it does not have.
+        revision: if ages { at.revision.get() } else { u64::MAX },
         ids_us: expiry.of_age_us(at.duplicate_window_us),
         producers_us: expiry.of_age_us(at.producer_idle_us),
         due_us: at.due.timed.map_or(0, |_| expiry.now_us()),

@@ -353,6 +353,11 @@ impl Broker {
                     self.tasks.token(),
                 );
                 self.tasks.spawn(format!("ingest {shard}"), task);
+                // A worker ends with its mailbox. This node may lead a shard that its view does not show yet.
+                if ingests.len().is_power_of_two() {
+                    let is_here = |shard| self.groups.directory().get(shard).is_some();
+                    ingests.retain(|shard, _| self.view.owner_of(*shard).is_some() || is_here(*shard));
+                }
                 ingests.insert(shard, ingest.clone());
                 ingest
             }

@@ -95,15 +95,21 @@ impl Broker {
             match reply {
                 Some(Reply::Done(done)) => return Ok(done),
                 Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
-                Some(Reply::Denied(denied)) => {
-                    return Err(denied_as(denied).map_or_else(unknown, PublishError::PurgeRefused));
-                }
+                // So says a shard that has just begun to follow another cluster, too.
+                Some(Reply::Denied(denied))
+                    if denied == pb::RelayPurgeDenied::Removed as i32 && self.is_active(shard) => {}
+                Some(Reply::Denied(denied)) => return Err(denied_as(denied).unwrap_or_else(unknown)),
                 Some(Reply::Elsewhere(_)) | None => {}
             }
             tokio::time::sleep(PAUSE).await;
         }
         let waited = begun.elapsed();
         Err(PublishError::NoLeader { group, waited })
+    }
+
+    fn is_active(&self, shard: ShardId) -> bool {
+        let stream = self.view().stream_of(shard);
+        stream.is_some_and(|stream| stream.state == crate::wire::v1::StreamState::Active)
     }
 
     /// Proposes one entry of a purge to the local replica.
@@ -119,7 +125,7 @@ impl Broker {
             Ok(Applied::Command(GroupOutcome::Moved { to })) => {
                 Err(refused(format!("the shard has just been moved to {to}")))
             }
-            Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Refused("the shard is not there any more".into())),
+            Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Denied(pb::RelayPurgeDenied::Removed.into())),
             Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().elsewhere(group.id))),
             Err(e) => Err(CallFailure {
                 message: e.to_string(),
@@ -130,13 +136,16 @@ impl Broker {
 }
 
 /// `None`: a later version's.
-fn denied_as(denied: i32) -> Option<PurgeRefusal> {
-    Some(match pb::RelayPurgeDenied::try_from(denied).ok()? {
-        pb::RelayPurgeDenied::Unspecified => return None,
-        pb::RelayPurgeDenied::Sealed => PurgeRefusal::Sealed,
-        pb::RelayPurgeDenied::Purge => PurgeRefusal::PurgeDenied,
-        pb::RelayPurgeDenied::Delete => PurgeRefusal::DeleteDenied,
-    })
+fn denied_as(denied: i32) -> Option<PublishError> {
+    Some(PublishError::PurgeRefused(
+        match pb::RelayPurgeDenied::try_from(denied).ok()? {
+            pb::RelayPurgeDenied::Unspecified => return None,
+            pb::RelayPurgeDenied::Removed => return Some(PublishError::Removed),
+            pb::RelayPurgeDenied::Sealed => PurgeRefusal::Sealed,
+            pb::RelayPurgeDenied::Purge => PurgeRefusal::PurgeDenied,
+            pb::RelayPurgeDenied::Delete => PurgeRefusal::DeleteDenied,
+        },
+    ))
 }
 
 fn refused_as(refusal: &PurgeRefusal) -> Reply {

@@ -159,6 +159,10 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
         };
         return std::future::ready(encoded(&answer)).boxed();
     }
+    let submitted = Instant::now();
+    if broker.clock().has_just_resumed() {
+        return std::future::ready(Err(refused("the node has stood still for a while"))).boxed();
+    }
     broker.view().learn_level(call.feature_level);
     let count = call.items.len();
     let bytes = call.items.iter().map(|item| item.batch.len()).sum();
@@ -177,7 +181,6 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
     };
     let (tx, mut replies) = mpsc::channel::<(u64, Outcome)>(count.max(1));
     let ingest = broker.ingest_of(shard, group);
-    let submitted = Instant::now();
     let mut within = call.within_us.into_iter();
     for (item, tag) in call.items.into_iter().zip(0..) {
         let within = within.next().filter(|us| *us > 0).map(Duration::from_micros);

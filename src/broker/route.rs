@@ -285,6 +285,20 @@ impl Router {
         timeout: Duration,
         parse: impl Fn(Bytes) -> Reply<T>,
     ) -> Result<T, ReadError> {
+        self.ask_noting((group, ask), method, payload, timeout, parse, &mut false)
+            .await
+    }
+
+    /// The same. Sets `is_lost` if an attempt that has failed may have been carried out.
+    pub(super) async fn ask_noting<T>(
+        &self,
+        (group, ask): (GroupId, Ask),
+        method: PeerMethod,
+        payload: Bytes,
+        timeout: Duration,
+        parse: impl Fn(Bytes) -> Reply<T>,
+        is_lost: &mut bool,
+    ) -> Result<T, ReadError> {
         let Some(peers) = &self.peers else {
             return Err(ReadError::Unreachable("this node has no peers".into()));
         };
@@ -321,6 +335,7 @@ impl Router {
                     }
                     Err(e) => {
                         damaged += usize::from(e.refused && e.retry == RetryClass::CannotWork);
+                        *is_lost |= e.refused || e.retry == RetryClass::MayHaveHappened;
                         last = e.message;
                         self.lost(group, node);
                     }

@@ -20,8 +20,10 @@ const SUBJECTS_NAMED: usize = 5;
 
 /// The largest message a stream takes.
 pub fn message_bytes_max(stream: &StreamView) -> u64 {
-    let own = stream.spec.limits.as_ref().and_then(|l| l.max_message_bytes);
-    u64::from(own.unwrap_or(u32::MAX)).min(MESSAGE_BYTES_MAX as u64)
+    let limits = stream.spec.limits.unwrap_or_default();
+    let own = u64::from(limits.max_message_bytes.unwrap_or(u32::MAX));
+    own.min(limits.max_bytes.unwrap_or(u64::MAX))
+        .min(MESSAGE_BYTES_MAX as u64)
 }
 
 /// Distinguishes a well-formed batch with a forbidden message from a malformed one.
@@ -133,15 +135,26 @@ fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked:
     check_increment(stream, record)
 }
 
-/// Whether a batch would not fit a stream that discards new messages, even if the stream were empty.
+/// Whether a batch would not fit even an empty stream: one that discards new messages, or remembers fewer ids.
 pub fn is_larger_than_stream(stream: &StreamView, batch: &Bytes) -> bool {
     let limits = stream.spec.limits.unwrap_or_default();
     let Ok(header) = BatchHeader::peek(batch) else {
         return false;
     };
-    limits.discard() == v1::DiscardPolicy::New
-        && (u64::from(header.count) > limits.max_messages.unwrap_or(u64::MAX)
-            || header.message_bytes() > limits.max_bytes.unwrap_or(u64::MAX))
+    let ids_max = stream.spec.duplicate_ids_max.unwrap_or(u32::MAX);
+    let has_too_many_ids = || {
+        let ids = |view: BatchView| {
+            view.briefs()
+                .flatten()
+                .filter(|brief| brief.message_id.is_some())
+                .count()
+        };
+        BatchView::trusted(batch.clone()).is_ok_and(|view| ids(view) > ids_max as usize)
+    };
+    let exceeds_limits = u64::from(header.count) > limits.max_messages.unwrap_or(u64::MAX)
+        || header.message_bytes() > limits.max_bytes.unwrap_or(u64::MAX);
+    (limits.discard() == v1::DiscardPolicy::New && exceeds_limits)
+        || (stream.spec.duplicate_window_us != Some(0) && header.count > ids_max && has_too_many_ids())
 }
 
 /// Checks that a subject is well-formed and belongs to the stream.

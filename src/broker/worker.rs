@@ -19,8 +19,8 @@
 //! to the new group as soon as the catalog shows that it has the shard. Order and sequences stay correct, because the
 //! seal is in the former group's log behind everything stored there, and the producers' sequences move along.
 
-mod company;
 mod given_up;
+mod linger;
 mod overdue;
 mod settle;
 
@@ -35,8 +35,8 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::company::Company;
 use self::given_up::GivenUp;
+use self::linger::Linger;
 use super::counts::BrokerMetrics;
 use super::error::PublishError;
 use super::hop::{EntryOutcome, call_failed, pause, relayed};
@@ -190,7 +190,7 @@ pub(super) struct Worker {
     /// How many consecutive checks found no progress.
     lost_looks: u32,
     given_up: GivenUp,
-    company: Company,
+    linger: Linger,
     closed: Closed,
 }
 
@@ -219,7 +219,7 @@ impl Worker {
             pause: PAUSE_MIN,
             lost_looks: 0,
             given_up: GivenUp::default(),
-            company: Company::default(),
+            linger: Linger::default(),
             closed,
         }
     }
@@ -243,7 +243,7 @@ impl Worker {
             let gathers = self
                 .in_flight
                 .back()
-                .and_then(|_| self.company.waits_until(Instant::now()));
+                .and_then(|_| self.linger.waits_until(Instant::now()));
             let full = waits_for_disk || gathers.is_some() || self.in_flight.len() >= ENTRIES_IN_FLIGHT;
             let held = self.resume.is_some();
             if !full && !held && !self.again.is_empty() {
@@ -307,14 +307,14 @@ impl Worker {
             } else if self.is_behind(&waiting) {
                 self.refuse_behind(waiting);
             } else {
-                bytes += waiting.item.batch.len();
+                bytes += waiting.item.encoded_len();
                 body_bytes += body_of(&waiting.item);
                 gathered.push(self.taken(waiting));
             }
             let has_room = bytes < ENTRY_BYTES && body_bytes < ENTRY_BODY_BYTES && gathered.len() < ENTRY_ITEMS_MAX;
             next = if has_room { self.next() } else { None };
         }
-        self.company.sent(gathered.len(), bytes, Instant::now());
+        self.linger.sent(gathered.len(), bytes, Instant::now());
         gathered
     }
 

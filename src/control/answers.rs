@@ -12,6 +12,11 @@ fn unreadable(error: impl std::fmt::Display) -> AdminError {
 }
 
 impl Control {
+    /// The time by which answers are forgotten.
+    pub(super) fn answers_window_us(&self) -> u64 {
+        self.clock.window_of_us(crate::model::limits::REQUEST_MEMORY_US)
+    }
+
     /// The answer to an earlier update of this stream with the same request id.
     pub(super) fn answered(
         &self,
@@ -28,13 +33,13 @@ impl Control {
             ..pb::UpdateStream::default()
         };
         let op = pb::meta_command::Op::UpdateStream(update);
-        remembered(&record, &op, self.clock.now_us()).map_err(unreadable)
+        remembered(&record, &op, self.answers_window_us()).map_err(unreadable)
     }
 
     /// The answer to the earlier request with this id, whatever that asked for.
     pub(super) fn earlier_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
         match self.record_of(request_id)? {
-            Some(record) => remembered_outcome(&record, self.clock.now_us()).map_err(unreadable),
+            Some(record) => remembered_outcome(&record, self.answers_window_us()).map_err(unreadable),
             None => Ok(None),
         }
     }

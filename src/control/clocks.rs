@@ -97,7 +97,11 @@ impl Control {
         let requests = others
             .iter()
             .map(|node| self.ask_clock(peers, *node, silent.contains(node)));
+        let standstills = self.clock.standstills();
         let answers = join_all(requests).await;
+        if self.clock.standstills() != standstills {
+            return Standing::Unheard;
+        }
         let mut heard = BTreeMap::new();
         for (node, answer) in others.iter().zip(answers) {
             match answer {
@@ -166,15 +170,18 @@ impl Control {
             false => pb::NodePong::decode(answer).map(|pong| pong.clock),
         };
         match clock {
-            Ok(Some(clock)) if !clock.doubtful => {
+            Ok(Some(clock)) => {
                 self.hear_past(node, clock.early);
+                if clock.doubtful {
+                    return ClockAnswer::Nothing;
+                }
                 ClockAnswer::Reading(Heard {
                     time_us: clock.time_us,
                     at_us: asked_us + answered_us.saturating_sub(asked_us) / 2,
                     confirmed: clock.confirmed,
                 })
             }
-            Ok(Some(_)) | Err(_) => ClockAnswer::Nothing,
+            Err(_) => ClockAnswer::Nothing,
             Ok(None) => ClockAnswer::NotKnown,
         }
     }

@@ -50,6 +50,7 @@ impl Control {
         op: pb::meta_command::Op,
     ) -> Result<MetaOutcome, AdminError> {
         let mut command = pb::MetaCommand {
+            window_us: 0,
             time_us: 0,
             request_id,
             op: Some(op),
@@ -217,6 +218,9 @@ impl Control {
             Some(_) | None => None,
         };
         command.time_us = self.clock.now_us();
+        if feature_level >= 2 {
+            command.window_us = self.answers_window_us();
+        }
         if self.peers.is_some() {
             self.stamp(&mut command);
             if group.status().is_leader && !group.leads_quorum(QUORUM_AGE) {

@@ -31,7 +31,7 @@ use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::some_of;
 use crate::machine::{MetaOutcome, MetaRefusal};
-use crate::model::{GroupId, LogIndex, Revision, Sequence, ShardId, StreamId};
+use crate::model::{GroupId, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, Groups, ProposeError};
 use crate::wire::{internal as pb, spec, v1};
@@ -199,7 +199,7 @@ impl Control {
     }
 
     async fn propose_shard(&self, group: &Group, op: pb::group_command::Op) -> Result<Applied, ProposeError> {
-        let proposed = self.propose_indexed(group, op);
+        let proposed = group.execute(self.view.feature_level(), op);
         if self.peers.is_none() {
             return Ok(proposed.await?.1);
         }
@@ -209,14 +209,6 @@ impl Control {
             // work.
             Err(_) => Err(ProposeError::Unknown { group: group.id }),
         }
-    }
-
-    async fn propose_indexed(
-        &self,
-        group: &Group,
-        op: pb::group_command::Op,
-    ) -> Result<(LogIndex, Applied), ProposeError> {
-        group.execute(self.view.feature_level(), op).await
     }
 
     fn refused(namespace: &str, name: &str, refusal: MetaRefusal) -> AdminError {
@@ -482,10 +474,11 @@ impl Control {
         })?;
         // The reconciler may have forgotten the stream before the view is read here: return it as it was when removed.
         let stream = StreamView::compile(&record).map_err(AdminError::NotReady)?;
-        // Only a view that shows the removal tells which shards have not applied it.
+        // Only a view that shows the removal tells which shards have not applied it. One without the stream may be too old to know it.
+        let is_known = self.view.stream_by_id(stream.id).is_some() || self.barrier().await.is_ok();
         let is_shown = || {
             let now = self.view.stream_by_id(stream.id);
-            now.is_none_or(|now| now.revision >= stream.revision)
+            now.map_or(is_known, |now| now.revision >= stream.revision)
         };
         let mut changes = self.view.watch();
         let shown = async { while !is_shown() && changes.changed().await.is_ok() {} };

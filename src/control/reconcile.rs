@@ -422,7 +422,7 @@ async fn clear_out(control: &Control) {
     }
 }
 
-/// Removes sealed shards that no group on this node will adopt: while one is there, its group cannot send its state.
+/// Removes sealed shards that no group on this node will adopt, and notes those that stay: a group cannot send its state otherwise.
 /// `among` restricts it to these streams.
 async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.groups.directory();
@@ -442,10 +442,23 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
                 .collect()
         }
     };
-    let found: Vec<_> = handles.into_iter().filter(|handle| left(handle)).collect();
+    // The leader that had the unseal committed may be gone, and the next one may need to send a snapshot to commit anything.
+    let stays = |handle: &ShardHandle| {
+        let (view, group) = (&control.view, handle.group());
+        handle.target().is_some()
+            && !view.moves_of(group).iter().any(|on| on.shard == handle.shard)
+            && view.owner_of(handle.shard) == Some(group)
+    };
+    let found: Vec<_> = handles.into_iter().filter(|at| left(at) || stays(at)).collect();
     // A view that is behind must not decide this.
     if found.is_empty() || control.barrier().await.is_err() {
         return;
+    }
+    // Read first: these moves are over if the shard has none after that. One that a rescue has forgotten may have been adopted.
+    if let Some(cluster) = control.view.cluster() {
+        let is_known = |handle: &ShardHandle| handle.target().is_some_and(|to| !cluster.may_have_moved(to.get()));
+        let staying = found.iter().filter(|handle| is_known(handle) && stays(handle));
+        staying.for_each(|handle| handle.give_up(cluster.next_move_id.saturating_sub(1)));
     }
     for handle in found.iter().filter(|handle| left(handle)) {
         let (shard, group) = (handle.shard, handle.group());

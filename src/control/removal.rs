@@ -10,7 +10,7 @@ use tokio::sync::MutexGuard;
 use super::{AdminError, Control};
 use crate::machine::MetaRefusal;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
-use crate::model::{GroupId, NodeId, ReplicaId};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::Group;
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
@@ -73,6 +73,10 @@ impl Control {
         // A leader elected a moment ago may not have applied everything yet.
         self.barrier_here().await?;
         let mut answers = self.ask_all(node).await;
+        let probe = match matches!(op, Op::RemoveNode(_)) && level >= STATES_VOTERS {
+            true => self.probe(meta, level).await?,
+            false => None,
+        };
         loop {
             let left = timeout.saturating_sub(begun.elapsed());
             let Ok(guard) = tokio::time::timeout(left, self.orders.meta_members.lock()).await else {
@@ -85,7 +89,11 @@ impl Control {
             // wants at this epoch.
             let wanted = self.view.cluster().and_then(|cluster| cluster.meta).unwrap_or_default();
             let sets = meta.voter_sets();
-            let vote = self.vote_of(node, &wanted, &sets, &answers);
+            let mut current = meta.current();
+            for replica in meta.report().replicas.iter().filter(|replica| replica.matched < probe) {
+                current.remove(&replica.replica);
+            }
+            let vote = self.vote_of(node, &wanted, (&sets, &current), &answers);
             let may_go = match &vote {
                 Vote::Spared => true,
                 Vote::Changing => begun.elapsed() >= settle,
@@ -108,6 +116,20 @@ impl Control {
             }
             tokio::time::sleep(AGAIN).await;
         }
+    }
+
+    /// Writes an entry that changes nothing, and returns its index or a later one. A replica whose disk hangs lacks nothing until then.
+    async fn probe(&self, meta: &Group, level: u32) -> Result<Option<LogIndex>, AdminError> {
+        let command = pb::MetaCommand {
+            time_us: self.clock.now_us(),
+            window_us: self.answers_window_us(),
+            request_id: String::new(),
+            op: Some(Op::SetClusterVersion(pb::SetClusterVersion { version: level })),
+        };
+        let mut pending = meta.submit(level, pb::group_command::Op::Meta(command)).await?;
+        // Who has it is looked at afterwards.
+        let _ = tokio::time::timeout(ANSWER, pending.wait()).await;
+        Ok(meta.log().last().map(|last| LogIndex::new(last.index)))
     }
 
     fn fill_in(&self, op: &mut Op, node: NodeId, answers: &Answers, voters: Option<pb::MetaVoters>) {
@@ -155,7 +177,7 @@ impl Control {
         &self,
         node: NodeId,
         wanted: &pb::MetaMembership,
-        sets: &[BTreeSet<ReplicaId>],
+        (sets, current): (&[BTreeSet<ReplicaId>], &BTreeSet<ReplicaId>),
         answers: &Answers,
     ) -> Vote {
         let nodes = self.view.nodes();
@@ -178,13 +200,20 @@ impl Control {
                 Vote::Spared
             };
         }
-        let short = votes
-            .map(|set| (set.iter().filter(is_left).count(), set.len() / 2 + 1))
-            .find(|(live, needed)| live < needed);
+        let short_of = |counts: &dyn Fn(&&ReplicaId) -> bool| {
+            let mut counted = votes
+                .clone()
+                .map(|set| (set.iter().filter(counts).count(), set.len() / 2 + 1));
+            counted.find(|(live, needed)| live < needed)
+        };
+        // A node whose disk hangs, or whose replica has ended, still answers.
+        let unanswered = short_of(&is_left);
+        let short = unanswered.or_else(|| short_of(&|id| is_left(id) && current.contains(*id)));
         let is_one_of_two = matches!(sets, [set] if set.len() == 2);
         let what = match short {
             None if is_as_wanted => return Vote::Spared,
             None => return Vote::Changing,
+            Some(_) if unanswered.is_none() => "the meta group, of which a replica is behind or does not work,",
             Some(_) if is_one_of_two => {
                 "the meta group, of which this node is one of two voters, (`mainstem node drain` takes its vote)"
             }

@@ -1,7 +1,10 @@
 //! Data on this node that the catalog has forgotten in a rescue. That the catalog does not list it is no reason to delete it.
 
 use super::Control;
+use super::view::ShardOnItsWay;
+use crate::machine::ShardMachine;
 use crate::model::{GroupId, ReplicaId, ShardId};
+use crate::raft::Group;
 use crate::storage::StorageError;
 
 impl Control {
@@ -9,6 +12,28 @@ impl Control {
     pub(super) fn is_forgotten_replica(&self, replica: ReplicaId) -> bool {
         let cluster = self.view.cluster();
         cluster.is_some_and(|cluster| cluster.is_skipped(replica.get(), |ids| ids.replica_id))
+    }
+
+    /// Whether a planned move may have been carried out already, so that it can only go on. No shard is adopted before all replicas have
+    /// its seal.
+    pub(super) fn is_in_doubt(&self, on: &ShardOnItsWay) -> bool {
+        let handle = self.groups.directory().get(on.shard);
+        let is_open = handle.is_some_and(|at| at.group().get() == on.moving.from_group && at.target().is_none());
+        let cluster = self.view.cluster();
+        if is_open || !cluster.is_some_and(|cluster| cluster.may_have_moved(on.moving.to_group)) {
+            return false;
+        }
+        // In this order: an adoption from before the rescue is applied by then, or never will be.
+        let is_current = self
+            .groups
+            .is(GroupId::new(on.moving.to_group), Group::has_applied_present_term);
+        !(is_current && self.is_adopted(on) == Some(false))
+    }
+
+    /// Whether the shard is on this node's disk in the group that it moves to, which may not run yet. `None`: the disk does not tell.
+    pub(super) fn is_adopted(&self, on: &ShardOnItsWay) -> Option<bool> {
+        let mut all = self.groups.state().shards().ok()?.into_iter();
+        Some(all.any(|(shard, group, _)| shard == on.shard && group.get() == on.moving.to_group))
     }
 
     /// Whether the catalog has forgotten a group, or a shard that it has here.
@@ -19,13 +44,18 @@ impl Control {
             || self.forgotten_shards().map_or(true, has_one)
     }
 
-    /// The shards of forgotten streams on this node's disk, with their groups, whether or not these run.
+    /// The shards of forgotten streams and moves on this node's disk, with their groups, whether or not these run.
     pub(super) fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
         let Some(cluster) = self.view.cluster().filter(|cluster| !cluster.skipped.is_empty()) else {
             return Ok(Vec::new());
         };
         let all = self.groups.state().shards()?.into_iter();
-        let forgotten = all.filter(|(shard, ..)| cluster.is_skipped(shard.get(), |ids| ids.shard_id));
+        let forgotten = all.filter(|(shard, group, record)| {
+            let has_moved = self.view.group_record(*group).is_none()
+                && self.view.owner_of(*shard).is_some_and(|owner| owner != *group)
+                && ShardMachine::target_in(record).is_none();
+            has_moved || cluster.is_skipped(shard.get(), |ids| ids.shard_id)
+        });
         Ok(forgotten.map(|(shard, group, _)| (shard, group)).collect())
     }
 }

@@ -17,7 +17,7 @@ use crate::base::Tasks;
 use crate::base::net::BoundedListener;
 use crate::control::membership::{JoinFacts, JoinServer, Joined, Joining, NoPeer, Seeker};
 use crate::control::{HintsKeeper, NodeFacts};
-use crate::model::{NodeId, ReplicaId};
+use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
 use crate::storage::{ClusterHints, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
@@ -125,8 +125,16 @@ impl ClusterNode {
         let hints = match (&identity.cluster_id, &rebuild) {
             (Some(_), _) => {
                 let hints = ClusterHints::load(&dir).map_err(|e| e.to_string())?;
-                // A node that had no peers so far has founded its cluster.
-                hints.unwrap_or_else(founder)
+                // A node that had no peers so far has founded its cluster. Any other has lost the file.
+                let owner = store.log().meta(GroupId::META).ok().and_then(|meta| meta.owner);
+                hints.unwrap_or_else(|| match owner.filter(|owner| *owner != founder().meta_replica) {
+                    None => founder(),
+                    Some(meta_replica) => ClusterHints {
+                        founder: false,
+                        meta_replica,
+                        peers: Vec::new(),
+                    },
+                })
             }
             (None, None) if alone => found(store).await?,
             (None, _) => {

@@ -88,15 +88,15 @@ pub fn rescue(args: &RescueArgs) -> Exit {
         Ok(found) => found,
         Err(why) => return failed(format!("{why}; nothing was changed")),
     };
-    let (term, index) = left.end();
+    let (term, leader, index) = left.end();
     let found = format!(
-        "Gone for good: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}",
+        "Gone for good: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader {leader}",
         term.get()
     );
     if !args.yes {
         say(format_args!(
-            "{found}.\nRun this on every node that is left, and then, with --yes, only where the term is the highest, and of those \
-             the entry. Streams that were made, changed or removed after that, and replicas that were moved, are forgotten; \
+            "{found}.\nRun this on every node that is left, and then, with --yes, only where the term is the highest, of those the \
+             leader, and of those the entry. Streams that were made, changed or removed after that, and replicas that were moved, are forgotten; \
              messages are not touched.\nNothing was changed."
         ));
         return Exit::Done;
@@ -172,6 +172,7 @@ fn note_of_rescue(store: &Store, left: &Left) -> Result<Option<pb::GroupCommand>
     let feature_level = cluster.cluster_version.max(left.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let command = pb::MetaCommand {
+        window_us: 0,
         time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
         request_id: String::new(),
         op: Some(pb::meta_command::Op::Rescued(pb::Rescued {})),

@@ -26,7 +26,7 @@ use crate::monitor::{CopyReport, LinkReport, StatusSource};
 use crate::raft::transport::{PeerServer, Peers};
 use crate::raft::{Groups, GroupsOptions, LogKeep, RaftTimings, leave_stuck_disk};
 use crate::service::{Bounds, ServerFacts, Service};
-use crate::storage::{ClockFile, Identity, OpenError, Store, StoreOptions, load_past, store_past};
+use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
 /// Memory for recent batches, which readers at the tail get without a disk read.
 const RECENT_BYTES: usize = 32 << 20;
@@ -161,6 +161,9 @@ impl Running {
                         )),
                         Found::Running,
                     ),
+                    None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage()) => {
+                        (StartError::Damaged(e), Found::Nothing)
+                    }
                     None => (StartError::Failed(e), Found::Nothing),
                 };
                 let _ = tokio::task::spawn_blocking(move || store.close()).await;

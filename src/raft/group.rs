@@ -364,6 +364,11 @@ impl Group {
 
     /// Puts an encoded `GroupCommand` into the log's queue. Answers come in the order of proposals.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
+        // Whoever proposes keeps below this. An entry that cannot be sent would stop the group for good.
+        if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
+            let reason = format!("an entry of {} bytes is too large", command.len());
+            return Err(ProposeError::Stopped { group: self.id, reason });
+        }
         self.proposals.increment(1);
         let (responder, answer) = ProgressResponder::complete_only();
         self.raft

@@ -255,6 +255,13 @@ impl Group {
         }
     }
 
+    /// Whether this replica has applied an entry of the present leader, whom it has heard since it started.
+    pub fn has_applied_present_term(&self) -> bool {
+        let metrics = self.metrics();
+        let applied = metrics.last_applied;
+        self.freshness().heard.is_some() && applied.is_some_and(|id| id.leader_id.term == metrics.current_term)
+    }
+
     /// How far the other replicas are, for the purge of the log.
     pub(super) fn others(&self) -> Others {
         let metrics = self.metrics();

@@ -85,9 +85,10 @@ impl Left {
     }
 
     /// The end of its log. Of two replicas, the one with the later end lacks nothing that the other has; terms are
-    /// compared first.
-    pub fn end(&self) -> (Term, LogIndex) {
-        (Term::new(self.last.leader_id.term), LogIndex::new(self.last.index))
+    /// compared first, then leaders, since a term can have two.
+    pub fn end(&self) -> (Term, u64, LogIndex) {
+        let leader = self.last.leader_id;
+        (Term::new(leader.term), leader.node_id, LogIndex::new(self.last.index))
     }
 
     /// The voters: one set, or two of which each needs a majority.

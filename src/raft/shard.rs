@@ -154,6 +154,8 @@ pub struct ShardHandle {
     former: AtomicU64,
     /// The group that will adopt the sealed shard; 0: it is not sealed.
     target: AtomicU64,
+    /// The last move that the catalog is known to have given up; 0: none.
+    given_up: AtomicU64,
     positions: watch::Sender<Positions>,
     /// Of every message below the published tail.
     epochs: Mutex<Epochs>,
@@ -173,6 +175,7 @@ impl ShardHandle {
             group: AtomicU64::new(group.get()),
             former: AtomicU64::new(0),
             target: AtomicU64::new(0),
+            given_up: AtomicU64::new(0),
             positions: watch::Sender::new(Positions::initial()),
             epochs: Mutex::default(),
             consumers: RwLock::default(),
@@ -199,6 +202,15 @@ impl ShardHandle {
         Some(self.target.load(Ordering::Acquire))
             .filter(|id| *id != 0)
             .map(GroupId::new)
+    }
+
+    /// The catalog has given its moves up to this one up: no replica has adopted the shard for them, or ever will.
+    pub fn give_up(&self, move_id: u64) {
+        self.given_up.fetch_max(move_id, Ordering::AcqRel);
+    }
+
+    pub(super) fn stays(&self, move_id: u64) -> bool {
+        move_id <= self.given_up.load(Ordering::Acquire)
     }
 
     /// Marks the shard as sealed for another group.

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::codec::Marker;
+use super::shard::ShardDirectory;
 use crate::base::blocking::settled;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
@@ -78,7 +79,7 @@ pub(super) struct Pin {
     /// The marker as of the view.
     pub marker: Marker,
     pub shards: ExportedShards,
-    /// A sealed shard in the view, if there is one.
+    /// A sealed shard in the view that another group may adopt, if there is one.
     pub sealed: Option<ShardId>,
     orders: SyncSender<Order>,
     work: JoinHandle<Result<(), StorageError>>,
@@ -95,13 +96,13 @@ impl std::fmt::Debug for Pin {
 
 impl Pin {
     /// Takes a view; `None` if nothing of the group was ever applied.
-    pub async fn new(state: &StateDb, group: GroupId) -> io::Result<Option<Self>> {
+    pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
         let (orders, orders_rx) = std::sync::mpsc::sync_channel::<Order>(1);
         let db = state.clone();
         let work = tokio::task::spawn_blocking(move || {
             db.view_group(group, |view| {
-                let sealed = view.find_shard(|record| ShardMachine::target_in(record).is_some())?;
+                let sealed = view.find_shards(ShardMachine::move_in)?;
                 // The caller may be gone: then no order will come.
                 let _ = taken_tx.send(
                     view.applied()
@@ -113,12 +114,13 @@ impl Pin {
                 Ok(())
             })
         });
+        let may_leave = |(shard, move_id): &(ShardId, u64)| !directory.get(*shard).is_some_and(|at| at.stays(*move_id));
         match settled(taken_rx).await {
             Ok(Some((raw, shards, sealed))) => Ok(Some(Self {
                 group,
                 marker: Marker::decode(&raw)?,
                 shards,
-                sealed,
+                sealed: sealed.into_iter().find(may_leave).map(|(shard, _)| shard),
                 orders,
                 work,
             })),

@@ -568,7 +568,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             return Ok(None);
         }
         // The current state is sent: nothing is applied while this runs.
-        let Some(pin) = Pin::new(&self.context.state, self.group).await? else {
+        let Some(pin) = Pin::new(&self.context.state, &self.context.directory, self.group).await? else {
             return Ok(None);
         };
         Ok(Some(Snapshot {

@@ -1,9 +1,11 @@
 //! Ensures that only the session that was opened last can publish for a producer at this node. Batches of an earlier
 //! session that are still in its connection are no longer accepted, so that the last sequence reported to the new
-//! session stays the last.
+//! session stays the last. If the later one is a reconnection and ends without a batch, the earlier one goes on: an `open` that its
+//! client has given up may arrive after the one that replaced it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -12,8 +14,9 @@ use crate::model::StreamId;
 /// A stream with a producer's id and epoch.
 type Producer = (StreamId, u64, u64);
 
+/// The sessions of each producer, in the order in which they were opened.
 #[derive(Debug, Default)]
-pub(super) struct Claims(Mutex<HashMap<Producer, Arc<Mutex<bool>>>>);
+pub(super) struct Claims(Mutex<HashMap<Producer, Vec<Arc<Mutex<bool>>>>>);
 
 /// A session's claim to its producer. Another session may take it over.
 pub(super) struct Claim {
@@ -21,20 +24,24 @@ pub(super) struct Claim {
     producer: Producer,
     /// Whether the claim is still valid. Locked while a batch is handed over.
     speaks: Arc<Mutex<bool>>,
+    is_used: AtomicBool,
 }
 
 impl Claims {
     /// When this returns, the earlier session of this producer can hand over nothing more.
     pub fn take_over(self: &Arc<Self>, producer: Producer) -> Claim {
         let speaks = Arc::new(Mutex::new(true));
-        let former = self.0.lock().insert(producer, speaks.clone());
-        if let Some(former) = former {
+        let mut claims = self.0.lock();
+        let sessions = claims.entry(producer).or_default();
+        if let Some(former) = sessions.last() {
             *former.lock() = false;
         }
+        sessions.push(speaks.clone());
         Claim {
             claims: self.clone(),
             producer,
             speaks,
+            is_used: AtomicBool::new(false),
         }
     }
 }
@@ -42,16 +49,25 @@ impl Claims {
 impl Claim {
     /// No other session can take over while this guard is held; `None` if one has.
     pub fn hold(&self) -> Option<MutexGuard<'_, bool>> {
-        Some(self.speaks.lock()).filter(|speaks| **speaks)
+        let held = Some(self.speaks.lock()).filter(|speaks| **speaks)?;
+        self.is_used.store(true, Ordering::Relaxed);
+        Some(held)
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut claims = self.claims.0.lock();
-        let is_own = |now: &Arc<Mutex<bool>>| Arc::ptr_eq(now, &self.speaks);
-        if claims.get(&self.producer).is_some_and(is_own) {
-            claims.remove(&self.producer);
+        let Some(sessions) = claims.get_mut(&self.producer) else {
+            return;
+        };
+        if let Some(at) = sessions.iter().position(|session| Arc::ptr_eq(session, &self.speaks)) {
+            let first = if *self.is_used.get_mut() { 0 } else { at };
+            sessions.drain(first..=at);
+        }
+        match sessions.last() {
+            Some(last) => *last.lock() = true,
+            None => drop(claims.remove(&self.producer)),
         }
     }
 }
@@ -73,5 +89,18 @@ mod tests {
         assert_eq!(claims.0.lock().len(), 2);
         drop((second, other));
         assert!(claims.0.lock().is_empty());
+    }
+
+    #[test]
+    fn a_session_that_ends_without_a_batch_replaces_none() {
+        let claims = Arc::new(Claims::default());
+        let open = || claims.take_over((StreamId::new(7), 1, 1));
+        let (live, late, later) = (open(), open(), open());
+        drop(late);
+        assert!(live.hold().is_none());
+        drop(later);
+        assert!(live.hold().is_some());
+        assert!(open().hold().is_some());
+        assert!(live.hold().is_none());
     }
 }

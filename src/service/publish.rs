@@ -33,9 +33,9 @@ impl Service {
     /// Stores messages. The answer is sent when a quorum has them on disk.
     pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, Refusal> {
         self.accepting()?;
-        let mut looks = 0;
+        let (received, mut looks) = (Instant::now(), 0);
         loop {
-            match self.publish_messages(&request).await {
+            match self.publish_messages(&request, received).await {
                 Ok(response) => return Ok(response),
                 Err(refusal) => self.look_again(refusal, &mut looks).await?,
             }
@@ -77,24 +77,24 @@ struct Ready {
     ingest: Ingest,
 }
 
-/// For so long after the process was suspended, single publishes may have come before that.
-const STALE: Duration = Duration::from_millis(500);
-
 impl Service {
     /// Refuses what may have waited here while the process was suspended: its client may have sent it again to another node since, and
     /// the message ids may be forgotten.
-    fn check_age(&self) -> Result<(), Refusal> {
-        let resumed = self.broker.clock().last_standstill();
-        match resumed.is_some_and(|at| at.elapsed() < STALE) {
+    pub(super) fn check_age(&self) -> Result<(), Refusal> {
+        match self.broker.clock().has_just_resumed() {
             true => {
-                let message = "the node has stood still for a while; nothing was stored, try again";
+                let message = "the node has stood still for a while; nothing was done, try again";
                 Err(Refusal::new(reason::STOPPING, message))
             }
             false => Ok(()),
         }
     }
 
-    async fn publish_messages(&self, request: &v1::PublishRequest) -> Result<v1::PublishResponse, Refusal> {
+    async fn publish_messages(
+        &self,
+        request: &v1::PublishRequest,
+        received: Instant,
+    ) -> Result<v1::PublishResponse, Refusal> {
         let broker = &self.broker;
         let Some(first) = request.messages.first() else {
             return Err(Refusal::new(
@@ -125,7 +125,13 @@ impl Service {
             None => stream,
         };
         self.check_writes(&stream)?;
-        let until = check_repetition(&stream, request)?;
+        // From here on, the shard's worker looks for a standstill.
+        let checked = Instant::now();
+        if self.broker.clock().stood_still_since(received) {
+            let why = "the node has stood still for a while, and takes nothing of what was sent before: try again";
+            return Err(Refusal::new(reason::STOPPING, why));
+        }
+        let until = check_repetition(&stream, request, received)?;
         let parts = split(&stream, &request.messages)?;
         if request.atomic || has_new_expectations(request.expect.as_ref()) {
             self.needs_version_2("an atomic publish, or one that expects several subjects")?;
@@ -153,7 +159,7 @@ impl Service {
         };
         let ready = self.prepare(&stream, parts, request.expect.as_ref()).map_err(counted)?;
         let (tx, mut rx) = mpsc::channel(ready.len());
-        let submitted = self.submit_all(ready, stream.revision, (request, until), &tx);
+        let submitted = self.submit_all(ready, stream.revision, (request, checked, until), &tx);
         let places = submitted.map_err(counted)?;
         // From here on messages may be stored: no early return. A missing reply ends the channel.
         drop(tx);
@@ -255,13 +261,12 @@ impl Service {
         &self,
         ready: Vec<Ready>,
         stream_revision: Revision,
-        (request, until): (&v1::PublishRequest, Option<Instant>),
+        (request, submitted, until): (&v1::PublishRequest, Instant, Option<Instant>),
         replies: &mpsc::Sender<(u64, Outcome)>,
     ) -> Result<Vec<(u32, Vec<usize>)>, Refusal> {
         let ingests: Vec<Ingest> = ready.iter().map(|part| part.ingest.clone()).collect();
         let rooms: Vec<Reservation<'_>> = ingests.iter().map(Ingest::reserve).collect::<Result<_, _>>()?;
         let mut places = Vec::with_capacity(ready.len());
-        let submitted = Instant::now();
         for ((part, room), tag) in ready.into_iter().zip(rooms).zip(0..) {
             places.push((part.shard, part.places));
             room.submit(Item {
@@ -302,15 +307,20 @@ impl Service {
 
 /// Refuses to repeat a publish that may be stored already, if the stream may have forgotten its message ids. Returns until when the
 /// messages have to be in the log; `None`: they may wait.
-fn check_repetition(stream: &StreamView, request: &v1::PublishRequest) -> Result<Option<Instant>, Refusal> {
+fn check_repetition(
+    stream: &StreamView,
+    request: &v1::PublishRequest,
+    received: Instant,
+) -> Result<Option<Instant>, Refusal> {
     let window = stream.spec.duplicate_window_us.unwrap_or(0);
     // The messages may take a while to reach the shard.
     let safe_for = window - (window / 4).min(ON_THE_WAY_US);
     let Some(ago) = request.first_sent_us_ago else {
         return Ok(None);
     };
-    if ago < safe_for {
-        return Ok(Instant::now().checked_add(Duration::from_micros(safe_for - ago)));
+    let left = Duration::from_micros(safe_for.saturating_sub(ago));
+    if received.elapsed() < left {
+        return Ok(received.checked_add(left));
     }
     let message = format!(
         "an earlier attempt may have been stored, and stream {:?} remembers message ids for {} s only: nothing was stored now",

@@ -196,6 +196,8 @@ struct Session {
     new_leader: Option<v1::ShardLeader>,
     /// A shard has refused a batch because its stream has changed: this node's view is outdated.
     is_behind: bool,
+    /// When the last batch came: after a standstill since then, its shard does not take it.
+    received: Instant,
     /// The stream was removed, according to the newest view.
     is_removed: bool,
 }
@@ -225,6 +227,7 @@ impl Session {
         batch: v1::PublishBatch,
         replies: &mpsc::Sender<(u64, Outcome)>,
     ) -> Result<(), Refusal> {
+        self.received = Instant::now();
         self.catch_up().await?;
         if let Some(stream) = self.service.broker.view().stream_by_id(self.stream.id) {
             self.service.check_writes(&stream)?;
@@ -281,6 +284,8 @@ impl Session {
                 Ok(None)
             }
             (Ok(_), None) => Ok(None),
+            // Its sequence is not used up, and an earlier attempt may be stored: only the shard can tell.
+            (Err(e), Some(_)) if e.retry == RetryClass::DidNotHappen => Err(e),
             (Err(_), Some(refusal)) => Err(refusal),
             (Err(e), None) => Err(e),
         }
@@ -326,10 +331,6 @@ impl Session {
             }
             refusal
         })?;
-        if batch.divisible && has_several && is_larger_than_stream(&self.stream, &batch.batch) {
-            // A part of it may fit.
-            return Err(PublishError::Refused(machine::Refusal::StreamFull).into());
-        }
         if let Some(place) = self.stream.shards.get(batch.shard as usize) {
             broker.admit(place.group)?;
         }
@@ -349,7 +350,18 @@ impl Session {
                 "producer sequences start at 1 for each shard",
             ));
         }
-        self.renamed = renamed(&self.stream, &batch.batch)?.map(|batch| (batch, expect.map(Cow::into_owned)));
+        let renamed = renamed(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
+            // It has grown too large: a part of it fits.
+            true => PublishError::Refused(machine::Refusal::StreamFull),
+            false => error,
+        });
+        let renamed = renamed?;
+        let stored = renamed.as_ref().unwrap_or(&batch.batch);
+        if batch.divisible && has_several && is_larger_than_stream(&self.stream, stored) {
+            // A part of it may fit.
+            return Err(PublishError::Refused(machine::Refusal::StreamFull).into());
+        }
+        self.renamed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
         Ok(instructions)
     }
 
@@ -376,7 +388,7 @@ impl Session {
         };
         let permit = broker
             .publish_memory()
-            .try_acquire(batch.batch.len())
+            .try_acquire(prost::Message::encoded_len(&batch))
             .ok_or(PublishError::Overloaded {
                 what: "memory for publishes",
             })?;
@@ -410,7 +422,7 @@ impl Session {
                 until: None,
                 reply: ReplyTo {
                     tag,
-                    submitted: Instant::now(),
+                    submitted: self.received,
                     channel: replies.clone(),
                 },
             },

@@ -251,6 +251,7 @@ impl Service {
 
     pub async fn update_stream(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, Refusal> {
         self.accepting()?;
+        self.check_age()?;
         let spec = request
             .spec
             .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
@@ -290,6 +291,7 @@ impl Service {
 
     pub async fn delete_stream(&self, request: v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, Refusal> {
         self.accepting()?;
+        self.check_age()?;
         let stream = self
             .control
             .remove_stream(
@@ -311,6 +313,7 @@ impl Service {
         request: v1::UndeleteStreamRequest,
     ) -> Result<v1::UndeleteStreamResponse, Refusal> {
         self.accepting()?;
+        self.check_age()?;
         if let Some(id) = &request.stream_id
             && StreamId::parse(id).is_none()
         {
@@ -336,6 +339,7 @@ impl Service {
 
     pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, Refusal> {
         self.accepting()?;
+        self.check_age()?;
         let upto = match request.upto {
             None => PurgeUpto::Everything,
             Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),

@@ -8,6 +8,7 @@ use super::identity::{self, TextFault};
 use crate::model::{NodeId, ReplicaId};
 
 const NAME: &str = "cluster";
+const DAMAGED: &str = "it is damaged";
 
 /// The last known start of another node's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +50,13 @@ pub struct HintsError {
     pub what: String,
 }
 
+impl HintsError {
+    /// Starting again does not help.
+    pub fn is_damage(&self) -> bool {
+        self.what.starts_with(DAMAGED)
+    }
+}
+
 impl ClusterHints {
     /// The file of a data directory; `None` if there is none: the node has never recorded others.
     pub fn load(dir: &Path) -> Result<Option<Self>, HintsError> {
@@ -60,7 +68,7 @@ impl ClusterHints {
         let Some(text) = read else { return Ok(None) };
         let parsed = text.and_then(|text| Self::parse(&text));
         parsed.map(Some).map_err(|fault| match fault {
-            TextFault::Bad(why) => error(format!("it is damaged: {why}")),
+            TextFault::Bad(why) => error(format!("{DAMAGED}: {why}")),
             TextFault::Newer(version) => {
                 error(format!("it is of a later version ({version}); install a newer version"))
             }

@@ -243,11 +243,11 @@ impl<'a> GroupView<'a> {
         Ok(shards)
     }
 
-    /// The first of the group's shards whose record matches.
-    pub fn find_shard(&self, is_like_that: impl Fn(&[u8]) -> bool) -> Result<Option<ShardId>, StorageError> {
-        let mut found = None;
+    /// The group's shards in whose records something is found.
+    pub fn find_shards<T>(&self, find: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<(ShardId, T)>, StorageError> {
+        let mut found = Vec::new();
         self.each_record(|shard, record| {
-            found = found.or(is_like_that(record).then_some(shard));
+            found.extend(find(record).map(|it| (shard, it)));
             Ok(())
         })?;
         Ok(found)

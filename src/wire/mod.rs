@@ -2,6 +2,7 @@
 //! data is validated here before it reaches a layer above.
 
 pub mod consumer_spec;
+pub mod settled;
 pub mod spec;
 
 pub use mainstem_client::wire::*;

@@ -388,6 +388,9 @@ fn normalise_sources(name: &str, sources: &[StreamSource]) -> Result<Vec<StreamS
     }
     let mut seen = Vec::new();
     for source in sources {
+        if source.cluster.len() > usize::from(u8::MAX) {
+            return Err(SpecError::new("sources", "the name of a cluster is too long"));
+        }
         check_name(&source.stream).map_err(|error| wrong(source, error.problem))?;
         Transform::new(&source.filter, &source.subject).map_err(|error| wrong(source, error.to_string()))?;
         if source.cluster.is_empty() && source.stream == name {

@@ -231,3 +231,119 @@ async fn a_stream_comes_back_with_its_consumers() {
     .await;
     assert_eq!(left(&client).await, 3);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_was_in_hand_during_a_reset_comes_again() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing --sharing exclusive");
+    publish(&client, 0..2).await;
+    let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
+    consumer.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
+    let in_hand = consumer.next().await.unwrap().unwrap();
+    node.says("consumer reset jobs billing --yes");
+    assert_eq!(consumer.next().await.unwrap().unwrap().sequence, 1);
+    assert!(in_hand.ack_confirmed().await.is_err());
+    let again = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+    assert_eq!(again.expect("it comes again").unwrap().unwrap().sequence, 2);
+}
+
+/// A client without credit does not hear of the reset before it acknowledges.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ack_that_a_reset_has_overtaken_is_not_confirmed() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing");
+    publish(&client, 0..1).await;
+    let mut consumer = client.consumer("jobs", "billing").prefetch(1).open().await.unwrap();
+    let in_hand = consumer.next().await.unwrap().unwrap();
+    node.says("consumer reset jobs billing --yes");
+    assert!(in_hand.ack_confirmed().await.is_err());
+    let again = consumer.next().await.unwrap().unwrap();
+    node.says("consumer edit jobs billing --ack-wait 20s");
+    again.ack_confirmed().await.unwrap();
+    assert_eq!(left(&client).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_dead_letters_are_listed_in_pages() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing");
+    let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
+    for _ in 0..20 {
+        let large = mainstem::client::Message::new("jobs.large", vec![b'x'; 1 << 20]);
+        client.publish("jobs", vec![large], None).await.unwrap();
+        consumer.next().await.unwrap().unwrap().term();
+    }
+    consumer.close().await.unwrap();
+    assert_eq!(
+        node.says("consumer dlq ls jobs billing").matches("jobs.large").count(),
+        20
+    );
+}
+
+/// Its prefetch is full, so it asks for nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_hangs_hears_that_it_has_lost_an_exclusive_consumer() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing --sharing exclusive");
+    publish(&client, 0..20).await;
+    let mut hanging = client.consumer("jobs", "billing").prefetch(8).open().await.unwrap();
+    drop(hanging.next().await.unwrap());
+    let mut next = client.consumer("jobs", "billing").open().await.unwrap();
+    node.says("consumer release jobs billing");
+    for _ in 0..20 {
+        next.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
+    }
+    // Its session calls the leader every three seconds.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let late = tokio::time::timeout(Duration::from_millis(200), hanging.next()).await;
+    assert!(late.is_err(), "{late:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rate_of_a_few_bytes_delivers_something() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    node.says("consumer create jobs billing --rate-limit 2B");
+    publish(&client, 0..1).await;
+    let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
+    let first = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
+    assert_eq!(first.expect("it comes").unwrap().unwrap().sequence, 1);
+}
+
+/// Every replica would go through the consumer's messages once for each of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn acks_that_name_everything_again_and_again_are_refused() {
+    use mainstem::client::proto::{Ack, AckKind, ConsumeRequest};
+    let node = Node::start(Options::plain()).await;
+    client_of(vec![node.client_addr()])
+        .create_stream(stream(1, 1))
+        .await
+        .unwrap();
+    node.says("consumer create jobs billing");
+    let address = format!("http://{}", node.client_addr());
+    let mut calls = ConsumerServiceClient::connect(address).await.unwrap();
+    let everything = Ack {
+        sequence: 1,
+        count: 1 << 40,
+        kind: AckKind::InProgress.into(),
+        ..Ack::default()
+    };
+    for (times, is_taken) in [(1, true), (1_000, false)] {
+        let request = ConsumeRequest {
+            stream: "jobs".into(),
+            consumer: "billing".into(),
+            acks: vec![everything.clone(); times],
+            ..ConsumeRequest::default()
+        };
+        assert_eq!(calls.consume(request).await.is_ok(), is_taken, "{times}");
+    }
+}

@@ -152,3 +152,14 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
     let names: Vec<String> = known.into_iter().filter_map(|stream| Some(stream.spec?.name)).collect();
     assert_eq!(names, ["after", "before"]);
 }
+
+/// Its node answers, but the catalog would be left with one replica of three that works.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_voter_whose_disk_hangs_does_not_count_for_a_removal() {
+    let mut cluster = Cluster::start(3, Options::faulty()).await;
+    cluster.wait().settled().await;
+    let server = cluster[0].client_addr();
+    cluster[2].faults("sync-delay-us 600000000");
+    let (done, said) = run(&server, "node remove node-2 --force --accept-loss --yes").await;
+    assert!(!done && said.contains("is behind or does not work"), "{said}");
+}

@@ -252,3 +252,27 @@ async fn schedules_from_the_command_line() {
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     assert_eq!(ticks(), before, "it is removed");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_comes_in_time_although_the_catalog_has_no_quorum() {
+    let mut cluster = Cluster::start(3, Options::plain()).await;
+    let alone = StreamSpec {
+        replicas: 1,
+        shards: 1,
+        allow_schedules: true,
+        ..spec("jobs")
+    };
+    client_of(cluster.addresses()).create_stream(alone).await.unwrap();
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("jobs").await;
+    let client = client_of(vec![cluster[leader].client_addr()]);
+    let later = Message::new("jobs", "later").with_delay(Duration::from_secs(3));
+    client.publish("jobs", vec![later], None).await.unwrap();
+    for other in (0..3).filter(|node| *node != leader) {
+        cluster.kill(other).await;
+    }
+    until("it is delivered", async || {
+        stored(&client, "jobs").await.contains_key(&("jobs".to_owned(), false))
+    })
+    .await;
+}

@@ -1,9 +1,10 @@
 //! Who has a consumer's messages, when orders come twice or late.
 
-use mainstem::machine::Claimed;
+use mainstem::machine::{Claimed, GroupOutcome};
 use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
 use mainstem::wire::v1::{ConsumerSharing, ConsumerSpec, RetentionPolicy};
 
+use crate::consumers::settled;
 use crate::support::SHARD;
 use crate::support::replica::Replica;
 
@@ -202,4 +203,166 @@ fn what_the_client_of_an_exclusive_consumer_has_not_reached_does_not_die() {
         let status = replica.shard().consumer(1).unwrap().status();
         assert_eq!((status.dead, status.pending), (1, 4));
     }
+}
+
+#[test]
+fn a_replayed_dead_letter_does_not_wait_for_the_message_that_waits_for_it() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    let one_at_a_time = ConsumerSpec {
+        max_ack_pending: 1,
+        ..consumer(ConsumerSharing::Keyed)
+    };
+    replica.set(1, 1, 1, one_at_a_time);
+    replica.publish(3, 1_000);
+    let keys = pb::Keys {
+        from: 1,
+        upto: 4,
+        offsets: vec![0, 1, 2],
+        keys: vec![9, 9, 9],
+    };
+    let first = pb::Consume {
+        keys: Some(keys),
+        ..consume(vec![], claim(7, 1, 0))
+    };
+    assert_eq!(runs(&replica.consume(first)), [(1, 1, 1)]);
+    let dead = vec![settled(SettledKind::Dead, (1, 1))];
+    assert_eq!(runs(&replica.consume(consume(dead, claim(7, 2, 0)))), [(2, 1, 1)]);
+    let back = vec![
+        settled(SettledKind::Returned, (2, 1)),
+        settled(SettledKind::Revived, (1, 1)),
+    ];
+    let both = replica.consume(consume(back, claim(7, 3, 0)));
+    assert_eq!(runs(&both), [(1, 1, 1), (2, 1, 2)], "the third still waits for room");
+}
+
+fn set(id: u64, reset_revision: u64, replaces: u64) -> Op {
+    Op::SetConsumer(pb::SetConsumer {
+        shard_id: SHARD.get(),
+        consumer: Some(pb::ConsumerRecord {
+            id,
+            revision: reset_revision.max(1),
+            reset_revision,
+            spec: Some(consumer(ConsumerSharing::Shared)),
+            ..pb::ConsumerRecord::default()
+        }),
+        next: 1,
+        replaces,
+        ..pb::SetConsumer::default()
+    })
+}
+
+#[test]
+fn a_late_order_for_a_removed_consumer_leaves_the_one_that_has_its_name() {
+    let mut replica = Replica::new(pb::ShardConfig {
+        shard_index: 1,
+        ..pb::ShardConfig::default()
+    });
+    let mut is_taken = |order| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
+    assert!(is_taken(set(2, 0, 0)));
+    assert!(!is_taken(set(1, 0, 0)), "only the first shard knows which one is left");
+    assert!(is_taken(set(3, 0, 2)));
+    assert!(!is_taken(set(2, 0, 3)), "it was removed");
+    assert_eq!(replica.shard().consumers().map(|(id, _)| id).collect::<Vec<_>>(), [3]);
+}
+
+#[test]
+fn an_ack_from_before_a_reset_leaves_its_message_in_the_replay() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.apply(set(1, 0, 0));
+    replica.publish(3, 1_000);
+    replica.apply(set(1, 2, 0));
+    assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 3, 1)]);
+    let ack = |sequence, revision| pb::Settled {
+        revision,
+        ..settled(SettledKind::Done, (sequence, 1))
+    };
+    let said = vec![ack(1, 1), ack(3, 2), settled(SettledKind::Unused, (1, 3))];
+    assert_eq!(runs(&replica.consume(consume(said, claim(8, 1, 0)))), [(1, 2, 1)]);
+}
+
+/// The consumer's time stands still under a leader whose clock is a little behind.
+#[test]
+fn a_repeated_claim_by_key_returns_nothing_of_the_claim_before() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.set(1, 1, 1, consumer(ConsumerSharing::Keyed));
+    replica.publish(2, 1_000);
+    let one = |number| pb::Consume {
+        keys: Some(pb::Keys {
+            from: 1,
+            upto: 3,
+            offsets: vec![0, 1],
+            keys: vec![8, 9],
+        }),
+        ..consume(
+            vec![],
+            pb::Claim {
+                max: 1,
+                ..claim(7, number, 0)
+            },
+        )
+    };
+    for (number, expected) in [(1, vec![(1, 1, 1)]), (2, vec![(2, 1, 1)]), (3, vec![])] {
+        assert_eq!(runs(&replica.consume(one(number))), expected);
+        replica.restart();
+        assert_eq!(runs(&replica.consume(one(number))), expected, "claim {number} again");
+    }
+}
+
+#[test]
+fn an_ack_wait_may_be_for_ever() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    let for_ever = ConsumerSpec {
+        ack_wait_us: Some(u64::MAX),
+        ..consumer(ConsumerSharing::Shared)
+    };
+    replica.set(1, 1, 1, for_ever);
+    replica.publish(2, 1_000);
+    assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 2, 1)]);
+    let said = vec![
+        settled(SettledKind::InProgress, (1, 2)),
+        settled(SettledKind::Done, (1, 2)),
+    ];
+    replica.consume(consume(said, claim(7, 2, 0)));
+    assert_eq!(replica.shard().consumer(1).unwrap().status().acknowledged, 2);
+}
+
+#[test]
+fn keys_count_although_the_floor_has_passed_the_first_of_them() {
+    let mut replica = Replica::new(pb::ShardConfig {
+        limits: Some(mainstem::wire::v1::Limits {
+            max_messages: Some(3),
+            ..Default::default()
+        }),
+        ..pb::ShardConfig::default()
+    });
+    replica.set(1, 1, 1, consumer(ConsumerSharing::Keyed));
+    replica.publish(3, 1_000);
+    let read = pb::Consume {
+        keys: Some(pb::Keys {
+            from: 1,
+            upto: 4,
+            offsets: vec![0, 1, 2],
+            keys: vec![9, 9, 9],
+        }),
+        ..consume(vec![], claim(7, 1, 0))
+    };
+    replica.publish(1, 1_000);
+    assert_eq!(runs(&replica.consume(read)), [(2, 2, 1)]);
+}
+
+#[test]
+fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.set(1, 1, 1, consumer(ConsumerSharing::Exclusive));
+    replica.publish(6, 1_000);
+    assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 1, 0)))), [(1, 6, 1)]);
+    let ended = pb::Settled {
+        session: 7,
+        ..settled(SettledKind::Ended, (0, 0))
+    };
+    let said = vec![settled(SettledKind::Unused, (1, 3)), ended];
+    assert_eq!(
+        runs(&replica.consume(consume(said, claim(8, 1, 0)))),
+        [(1, 3, 1), (4, 3, 2)]
+    );
 }

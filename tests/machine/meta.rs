@@ -45,6 +45,7 @@ impl Pair {
 
     fn apply(&mut self, request_id: &str, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: self.time_us,
             request_id: request_id.into(),
             op: Some(op),
@@ -391,6 +392,7 @@ fn shards_go_where_there_are_fewest() {
 #[test]
 fn an_unknown_command_stops() {
     let command = pb::MetaCommand {
+        window_us: 0,
         time_us: 1,
         request_id: String::new(),
         op: None,
@@ -405,6 +407,7 @@ fn ten_thousand_streams() {
     let mut store = Store::new(false);
     let mut apply = |op| {
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: 1,
             request_id: String::new(),
             op: Some(op),
@@ -478,6 +481,7 @@ fn what_one_node_wrote_is_still_read() {
     // Its next start makes it the first node of a cluster, with the replica that it has had all along.
     let mut apply = |op| {
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: 9_000,
             request_id: String::new(),
             op: Some(op),

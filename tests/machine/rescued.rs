@@ -3,7 +3,7 @@
 use mainstem::machine::MetaRefusal;
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
 
-use crate::support::catalog::Catalog;
+use crate::support::catalog::{Catalog, change};
 
 fn remove(grace_us: u64) -> Op {
     Op::RemoveStream(pb::RemoveStream {
@@ -54,4 +54,23 @@ fn nothing_that_lost_entries_gave_is_given_again() {
     assert!(matches!(catalog.refused(forget), MetaRefusal::GraceNotEnded { .. }));
     catalog.done(undelete());
     assert!(revision(&catalog) > revision(&lost), "its shards would ignore it");
+}
+
+/// The new replica may have become the only voter.
+#[test]
+fn a_change_from_before_is_not_given_up_while_its_node_may_come_back() {
+    let mut catalog = Catalog::new(2);
+    catalog.raise(2);
+    let (_, _, id) = catalog.stream("s", 1, true);
+    let group = catalog.group(id);
+    let old = &group.replicas[0];
+    catalog.done(change(&group, &[3 - old.node_id], &[old.replica_id]));
+    let abort = Op::AbortChange(pb::AbortChange {
+        group_id: id,
+        epoch: catalog.group(id).change.unwrap().epoch,
+        ..pb::AbortChange::default()
+    });
+    catalog.copy().done(abort.clone());
+    catalog.done(Op::Rescued(pb::Rescued {}));
+    assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
 }

@@ -366,6 +366,29 @@ async fn a_slow_reader_gets_everything() {
     assert_eq!(count, 20_000);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn limits_that_were_lowered_under_a_publisher_fail_only_what_exceeds_them() {
+    let node = Node::start(Options::plain()).await;
+    let client = Client::connect(&node.client_addr()).await.unwrap();
+    create(&client, "s", 1).await;
+    let publisher = client.publisher("s").open().await.unwrap();
+    node.says("stream edit s --max-bytes 100000 --duplicate-ids 100 --duplicate-window 1ms");
+    let mut acks = Vec::new();
+    for n in 0..600 {
+        let message = Message::new("s.x", vec![b'x'; if n == 300 { 120_000 } else { 10 }]);
+        acks.push(
+            publisher
+                .publish(&message.with_message_id(n.to_string()))
+                .await
+                .unwrap(),
+        );
+    }
+    for (n, ack) in acks.into_iter().enumerate() {
+        let ack = ack.await;
+        assert_eq!(ack.is_err(), n == 300, "{n}: {ack:?}");
+    }
+}
+
 /// What a stream does not take fails alone: also where it took that when the publisher was opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_messages_take_no_neighbours_with_them() {

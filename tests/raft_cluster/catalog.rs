@@ -22,6 +22,7 @@ const META: GroupId = GroupId::META;
 
 fn change(op: Op) -> Bytes {
     command(pb::group_command::Op::Meta(pb::MetaCommand {
+        window_us: 0,
         time_us: 1_000_000,
         op: Some(op),
         ..pb::MetaCommand::default()

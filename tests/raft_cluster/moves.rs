@@ -234,6 +234,34 @@ async fn a_sealed_shard_is_not_sent() {
     lab.end().await;
 }
 
+/// The quorum for the unseal may need the replica that waits for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sealed_shard_is_sent_once_its_move_is_given_up() {
+    let mut lab = Lab::new(1, Settings::default()).await;
+    lab.found(GROUP, 1).await;
+    lab.publish(GROUP, 0..20, 300).await;
+    let floor = LogIndex::new(seal(&lab).await.index);
+    let new = lab.add().await;
+    let learner = replica(GROUP, new as u64 + 1);
+    let groups = lab.node(new).groups.clone();
+    let joined = groups.start_at(GROUP, learner, Origin::Join, floor).await.unwrap();
+    let leader = lab.node(0).group(GROUP);
+    purge_to(&lab, 0, GROUP, floor).await;
+    lab.node(0).groups.directory().get(SHARD).unwrap().give_up(1);
+    leader.add_learner(learner).await.unwrap();
+    leader.wait_caught_up(learner, TIMEOUT).await.unwrap();
+    let unseal = pb::group_command::Op::UnsealShard(pb::UnsealShard {
+        shard_id: SHARD.get(),
+        move_id: 1,
+    });
+    lab.propose(GROUP, command(unseal)).await;
+    lab.publish(GROUP, 20..30, 300).await;
+    lab.converge(GROUP).await;
+    lab.holds(new, GROUP, 0..30);
+    drop((leader, joined, groups));
+    lab.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_replica_begins_with_entries_below_the_floor() {
     let mut lab = Lab::new(1, Settings::default()).await;

@@ -221,6 +221,7 @@ impl World {
                     return AskResult::Failed(RetryClass::DidNotHappen, None, "it knows of no leader".into());
                 };
                 let command = pb::MetaCommand {
+                    window_us: 0,
                     op: Some(op),
                     ..pb::MetaCommand::default()
                 };

@@ -159,6 +159,7 @@ impl World {
         }
         // As a leader has it that looks only at what the catalog wants.
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: 1_750_000_000_000_000 + self.now / 1_000,
             op: Some(Op::RemoveNode(remove)),
             ..pb::MetaCommand::default()

@@ -58,9 +58,11 @@ impl Past {
     }
 
     /// Stores what node `from` reports about the timestamps of node `of`. A report about a third node counts only if
-    /// nothing is known of it yet.
+    /// nothing is known of it yet, or it continues what is known.
     pub(super) fn add_report(&mut self, from: u64, of: u64, shifts: Vec<Shift>) {
-        if !shifts.is_empty() && (from == of || !self.others.contains_key(&of)) {
+        let last = self.others.get(&of).and_then(|known| known.last());
+        let is_newer = last.is_none_or(|last| shifts.contains(last) && shifts.last() != Some(last));
+        if !shifts.is_empty() && (from == of || is_newer) {
             self.others.insert(of, shifts);
         }
     }

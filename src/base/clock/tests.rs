@@ -226,3 +226,43 @@ fn no_id_is_forgotten_by_a_clock_that_nobody_has_confirmed() {
     clock.hear(5, &[same, same]);
     assert_eq!(clock.window_of_us(1_000), clock.now_us());
 }
+
+/// Two confirmed others whose clocks show this.
+fn hear(clock: &Clock, time_us: u64) {
+    let heard = Heard {
+        time_us,
+        at_us: clock.monotonic_us(),
+        confirmed: true,
+    };
+    clock.hear(3, &[heard, heard]);
+}
+
+#[test]
+fn a_node_that_doubts_its_wall_clock_does_not_stamp_earlier_than_the_others() {
+    let clock = ManualClock::new(0)
+        .resume(START, Duration::from_secs(3_600))
+        .among_others();
+    hear(&clock, START + 25_000_000);
+    assert_eq!(clock.now_us(), START + 25_000_000);
+}
+
+#[test]
+fn nothing_expires_after_a_standstill_until_the_others_have_answered() {
+    let manual = ManualClock::new(START);
+    let clock = manual.clock().among_others();
+    hear(&clock, START);
+    assert!(expires(&clock).is_some());
+    manual.advance(Duration::from_secs(7_200));
+    assert_eq!((expires(&clock), clock.window_of_us(1_000)), (None, 1));
+    assert!(!clock.own_time().confirmed);
+    // One other is left, whose clock is right.
+    let right = Heard {
+        time_us: START + 20_000_000,
+        at_us: clock.monotonic_us(),
+        confirmed: false,
+    };
+    clock.hear(3, &[right]);
+    assert_eq!(expires(&clock), None);
+    hear(&clock, clock.now_us());
+    assert!(expires(&clock).is_some());
+}

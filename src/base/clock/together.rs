@@ -64,7 +64,11 @@ impl World {
         }
     }
 
+    /// Hours pass as a standstill, seconds do not.
     fn advance(&mut self, by: Duration) {
+        if (9..60).contains(&by.as_secs()) {
+            return (0..2).for_each(|_| self.advance(by / 2));
+        }
         self.now_us += by.as_micros() as u64;
         for node in &self.nodes {
             node.hands.advance(by);

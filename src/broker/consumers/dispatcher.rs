@@ -5,7 +5,6 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +18,7 @@ use crate::machine::{AckTimes, Claimed, Consumed, ConsumerStatus, GroupOutcome};
 use crate::model::{Sequence, Term, TimeUs};
 use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
+use crate::wire::settled::{ENTRY_WEIGHT, weight};
 
 /// Calls that may wait.
 pub(super) const CALLS_MAX: usize = 4_096;
@@ -28,8 +28,6 @@ const ENTRY_CALLS: usize = 1_024;
 const OUTCOME: Duration = Duration::from_secs(2);
 /// Entries that may be in the log and not applied. With one at a time, each call would wait for the one before.
 const ENTRIES_IN_FLIGHT: usize = 3;
-/// Ranges of acks in one entry.
-const ENTRY_RANGES: usize = 100_000;
 /// A dispatcher without calls ends after this time.
 const IDLE: Duration = Duration::from_secs(10);
 /// A session that has not called for so long is gone: an exclusive consumer may go to another one.
@@ -274,7 +272,7 @@ impl Dispatcher {
             let calls = waiting.make_contiguous();
             calls.sort_by_key(|call| self.ranks.order(session(call)));
         }
-        let (mut chosen, mut ranges) = (Vec::new(), 0);
+        let (mut chosen, mut weighs) = (Vec::new(), 0);
         let mut left = VecDeque::with_capacity(waiting.len());
         for mut call in waiting.drain(..) {
             if self.is_claiming(&call) {
@@ -304,7 +302,7 @@ impl Dispatcher {
             }
             let has_some = allowed > 0 && (available > 0 || self.is_free(status));
             let is_wanted = has_acks || is_repeated || (claims > 0 && has_some);
-            if !is_wanted || chosen.len() >= ENTRY_CALLS || ranges >= ENTRY_RANGES {
+            if !is_wanted || chosen.len() >= ENTRY_CALLS || weighs >= ENTRY_WEIGHT {
                 left.push_back(call);
                 continue;
             }
@@ -314,12 +312,7 @@ impl Dispatcher {
             }
             available = available.saturating_sub(claims);
             stock.behind = stock.behind.saturating_sub(claims);
-            ranges += call
-                .consume
-                .settled
-                .iter()
-                .map(|settled| settled.ranges.len())
-                .sum::<usize>();
+            weighs += weight(&call.consume.settled);
             chosen.push(call);
         }
         *waiting = left;
@@ -423,7 +416,10 @@ impl Dispatcher {
             self.keys = KeyReader::new(&broker, &self.shared, &self.group, &status);
         }
         let read = match &mut self.keys {
-            Some(keys) => keys.read(status.next, until).await,
+            Some(keys) => {
+                keys.read(status.next.max(self.shared.positions().floor.get()), until)
+                    .await
+            }
             None => Ok(None),
         };
         match read {
@@ -474,11 +470,8 @@ impl Dispatcher {
             settled: chosen.iter().flat_map(|call| call.consume.settled.clone()).collect(),
             claims,
         };
-        let command = pb::GroupCommand {
-            feature_level: self.view.feature_level(),
-            op: Some(pb::group_command::Op::Consume(consume)),
-        };
-        self.group.propose(command.encode_to_vec().into()).await
+        let op = pb::group_command::Op::Consume(consume);
+        self.group.submit(self.view.feature_level(), op).await
     }
 
     /// Answers calls whose entry has an outcome. Claims that got nothing may go on waiting.
@@ -545,11 +538,12 @@ impl Dispatcher {
     fn answer(&mut self, chosen: Vec<Call>, consumed: Consumed, waiting: &mut VecDeque<Call>) {
         let claiming = consumed.claims.iter().filter(|claimed| !claimed.is_empty()).count();
         let allowed = self.pace.rate.as_mut().map(|rate| rate.take(claiming));
-        let mut claims = consumed.claims.into_iter();
+        let (mut claims, mut counts) = (consumed.claims.into_iter(), consumed.settled.into_iter());
         let now = Instant::now();
         self.note_holder();
         self.note_times(&consumed.times);
         for mut call in chosen {
+            let settled = counts.by_ref().take(call.consume.settled.len()).sum();
             let has_claim = call.consume.claim.is_some_and(|claim| claim.max > 0);
             let claimed = if has_claim { claims.next() } else { None }.unwrap_or_default();
             if let Some(claim) = call.consume.claim {
@@ -566,7 +560,8 @@ impl Dispatcher {
             }
             let answer = pb::RelayConsumed {
                 claimed: Claimed::to_numbers(&claimed),
-                settled: consumed.settled,
+                settled,
+                revision: consumed.revision,
                 bytes: allowed.filter(|_| !claimed.is_empty()),
                 ..self.figures(!claimed.is_empty())
             };

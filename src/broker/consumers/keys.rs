@@ -17,6 +17,7 @@ use crate::wire::internal as pb;
 /// What is read for one entry.
 const MESSAGES: u64 = 4_096;
 const BYTES: u64 = 4 << 20;
+const BATCHES: usize = 64;
 
 /// What a keyed consumer shares a message by: 1 to 4,096.
 pub fn key_of(partitioning: &Partitioning, subject: &str, key: Option<&[u8]>) -> u32 {
@@ -55,13 +56,21 @@ impl KeyReader {
             from,
             ..pb::Keys::default()
         };
-        match self.reader.step(MESSAGES, BYTES).await? {
-            Step::Deliver(delivery) => delivery.visit(|sequence, record| {
-                keys.offsets.push(sequence.since(first) as u32);
-                keys.keys
-                    .push(key_of(&self.stream.partitioning, record.subject, record.key));
-            })?,
-            Step::Skipped | Step::Truncated { .. } | Step::AtTail(_) => {}
+        // Several batches: the floor of a full stream may pass the first ones before the keys are applied.
+        for _ in 0..BATCHES {
+            let left = MESSAGES.saturating_sub(keys.keys.len() as u64);
+            if left == 0 || self.reader.next() >= until {
+                break;
+            }
+            match self.reader.step(left, BYTES).await? {
+                Step::Deliver(delivery) => delivery.visit(|sequence, record| {
+                    keys.offsets.push(sequence.since(first) as u32);
+                    keys.keys
+                        .push(key_of(&self.stream.partitioning, record.subject, record.key));
+                })?,
+                Step::Skipped | Step::Truncated { .. } => {}
+                Step::AtTail(_) => break,
+            }
         }
         keys.upto = self.reader.next().get();
         Ok((keys.upto > from).then_some(keys))

@@ -83,15 +83,16 @@ impl Broker {
             };
             let left = (LEADER + wait).saturating_sub(begun.elapsed());
             let leads = self.groups().get(group).is_some_and(|group| group.leads());
+            let mut is_lost = false;
             let answered = match leads {
                 // A leader without a quorum has no answer.
                 true => match tokio::time::timeout(left, self.answer_consumer(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not answer"))),
                 },
-                false => self.ask_leader(group, call, left).await,
+                false => self.ask_leader(group, call, left, &mut is_lost).await,
             };
-            may_have |= is_change && answered.is_err();
+            may_have |= is_change && (is_lost || answered.is_err());
             match answered {
                 Ok(Answered::Elsewhere(_)) if left.is_zero() => {
                     let error = ReadError::Unreachable(format!("nobody leads {group} now"));
@@ -99,21 +100,36 @@ impl Broker {
                 }
                 Err(error) if left.is_zero() => return Err(failed(error, may_have)),
                 Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_PAUSE).await,
+                // Dead letters that an earlier attempt has settled are not counted again.
+                Ok(Answered::Consumed(said)) if may_have && said.settled < letters_in(&what) => {
+                    return Err(ReadError::Unknown("the leader's first answer was lost".into()));
+                }
                 Ok(answer) => return Ok(answer),
             }
         }
     }
 
-    async fn ask_leader(&self, group: GroupId, call: pb::RelayConsumer, left: Duration) -> Result<Answered, ReadError> {
+    async fn ask_leader(
+        &self,
+        group: GroupId,
+        call: pb::RelayConsumer,
+        left: Duration,
+        is_lost: &mut bool,
+    ) -> Result<Answered, ReadError> {
         let parse = |answer: Bytes| match pb::RelayConsumerAnswer::decode(answer).ok().and_then(|a| a.result) {
             Some(Answered::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
             Some(answer) => Reply::Answer(answer),
             None => Reply::Nonsense,
         };
         let payload = call.encode_to_vec().into();
-        let asked = self
-            .router()
-            .ask(group, Ask::Leader, PeerMethod::Consumer, payload, left, parse);
+        let asked = self.router().ask_noting(
+            (group, Ask::Leader),
+            PeerMethod::Consumer,
+            payload,
+            left,
+            parse,
+            is_lost,
+        );
         asked.await
     }
 
@@ -250,6 +266,18 @@ pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
     encoded(&pb::RelayConsumerAnswer { result: Some(answered) })
+}
+
+/// How many dead letters a call drops or replays.
+fn letters_in(what: &What) -> u64 {
+    let What::Consume(consume) = what else { return 0 };
+    let is_of_letters = |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
+    let ranges = consume
+        .settled
+        .iter()
+        .filter(is_of_letters)
+        .flat_map(|it| it.ranges.chunks_exact(2));
+    ranges.map(|pair| pair[1]).sum()
 }
 
 fn conflict_to_pb(conflict: ConsumerConflict) -> pb::relay_consumer_set::Conflict {

@@ -41,9 +41,9 @@ impl Rate {
         (missing > 0.0).then(|| Duration::from_secs_f64((missing / self.per_second).min(1e6)))
     }
 
-    /// What each of so many claims may deliver.
+    /// What each of so many claims may deliver: at least a byte, and so one message.
     pub fn take(&mut self, claims: usize) -> u64 {
-        let part = (self.level / claims.max(1) as f64).max(0.0);
+        let part = (self.level / claims.max(1) as f64).max(1.0);
         self.level -= part * claims as f64;
         part as u64
     }

@@ -50,7 +50,9 @@ impl Replay {
             let mut reader = ShardReader::new(broker, source(), before, None);
             reader.read_range(before, next);
             if let Step::Deliver(delivery) = reader.step(1, BYTES).await? {
-                last = Some((Instant::now(), delivery.append_time));
+                // The time since then counts: a client that calls now and then would wait for ever.
+                let idle_us = broker.clock().window_us().saturating_sub(consumer.advanced.get());
+                last = Some((Instant::now(), delivery.append_time.plus_us(idle_us)));
             }
         }
         Ok(Self {

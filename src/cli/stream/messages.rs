@@ -191,7 +191,7 @@ pub(in crate::cli) fn ends(tails: &[(u32, u64)]) -> String {
     ends.chain(more).collect::<Vec<_>>().join(", ")
 }
 
-/// Get one message: its payload on the standard output, the rest on the standard error. Several are printed as lines of JSON
+/// Get one message: its payload on the standard output, the rest on the standard error. Several are printed as lines of JSON, in every format
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
     /// The stream
@@ -273,9 +273,7 @@ impl GetArgs {
 
     async fn get(&self, client: &Client) -> Result<Got, Failure> {
         match (self.sequence.first().copied(), self.last_by_subject.first(), self.at) {
-            (from, _, _) if self.next_by_subject.is_some() => {
-                Ok(client.get(&self.name, self.by(from.unwrap_or(1))).await?)
-            }
+            (None, _, _) if self.next_by_subject.is_some() => self.by_sequence(client, 1).await,
             (Some(sequence), _, _) => self.by_sequence(client, sequence).await,
             (None, Some(subject), _) => {
                 let subject = subject.clone();
@@ -308,10 +306,7 @@ impl GetArgs {
 
     async fn by_sequence(&self, client: &Client, sequence: u64) -> Result<Got, Failure> {
         let shard = self.shard.unwrap_or(0);
-        let e = match client
-            .get(&self.name, By::Sequence(GetBySequence { shard, sequence }))
-            .await
-        {
+        let e = match client.get(&self.name, self.by(sequence)).await {
             Ok(got) => return Ok(got),
             Err(e) => e,
         };

@@ -238,9 +238,7 @@ impl StreamArgs {
             }
             StreamCommand::Report(args) => args.run(&client, &self.connect.namespace(globals)?).await,
             StreamCommand::Edit(args) => {
-                if let Some(recreate) = args.fixed() {
-                    return Err(recreate.refuse(&client).await);
-                }
+                args.fixed.check(&client, &args.name).await?;
                 let edit = args.change()?;
                 let losses = match edit.yes {
                     true => None,

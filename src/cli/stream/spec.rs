@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::edit::{Edit, Metadata};
 use super::micros;
-use super::recreate::Recreate;
+use super::recreate::Fixed;
 use super::timed::Timed;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Format, FormatArg};
@@ -199,17 +199,14 @@ enum Retention {
 #[derive(Debug, Args)]
 pub(super) struct EditArgs {
     /// The stream
-    name: String,
+    pub(super) name: String,
     #[command(flatten)]
     settings: Settings,
     /// Replicas of each shard; publishing continues during the change
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
-    /// Whoever looks for it is told why there is none.
-    #[arg(long, alias = "partitions", hide = true)]
-    shards: Option<String>,
-    #[arg(long, alias = "partitioning", hide = true)]
-    partition_by: Option<String>,
+    #[command(flatten)]
+    pub(super) fixed: Fixed,
     /// Take the pair of metadata with this key away; can be repeated
     #[arg(long, value_name = "KEY")]
     remove_metadata: Vec<String>,
@@ -426,15 +423,6 @@ impl CreateArgs {
 }
 
 impl EditArgs {
-    /// A requested change of a fixed property.
-    pub(super) fn fixed(&self) -> Option<Recreate> {
-        (self.shards.is_some() || self.partition_by.is_some()).then(|| Recreate {
-            name: self.name.clone(),
-            shards: self.shards.clone(),
-            partition_by: self.partition_by.clone(),
-        })
-    }
-
     pub(super) fn change(self) -> Result<Edit, Failure> {
         let (mut spec, mut paths) = self.settings.read(self.name)?;
         let metadata = Metadata {
@@ -504,11 +492,6 @@ mod tests {
         let edit = Line::try_parse_from(line.split(' ')).unwrap().args.change().unwrap();
         assert_eq!(edit.spec.subjects, ["a.>", "b", "c,d"]);
         assert_eq!(edit.metadata.set["k"], "v,w", "free text");
-        let fixed = Line::try_parse_from(["edit", "s", "--partitions", "4"])
-            .unwrap()
-            .args
-            .fixed();
-        assert_eq!(fixed.unwrap().shards.as_deref(), Some("4"));
         for bad in ["--metadata a=1 --metadata a=2", "--metadata a=1 --remove-metadata a"] {
             let line = format!("edit s {bad}");
             assert!(

@@ -173,7 +173,7 @@ impl Client {
             drop,
         };
         let call = async |c| consumers(c).settle_dead_letters(self.request(request.clone())).await;
-        Ok(self.connection.call(Repeat::Safe, call).await?.settled)
+        Ok(self.connection.call(Repeat::Unsafe, call).await?.settled)
     }
 
     /// Takes acks, and returns the next messages: at most so many, after at most this wait for the first one. For programs that

@@ -1,6 +1,6 @@
 //! Messages that came and wait for the application. What waits for too long is given back: until then no other client can have it.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,8 @@ struct State {
     has_asked: bool,
     /// The application takes nothing more.
     is_closed: bool,
+    /// No message may overtake an earlier one.
+    keeps_order: bool,
     /// The session is over.
     is_over: bool,
     /// Why, until the application was told.
@@ -58,7 +60,9 @@ impl PrefetchBuffer {
     /// The next message; then why the session has ended, if it failed; then nothing.
     pub fn poll(&self, cx: &Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
         let mut state = self.state.lock();
-        if let Some(message) = state.waiting.pop_front() {
+        // The process stood still. The session gives all of them back: the next one must not come first.
+        let is_held = state.keeps_order && state.waiting.front().is_some_and(|first| !first.is_in_time());
+        if !is_held && let Some(message) = state.waiting.pop_front() {
             state.has_asked = false;
             return Poll::Ready(Some(Ok(message)));
         }
@@ -74,9 +78,9 @@ impl PrefetchBuffer {
         !std::mem::replace(&mut self.state.lock().has_asked, true)
     }
 
-    /// Waits until some messages have waited for too long. They are given back, or kept for another ack wait where their order counts.
+    /// Waits until some messages have waited for too long. They are given back, or asked to be kept where their order counts.
     /// Returns what the server has to know, and the size of each message that is gone from here. Safe to cancel.
-    pub async fn stale(&self, kept_for: Option<Duration>) -> Vec<(Ack, Option<u64>)> {
+    pub async fn stale(&self) -> Vec<(Ack, Option<u64>)> {
         loop {
             let first = self.state.lock().waiting.front().map(|first| first.stale_at);
             let Some(Some(first)) = first else {
@@ -91,20 +95,22 @@ impl PrefetchBuffer {
             if count == 0 {
                 continue;
             }
-            // The process stood still: another client may have them by now, and what follows them must not come first.
-            let is_lost = kept_for.is_some() && !state.waiting.iter().all(Delivered::is_in_time);
+            // The process stood still, or the server has not kept them in time: another client may have them by now, and what follows them must not come first.
+            let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_in_time);
             let count = if is_lost { state.waiting.len() } else { count };
-            return match kept_for.filter(|_| !is_lost) {
-                None => {
+            return match state.keeps_order && !is_lost {
+                false => {
                     state.has_asked = false;
+                    // It may have to ask again.
+                    state.waker.take().into_iter().for_each(Waker::wake);
                     let gone = state.waiting.drain(..count);
                     gone.map(|message| (message.unused(), Some(message.size))).collect()
                 }
-                Some(wait) => {
+                true => {
                     // All at once: each was given at a time of its own.
                     let kept = state.waiting.iter_mut();
                     kept.map(|message| {
-                        message.hold_for(now, wait);
+                        message.stale_at = message.until;
                         (message.ack_of(AckKind::InProgress, Duration::ZERO), None)
                     })
                     .collect()
@@ -113,12 +119,33 @@ impl PrefetchBuffer {
         }
     }
 
-    /// Takes out the messages of a shard.
-    pub fn remove(&self, shard: u32) -> Vec<Delivered> {
+    /// The server has confirmed acks that were sent at this time. Those that came in time have kept their messages for another ack wait.
+    pub fn keep(&self, acks: &[Ack], since: Instant, wait: Duration) {
+        let kept = acks.iter().filter(|ack| ack.kind() == AckKind::InProgress);
+        let kept: HashSet<_> = kept.map(|ack| (ack.shard, ack.sequence, ack.attempt)).collect();
+        if kept.is_empty() {
+            return;
+        }
+        for message in &mut self.state.lock().waiting {
+            if message.is_in_time() && kept.contains(&(message.shard, message.sequence, message.attempt)) {
+                message.hold_for(since, wait);
+            }
+        }
+    }
+
+    pub fn keep_order(&self, keeps_order: bool) {
+        self.state.lock().keeps_order = keeps_order;
+    }
+
+    /// Takes messages out.
+    pub fn remove(&self, which: impl FnMut(&Delivered) -> bool) -> Vec<Delivered> {
         let mut state = self.state.lock();
-        state.has_asked = false;
         let waiting = std::mem::take(&mut state.waiting).into_iter();
-        let (removed, left): (VecDeque<_>, VecDeque<_>) = waiting.partition(|message| message.place().0 == shard);
+        let (removed, left): (VecDeque<_>, VecDeque<_>) = waiting.partition(which);
+        if !removed.is_empty() {
+            state.has_asked = false;
+            state.waker.take().into_iter().for_each(Waker::wake);
+        }
         state.waiting = left;
         removed.into()
     }
@@ -131,13 +158,6 @@ impl PrefetchBuffer {
         drop(state);
         self.closed.notify_one();
         unused.into()
-    }
-
-    /// Drops what waits: it comes again.
-    pub fn clear(&self) {
-        let mut state = self.state.lock();
-        state.waiting.clear();
-        state.has_asked = false;
     }
 
     pub fn is_closed(&self) -> bool {

@@ -2,6 +2,7 @@
 
 mod admin;
 mod buffer;
+mod line;
 mod outbox;
 mod session;
 
@@ -191,11 +192,17 @@ impl Consumer {
                 self.outbox.push(Command::Ack(message.unused(), None));
                 continue;
             }
-            // Another client may have it by now, or this one has settled it.
-            if message.is_in_time() && !self.outbox.was_settled(message.place()) {
+            let said = if self.outbox.was_settled(message.place()) {
+                // The first ack may not have come through.
+                message.ack_of(AckKind::Done, Duration::ZERO)
+            } else if !message.is_in_time() {
+                // Another client may have it by now. If none has, this delivery does not count.
+                message.unused()
+            } else {
                 self.outbox.took(message.place(), message.until);
                 return next;
-            }
+            };
+            self.outbox.push(Command::Ack(said, None));
         }
     }
 
@@ -241,6 +248,8 @@ pub struct Delivered {
     until: Option<Instant>,
     /// Of an exclusive consumer: in which session it came.
     session: u64,
+    /// After how many resets of the consumer it came.
+    resets: u64,
     /// What the server calls that session.
     holder: u64,
     /// When it is given back, if nobody has looked at it.
@@ -302,9 +311,13 @@ impl Delivered {
         }
     }
 
-    fn send(&self, ack: Ack) {
+    /// After a reset it says nothing: the message comes again.
+    fn send(&self, ack: Ack, confirmed: Option<oneshot::Sender<()>>) {
+        let Some(_held) = self.outbox.unless_reset(self.resets) else {
+            return;
+        };
         let kind = ack.kind();
-        if matches!(kind, AckKind::Done | AckKind::Dead) {
+        if kind == AckKind::Done {
             self.note_late();
         } else if kind == AckKind::Return {
             self.outbox.begin_return(self.message.shard);
@@ -313,7 +326,7 @@ impl Delivered {
             self.settle_earlier(kind == AckKind::Done);
         }
         // Without a session, the message is delivered again.
-        self.outbox.push(Command::Ack(ack, None));
+        self.outbox.push(Command::Ack(ack, confirmed));
     }
 
     /// An ack may be for the messages before it, too.
@@ -340,24 +353,23 @@ impl Delivered {
         }
     }
 
-    /// It is done. The ack is sent within 10 ms, and repeated until a server has confirmed it.
+    /// It is done. The ack is sent within 10 ms, and repeated until a server has confirmed it. If only its shard is away, it is given up
+    /// after half a minute, and the message may come again.
     pub fn ack(self) {
-        self.send(self.ack_of(AckKind::Done, Duration::ZERO));
+        self.send(self.ack_of(AckKind::Done, Duration::ZERO), None);
     }
 
-    /// It is done. Returns when the ack is durable: the message is never delivered again.
+    /// It is done. Returns when the ack is durable: the message is never delivered again. Fails if the consumer was reset since
+    /// the message came.
     pub async fn ack_confirmed(self) -> Result<(), ClientError> {
-        self.note_late();
-        self.settle_earlier(true);
         let (confirmed, confirmation) = oneshot::channel();
-        let ack = self.ack_of(AckKind::Done, Duration::ZERO);
-        self.outbox.push(Command::Ack(ack, Some(confirmed)));
+        self.send(self.ack_of(AckKind::Done, Duration::ZERO), Some(confirmed));
         confirmation.await.map_err(|_| self.outbox.why_over())
     }
 
     /// Deliver it again, after this time. Of a keyed consumer, the later messages of its key wait for it.
     pub fn nak(self, delay: Duration) {
-        self.send(self.ack_of(AckKind::Return, delay));
+        self.send(self.ack_of(AckKind::Return, delay), None);
     }
 
     /// More time is needed: the wait for the ack begins again.
@@ -374,9 +386,12 @@ impl Delivered {
     /// As [`term`](Self::term), with a reason that is listed with the dead letter. Its first 256 bytes are kept.
     pub fn term_with(self, reason: &str) {
         let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
-        self.send(Ack {
-            reason: kept.map(|(_, char)| char).collect(),
-            ..self.ack_of(AckKind::Dead, Duration::ZERO)
-        });
+        self.send(
+            Ack {
+                reason: kept.map(|(_, char)| char).collect(),
+                ..self.ack_of(AckKind::Dead, Duration::ZERO)
+            },
+            None,
+        );
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tonic::Code;
 
@@ -69,6 +69,8 @@ struct State {
 pub(super) struct Outbox {
     state: Mutex<State>,
     more: Notify,
+    /// How often the consumer was seen to be reset.
+    resets: Mutex<u64>,
 }
 
 impl std::fmt::Debug for Outbox {
@@ -86,9 +88,9 @@ fn drop_old(late: &mut HashMap<(u32, u64), Instant>, late_max: &mut usize) {
     }
 }
 
-/// The messages that are done with by an ack, by shard and sequence.
+/// The messages that are done with by an ack, by shard and sequence. Not dead letters: they may be replayed.
 pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> {
-    let is_over = matches!(ack.kind(), AckKind::Done | AckKind::Dead);
+    let is_over = ack.kind() == AckKind::Done;
     let (shard, count) = (ack.shard, if is_over { ack.count } else { 0 });
     (ack.sequence..ack.sequence + count).map(move |sequence| (shard, sequence))
 }
@@ -112,19 +114,19 @@ impl Outbox {
         }
     }
 
-    /// Waits for commands, and takes up to so many. Until `calm_until`, a few that may wait are left for more to come. Safe to cancel.
-    pub async fn take(&self, max: usize, calm_until: Option<Instant>) -> Vec<Command> {
+    /// Waits for commands, and takes up to so many. Until `linger_until`, a few that may wait are left for more to come. Safe to cancel.
+    pub async fn take(&self, max: usize, linger_until: Option<Instant>) -> Vec<Command> {
         loop {
             let more = self.more.notified();
-            let calm_until = calm_until.filter(|until| Instant::now() < *until);
+            let linger_until = linger_until.filter(|until| Instant::now() < *until);
             {
                 let waiting = &mut self.state.lock().waiting;
                 let may_wait = || waiting.len() < WORTH_A_FRAME && waiting.iter().all(Command::may_wait);
-                if !waiting.is_empty() && (calm_until.is_none() || !may_wait()) {
+                if !waiting.is_empty() && (linger_until.is_none() || !may_wait()) {
                     return waiting.drain(..waiting.len().min(max)).collect();
                 }
             }
-            match calm_until {
+            match linger_until {
                 Some(until) => drop(tokio::time::timeout_at(until.into(), more).await),
                 None => more.await,
             }
@@ -239,13 +241,22 @@ impl Outbox {
         self.note_late(places);
     }
 
-    /// The consumer has begun again: what was settled before comes again, and counts.
-    pub fn forget_late(&self) {
+    /// The consumer has begun again: what was settled before comes again, and what is said of earlier deliveries is dropped. Returns how
+    /// often that has happened.
+    pub fn reset(&self) -> u64 {
+        let mut resets = self.resets.lock();
+        *resets += 1;
         let mut state = self.state.lock();
+        state.waiting.retain(|command| !matches!(command, Command::Ack(..)));
         state.late.clear();
-        if let Some(taken) = &mut state.taken {
-            taken.clear();
-        }
+        state.taken.iter_mut().for_each(BTreeMap::clear);
+        state.returning.iter_mut().for_each(HashMap::clear);
+        *resets
+    }
+
+    /// Holds off a reset, unless there was one since it had this count.
+    pub fn unless_reset(&self, since: u64) -> Option<MutexGuard<'_, u64>> {
+        Some(self.resets.lock()).filter(|resets| **resets == since)
     }
 
     /// Whether a message that came was settled before.
@@ -261,7 +272,8 @@ impl Outbox {
     /// Why an ack may not have come through.
     pub fn why_over(&self) -> ClientError {
         self.state.lock().error.clone().unwrap_or_else(|| {
-            let message = "the consumer's session is over: the ack may not have come through";
+            let message =
+                "an ack may not have come through: the consumer was closed or reset, or a shard was away for long";
             ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message)
                 .with_retry(RetryClass::MayHaveHappened)
         })
@@ -292,7 +304,7 @@ mod tests {
             outbox.push(Command::Ack(Ack { kind, ..Ack::default() }, confirmed));
         };
         let later = Some(Instant::now() + Duration::from_secs(60));
-        let taken = |calm_until| outbox.take(100, calm_until).now_or_never().map(|all| all.len());
+        let taken = |linger_until| outbox.take(100, linger_until).now_or_never().map(|all| all.len());
         ack(AckKind::Done, None);
         assert_eq!((taken(later), taken(None)), (None, Some(1)));
         ack(AckKind::Done, None);

@@ -9,7 +9,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::outbox::{Command, Outbox, settled_by};
+use super::line::{GIVE_UP, Line, SLOW, Sent, request};
+use super::outbox::{Command, Outbox};
 use super::{Delivered, Standing};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
 use crate::connection::silence::{SILENT_READER, STUCK, stuck};
@@ -28,40 +29,6 @@ const FRAMES: usize = 16;
 const ACKS_EVERY: Duration = Duration::from_millis(10);
 /// … unless the prefetch, or the consumer's limit of pending messages, is below this: then the next messages may depend on them.
 const ROOM_MIN: u64 = 256;
-
-#[derive(Debug)]
-struct Line {
-    requests: mpsc::Sender<v1::ConsumeSessionRequest>,
-    frames: Inbox<v1::ConsumeSessionResponse>,
-    address: usize,
-}
-
-/// A message whose ack takes longer to be stored may be delivered again before that.
-const SLOW: Duration = Duration::from_secs(1);
-
-/// Acks that were sent and are not confirmed.
-struct Sent {
-    number: u64,
-    acks: Vec<v1::Ack>,
-    waiting: Vec<oneshot::Sender<()>>,
-    since: Instant,
-}
-
-impl Sent {
-    fn new(number: u64, acks: Vec<v1::Ack>, waiting: Vec<oneshot::Sender<()>>) -> Self {
-        Self {
-            number,
-            acks,
-            waiting,
-            since: Instant::now(),
-        }
-    }
-
-    /// The messages that are done with.
-    fn settled(&self) -> impl Iterator<Item = (u32, u64)> {
-        self.acks.iter().flat_map(settled_by)
-    }
-}
 
 pub(super) struct Session {
     connection: Arc<Connection>,
@@ -84,6 +51,8 @@ pub(super) struct Session {
     consumer: u64,
     /// With which revision it began again last.
     reset_revision: u64,
+    /// How often that was seen.
+    resets: u64,
     /// Of an exclusive consumer.
     session: u64,
     /// What the server calls the current session.
@@ -101,6 +70,8 @@ pub(super) struct Session {
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// The server was told to deliver nothing more.
     is_stopped: bool,
+    /// Some acks were given up: see [`GIVE_UP`].
+    has_given_up: bool,
 }
 
 fn lost(what: &str) -> ClientError {
@@ -112,10 +83,6 @@ fn replaced(name: &str) -> ClientError {
     let message =
         format!("consumer {name:?} was removed, with or without its stream, and another one has its name now");
     ClientError::local(Code::NotFound, reason::CONSUMER_NOT_FOUND, message)
-}
-
-fn request(frame: Out) -> v1::ConsumeSessionRequest {
-    v1::ConsumeSessionRequest { frame: Some(frame) }
 }
 
 impl Session {
@@ -142,6 +109,7 @@ impl Session {
             last_acks: None,
             consumer: 0,
             reset_revision: 0,
+            resets: 0,
             session: 0,
             holder: 0,
             buffer,
@@ -153,6 +121,7 @@ impl Session {
             number: 0,
             closing: None,
             is_stopped: false,
+            has_given_up: false,
         }
     }
 
@@ -242,9 +211,10 @@ impl Session {
         outbox.note_waiting_late();
         if self.consumer != 0 && consumer.reset_revision > self.reset_revision {
             // Its messages come again, also those whose acks are not confirmed.
-            outbox.forget_late();
-            for sent in std::mem::take(&mut self.sent) {
-                self.note_returned(&sent, outbox);
+            self.resets = outbox.reset();
+            self.sent.clear();
+            for message in self.buffer.remove(|_| true) {
+                outbox.push(Command::Taken(message.size));
             }
         }
         (self.consumer, self.reset_revision) = (consumer.id, consumer.reset_revision);
@@ -254,6 +224,7 @@ impl Session {
         self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
+        self.buffer.keep_order(self.keeps_order);
         self.ack_wait = match spec.ack() {
             // Nobody else gets them.
             v1::AckPolicy::None => Duration::MAX,
@@ -271,13 +242,21 @@ impl Session {
         self.holder = holder;
         // What was not confirmed is said again: a message that is done twice is done, and one that was returned stays with whoever has
         // it by now.
-        for sent in &self.sent {
+        let is_hopeless = |sent: &Sent| sent.repeats >= GIVE_UP.0 && sent.since.elapsed() >= GIVE_UP.1;
+        while self.sent.front().is_some_and(is_hopeless)
+            && let Some(sent) = self.sent.pop_front()
+        {
+            self.has_given_up = true;
+            self.note_returned(&sent, outbox);
+        }
+        for sent in &mut self.sent {
+            sent.repeats += 1;
             let acks = v1::ConsumeAcks {
                 acks: sent.acks.clone(),
                 number: sent.number,
                 stop: false,
             };
-            if line.requests.send(request(Out::Acks(acks))).await.is_err() {
+            if !line.send(Out::Acks(acks)).await {
                 return Err(lost("the connection broke"));
             }
         }
@@ -320,17 +299,22 @@ impl Session {
     async fn serve(&mut self, outbox: &Arc<Outbox>) -> Result<(), ClientError> {
         loop {
             if self.closing.is_some() && self.is_stopped && self.sent.is_empty() && outbox.is_empty() {
-                return Ok(());
+                return if self.has_given_up {
+                    Err(outbox.why_over())
+                } else {
+                    Ok(())
+                };
             }
             // The consumer was dropped, and every message that it had given out: nothing can be acknowledged any more.
             let is_alone = self.buffer.is_closed() && Arc::strong_count(outbox) <= 1;
-            if is_alone && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
+            let has_said_so = self.is_stopped || self.line.is_none();
+            if is_alone && has_said_so && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
                 return Ok(());
             }
             if self.line.is_none() {
                 if self.is_exclusive {
                     self.session = outbox.begin_again();
-                    self.buffer.clear();
+                    self.buffer.remove(|_| true);
                     self.waiting = v1::ReadCredit::default();
                 }
                 // Messages may come again before the server has the acks that are repeated.
@@ -338,12 +322,12 @@ impl Session {
                 self.open(outbox).await?;
             }
             let Some(line) = &mut self.line else { continue };
-            let calm_until = self
+            let linger_until = self
                 .last_acks
                 .filter(|_| self.may_hold_acks)
                 .map(|last| last + ACKS_EVERY);
             tokio::select! {
-                stale = self.buffer.stale(self.keeps_order.then_some(self.ack_wait)) => {
+                stale = self.buffer.stale() => {
                     if self.keeps_order && stale.iter().any(|(_, gone)| gone.is_some()) {
                         // What is on its way must not come before what is given back.
                         self.line = None;
@@ -367,7 +351,7 @@ impl Session {
                     };
                     self.send(Out::Acks(stop)).await;
                 }
-                commands = outbox.take(ACKS_MAX, calm_until) => self.obey(commands).await,
+                commands = outbox.take(ACKS_MAX, linger_until) => self.obey(commands).await,
                 frame = line.frames.message(Some(SILENT_READER)) => self.take(frame, outbox),
                 () = tokio::time::sleep(STUCK) => self.take(Err(stuck()), outbox),
             }
@@ -419,7 +403,7 @@ impl Session {
 
     async fn send(&mut self, frame: Out) {
         if let Some(line) = &self.line
-            && line.requests.send(request(frame)).await.is_err()
+            && !line.send(frame).await
         {
             self.line = None;
         }
@@ -450,6 +434,7 @@ impl Session {
                         outbox.note_late(sent.settled());
                     }
                     self.note_returned(&sent, outbox);
+                    self.buffer.keep(&sent.acks, sent.since, self.ack_wait);
                     for waiting in sent.waiting {
                         let _ = waiting.send(());
                     }
@@ -469,7 +454,7 @@ impl Session {
         }
     }
 
-    /// The server has what the application has returned, or has forgotten it.
+    /// The server has what the application has returned.
     fn note_returned(&self, sent: &Sent, outbox: &Outbox) {
         for returned in sent.acks.iter().filter(|ack| ack.kind() == v1::AckKind::Return) {
             self.take_back(returned.shard, outbox);
@@ -481,15 +466,27 @@ impl Session {
         if !self.is_keyed {
             return;
         }
-        for message in self.buffer.remove(shard) {
+        for message in self.buffer.remove(|message| message.place().0 == shard) {
             outbox.push(Command::Taken(message.size));
             outbox.push(Command::Ack(message.unused(), None));
         }
         outbox.end_return(shard);
     }
 
+    /// These have come again, under the same attempt: said once more, that they were not used would take them back.
+    fn forget_unused(&mut self, came: &[Delivered]) {
+        let has_come = |ack: &v1::Ack| {
+            came.binary_search_by_key(&(ack.shard, ack.sequence), Delivered::place)
+                .is_ok()
+        };
+        for sent in self.sent.iter_mut().filter(|sent| sent.has_unused) {
+            sent.acks
+                .retain(|ack| ack.kind() != v1::AckKind::Unused || !has_come(ack));
+        }
+    }
+
     fn deliver(&mut self, frame: v1::ConsumeBatch, outbox: &Arc<Outbox>) {
-        let attempt = frame.attempt;
+        let (attempt, age) = (frame.attempt, Duration::from_micros(frame.age_us));
         let batch = match MessageBatch::parse(frame.batch.unwrap_or_default()) {
             Ok(batch) => batch,
             Err(error) => {
@@ -499,6 +496,7 @@ impl Session {
             }
         };
         let now = Instant::now();
+        let since = now.checked_sub(age).unwrap_or(now);
         let size = (batch.encoded_bytes() as u64).div_ceil(u64::from(batch.len().max(1)));
         self.is_wanted = false;
         let mut messages = Vec::with_capacity(batch.len() as usize);
@@ -511,13 +509,15 @@ impl Session {
                 size,
                 until: None,
                 session: self.session,
+                resets: self.resets,
                 holder: self.holder,
                 stale_at: None,
                 outbox: outbox.clone(),
             };
-            delivered.hold_for(now, self.ack_wait);
+            delivered.hold_for(since, self.ack_wait);
             messages.push(delivered);
         }
+        self.forget_unused(&messages);
         for unused in self.buffer.put(messages) {
             outbox.push(Command::Ack(unused.unused(), None));
         }

@@ -76,3 +76,13 @@ async fn one_may_try_for_ever() {
         .unwrap();
     within(publisher.close()).await.unwrap();
 }
+
+#[tokio::test]
+async fn messages_that_went_with_a_panic_of_a_hook_fail_the_close() {
+    let peer = Peer::start(1).await;
+    let publisher = peer.client().publisher("s").batch_messages(1);
+    let publisher = publisher.on_batch(|_| panic!("the hook")).open().await.unwrap();
+    within(async { while publisher.send("s", b"x").await.is_ok() {} }).await;
+    let lost = within(publisher.close()).await.unwrap_err();
+    assert_eq!(lost.retry, RetryClass::MayHaveHappened);
+}

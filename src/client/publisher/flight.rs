@@ -135,6 +135,8 @@ pub(super) enum Need {
 #[derive(Debug)]
 pub(super) struct Flight {
     strict: bool,
+    /// Any batch may be refused whole, which uses up its sequence: a counter's total may leave its range.
+    pub(super) has_counters: bool,
     lanes: Vec<Lane>,
     window: v1::PublishWindow,
     /// This session's number, from 1.
@@ -157,6 +159,7 @@ impl Flight {
     pub(super) fn new(strict: bool) -> Self {
         Flight {
             strict,
+            has_counters: false,
             lanes: Vec::new(),
             window: v1::PublishWindow::default(),
             session: 0,
@@ -259,7 +262,7 @@ impl Flight {
             let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
             // If it is refused, it uses up its number, and the batches behind it would be stored.
-            entry.is_probe |= lane.strict && !divisible;
+            entry.is_probe |= lane.strict && (!divisible || self.has_counters);
             // With any other sequence, a server that has forgotten the producer answers with an error.
             if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= KNOWN_FOR) {
                 return Err(forgotten());
@@ -307,6 +310,8 @@ impl Flight {
         let uncertain = found.retry == RetryClass::MayHaveHappened && found.reason != reason::UNKNOWN_PRODUCER;
         let state = match found.retry {
             RetryClass::CannotWork => State::Done(Err(found)),
+            // Its sequence is used up, and no later attempt learns more.
+            RetryClass::MayHaveHappened if found.reason == "ANSWER_FORGOTTEN" => State::Done(Err(found)),
             RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Refused(found),
         };
         let lane = self.answered(error.shard, error.producer_sequence, state, uncertain)?;

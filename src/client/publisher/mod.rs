@@ -60,6 +60,9 @@ pub struct BatchReport<'a> {
 type Hook = Arc<dyn Fn(&BatchReport<'_>) + Send + Sync>;
 type WaitHook = Arc<dyn Fn(&WaitReport<'_>) + Send + Sync>;
 
+/// How long after a session was opened an earlier attempt may still arrive.
+const LATE_OPEN: Duration = Duration::from_secs(30);
+
 #[derive(Clone)]
 struct PublisherConfig {
     stream: String,
@@ -163,10 +166,12 @@ impl PublisherBuilder {
     /// imports, which continue from there once the cause is removed. Without this the publisher continues, and only the
     /// message itself is missing.
     ///
-    /// With a single caller, this holds across all shards if the message itself is the reason. For other reasons, such
+    /// With a single caller, this holds across all shards if the message's subject or size is the reason. For other reasons, such
     /// as a full shard, other shards may have later messages: [`on_batch`](Self::on_batch) reports what is stored.
+    /// If the connection broke just then, later messages that fail as "may have happened" can be stored all the same.
     ///
     /// A batch of one message is answered before the next one is sent, so messages that fill a batch go one at a time.
+    /// So do all batches of a stream of counters.
     pub fn stop_at_failure(mut self, stop: bool) -> Self {
         self.config.stop_at_failure = stop;
         self
@@ -190,14 +195,28 @@ impl PublisherBuilder {
     /// client tries again ([`ClientConfig::retry_for`](super::ClientConfig::retry_for)).
     pub async fn open(mut self) -> Result<Publisher, ClientError> {
         let retry_for = self.connection.config.retry_for;
-        let home = Arc::clone(&self.connection);
-        let opened = open_retrying(&self.connection, &self.config.stream, self.producer, retry_for).await;
+        let (home, mut failed) = (Arc::clone(&self.connection), 0);
+        let opened = open_retrying(
+            &self.connection,
+            &self.config.stream,
+            self.producer,
+            retry_for,
+            &mut failed,
+        )
+        .await;
         let (line, opened) = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 // A linked cluster may have the stream.
                 self.connection = self.connection.toward(&error).ok_or(error)?;
-                open_retrying(&self.connection, &self.config.stream, self.producer, retry_for).await?
+                open_retrying(
+                    &self.connection,
+                    &self.config.stream,
+                    self.producer,
+                    retry_for,
+                    &mut failed,
+                )
+                .await?
             }
         };
         let splitter = Splitter::new(opened.spec.as_ref(), opened.map.as_ref())?;
@@ -207,6 +226,7 @@ impl PublisherBuilder {
         self.sizes = self.sizes.within(opened.spec.as_ref());
         let rules = self.config.stop_at_failure.then(|| Rules::new(opened.spec.as_ref()));
         let mut flight = Flight::new(self.config.stop_at_failure);
+        flight.has_counters = opened.spec.as_ref().is_some_and(|spec| spec.counters);
         flight.opened(splitter.shards(), opened.window.unwrap_or_default());
         flight.start_after(|shard| opened.last_producer_sequence.get(&shard).copied().unwrap_or(0));
         let identity = Identity {
@@ -226,6 +246,7 @@ impl PublisherBuilder {
             home,
             connection: self.connection,
             unreached: 0,
+            late_opens: (failed > 0 && self.producer.is_some()).then(|| Instant::now() + LATE_OPEN),
             config: self.config,
             queue: Arc::clone(&queue),
             flight,
@@ -397,7 +418,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Gives many messages to the publisher without waiting for their acks; [`Publisher::flush`] reports failures.
+    /// Gives many messages to the publisher without waiting for their acks; [`Publisher::flush`] reports failures. If this
+    /// fails, the messages before the failing one were taken: [`taken`](Self::taken) tells how many.
     pub async fn send_all(&self, messages: &[Message]) -> Result<(), ClientError> {
         if self.rules.is_some() {
             for message in messages {
@@ -445,14 +467,15 @@ impl Publisher {
     /// The same for a publisher that is shared, as in an `Arc`.
     pub async fn finish(&self) -> Result<(), ClientError> {
         self.queue.close(closed());
-        let flushed = self.flush().await;
-        // Everything is answered, so the task ends by itself.
+        drop(self.queue.flush());
+        // The task ends by itself when everything is answered.
         let mut task = self.task.lock().await;
         if let Some(running) = task.as_mut() {
             let _ = running.await;
             *task = None;
         }
-        flushed
+        // Last: a call that is cancelled must not take the failure with it.
+        self.flush().await
     }
 
     /// How many messages were given to the publisher: the ordinal of the next.
@@ -498,6 +521,9 @@ struct Ends(Arc<Queue>);
 impl Drop for Ends {
     fn drop(&mut self) {
         self.0.close(gone());
+        if self.0.has_unreported() {
+            self.0.failed(&gone().of_uncertain(), &[]);
+        }
         drop(self.0.drain());
     }
 }

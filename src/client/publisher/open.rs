@@ -104,28 +104,29 @@ pub(super) async fn open(
     }
 }
 
-/// Opens a session, with retries where they can help.
+/// Opens a session, with retries where they can help. Adds those that failed to `tried`.
 pub(super) async fn open_retrying(
     connection: &Connection,
     stream: &str,
     producer: Option<Producer>,
     retry_for: Duration,
+    tried: &mut usize,
 ) -> Result<(Line, v1::PublishOpened), ClientError> {
     let begun = Instant::now();
     let mut backoff = Backoff::new();
-    let mut tried = 0;
+    let before = *tried;
     let mut earlier = None;
     loop {
         let error = match open(connection, stream, producer, false).await {
             Ok(opened) => return Ok(opened),
             Err(e) => e,
         };
-        tried += 1;
+        *tried += 1;
         if !may_repeat(&error, Repeat::Safe) {
             return Err(error);
         }
         let error = error.after(earlier.take());
-        if tried < connection.choices() {
+        if *tried - before < connection.choices() {
             earlier = Some(error);
             continue;
         }

@@ -244,6 +244,11 @@ impl Queue {
         self.inner.lock().closed.is_some()
     }
 
+    /// Whether there are messages whose outcome was not reported.
+    pub(super) fn has_unreported(&self) -> bool {
+        self.inner.lock().memory > 0
+    }
+
     /// Whether no message is here.
     pub(super) fn is_empty(&self) -> bool {
         let inner = self.inner.lock();

@@ -50,6 +50,9 @@ pub(super) struct Session {
     pub(super) connection: Arc<Connection>,
     /// So many nodes of the own cluster have not reached it.
     pub(super) unreached: usize,
+    /// Until then, an attempt to open the first session that has failed may still arrive, and replace the session. The next
+    /// answer after that shows whether one did.
+    pub(super) late_opens: Option<Instant>,
     pub(super) config: PublisherConfig,
     pub(super) queue: Arc<Queue>,
     pub(super) flight: Flight,
@@ -412,6 +415,7 @@ impl Session {
         let (landed, need) = match frame {
             Some(response::Frame::Ack(ack)) => {
                 self.trouble = None;
+                self.late_opens.take_if(|until| *until <= now);
                 let sequence = ack.producer_sequence;
                 let receipt = BatchReceipt::from_ack(ack, &self.identity.stream_id, self.identity.stream_epoch);
                 self.flight.acked(receipt, sequence, now).map_err(End::Fatal)?
@@ -420,6 +424,10 @@ impl Session {
                 let (landed, need) = self.flight.refused(&error, now).map_err(End::Fatal)?;
                 self.report(landed);
                 let error = ClientError::from_batch_error(&error);
+                if error.reason == "SESSION_REPLACED" && self.late_opens.is_some() {
+                    self.late_opens.take_if(|until| *until <= now);
+                    return Ok(Some(End::Reopen));
+                }
                 if error.retry != RetryClass::CannotWork {
                     tracing::debug!(reason = %error.reason, "a batch was refused: {}", error.message);
                     let is_astray = self.is_astray(now, &error);

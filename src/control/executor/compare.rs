@@ -333,7 +333,9 @@ impl Control {
         let check = pb::CheckShards {
             shard_ids: shards.iter().map(|shard| shard.get()).collect(),
         };
-        let (index, applied) = self.propose_indexed(group, GroupOp::CheckShards(check)).await?;
+        let (index, applied) = group
+            .execute(self.view.feature_level(), GroupOp::CheckShards(check))
+            .await?;
         if !matches!(applied, Applied::Command(GroupOutcome::Checked(_))) {
             return Ok((index, None));
         }

@@ -16,7 +16,7 @@ use crate::base::blocking::run_blocking;
 use crate::control::Control;
 use crate::control::view::ShardOnItsWay;
 use crate::machine::GroupOutcome;
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence};
 use crate::raft::transport::PeerMethod;
 use crate::raft::{Applied, Group, ProposeError};
 use crate::wire::internal as pb;
@@ -43,7 +43,22 @@ impl Control {
         let leaves = |on: &&ShardOnItsWay| on.moving.from_group == group.id.get();
         let given_up = |on: &&ShardOnItsWay| leaves(on) && on.moving.step() == MoveStep::GivenUp;
         if let Some(on) = moves.iter().find(given_up) {
-            return Some(Duty::Unseal(on.clone()));
+            // The quorum for the unseal may need a replica that waits for a snapshot, which every undecided seal holds back.
+            let mut duty = Duty::Unseal(on.clone());
+            for other in moves.iter().filter(leaves) {
+                let Some(handle) = self.groups.directory().get(other.shard) else {
+                    continue;
+                };
+                if given_up(&other) {
+                    handle.give_up(other.moving.move_id);
+                } else if other.moving.step() == MoveStep::Planned
+                    && handle.target().is_some()
+                    && !self.is_in_doubt(other)
+                {
+                    duty = Duty::GiveUpMove(other.clone(), "another move out of its group was given up".into());
+                }
+            }
+            return Some(duty);
         }
         moves.into_iter().find_map(|on| {
             let to = GroupId::new(on.moving.to_group);
@@ -105,7 +120,24 @@ impl Control {
             to_group: on.moving.to_group,
             move_id: on.moving.move_id,
         };
-        let (index, applied) = self.propose_indexed(group, GroupOp::SealShard(seal)).await?;
+        let (index, applied) = group
+            .execute(self.view.feature_level(), GroupOp::SealShard(seal))
+            .await?;
+        let applied = match applied {
+            // A rescue has forgotten that it was adopted. Its new group says so again, without a look at the seal.
+            Applied::Command(GroupOutcome::NoShard) if self.is_in_doubt(on) => {
+                Applied::Command(match self.is_adopted(on) {
+                    Some(true) => GroupOutcome::Sealed {
+                        tail: Sequence::FIRST,
+                        digest: 0,
+                        existed: true,
+                    },
+                    Some(false) => GroupOutcome::NoShard,
+                    None => return Ok(()),
+                })
+            }
+            applied @ (Applied::Done | Applied::Command(_)) => applied,
+        };
         match applied {
             Applied::Command(GroupOutcome::Sealed { tail, digest, .. }) => {
                 let seal = pb::Seal {
@@ -128,8 +160,10 @@ impl Control {
             }
             // It was removed with its stream and cannot be sealed any more.
             Applied::Command(GroupOutcome::NoShard) => self.abort_move(on, "the shard was removed").await,
-            // The catalog has meanwhile decided that it stays.
-            Applied::Command(GroupOutcome::Unsealed) => {}
+            // The catalog has meanwhile decided that it stays, and a rescue may have forgotten that.
+            Applied::Command(GroupOutcome::Unsealed) => {
+                self.give_move_up(group, on, "its group has given it up".into()).await
+            }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "the shard cannot be sealed")
             }
@@ -139,6 +173,10 @@ impl Control {
 
     /// Asks the catalog to decide that the shard stays.
     pub(super) async fn give_move_up(&self, group: &Group, on: &ShardOnItsWay, why: String) {
+        if self.is_in_doubt(on) {
+            tracing::info!(shard = %on.shard, why, "a move from before the rescue waits: remove the nodes that are gone");
+            return tokio::time::sleep(LOOK).await;
+        }
         tracing::warn!(shard = %on.shard, group = %group.id, to = on.moving.to_group, why, "the shard does not move");
         let up = pb::GiveUpShardMove {
             shard_id: on.shard.get(),
@@ -162,7 +200,9 @@ impl Control {
             shard_id: on.shard.get(),
             move_id: on.moving.move_id,
         };
-        let (_, applied) = self.propose_indexed(group, GroupOp::UnsealShard(unseal)).await?;
+        let (_, applied) = group
+            .execute(self.view.feature_level(), GroupOp::UnsealShard(unseal))
+            .await?;
         match applied {
             Applied::Command(GroupOutcome::Unsealed | GroupOutcome::NoShard) => {
                 self.abort_move(on, "its group has it, unsealed").await;
@@ -266,7 +306,9 @@ impl Control {
             move_id: on.moving.move_id,
             seal: on.moving.seal,
         };
-        let (index, applied) = self.propose_indexed(group, GroupOp::AdoptShard(adopt)).await?;
+        let (index, applied) = group
+            .execute(self.view.feature_level(), GroupOp::AdoptShard(adopt))
+            .await?;
         match applied {
             Applied::Command(GroupOutcome::Adopted { tail, .. }) => {
                 tracing::info!(shard = %on.shard, group = %group.id, from = on.moving.from_group, %tail, "adopted");

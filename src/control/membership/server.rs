@@ -299,6 +299,9 @@ impl pb::peer_server::Peer for NoPeer {
     }
 }
 
+/// By each rescue.
+const NODE_IDS_SKIPPED: u64 = 10_000;
+
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -328,8 +331,8 @@ impl Control {
             force: true,
             accept_loss: false,
             unreachable_nodes: down.collect(),
-            // The node joins again at once; a removed stream that only it had is lost with its data in any case.
-            keep_removed: false,
+            // Nobody has accepted the loss of a removed stream that can still be restored.
+            keep_removed: true,
             // The meta group's leader fills these in.
             ..pb::RemoveNode::default()
         };
@@ -360,6 +363,9 @@ impl Control {
             }
             let own = nodes.iter().find(|node| node.store_id == join.store_id);
             let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
+            // The entries that a rescue has lost may have given the next ids.
+            let rescues = self.view.cluster().map_or(0, |cluster| cluster.skipped.len() as u64);
+            let highest = highest.max(rescues * NODE_IDS_SKIPPED);
             join.node_id = own.map_or(highest + 1, |node| node.node_id);
             let op = pb::meta_command::Op::JoinNode(join.clone());
             let outcome = self.propose_meta(String::new(), op).await?;

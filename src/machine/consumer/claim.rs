@@ -17,7 +17,7 @@ impl ConsumerState {
             .filter(|session| session.number >= claim.number)
         {
             return match session.number == claim.number {
-                true if self.is_keyed() => self.held_since(claim.session, session.time),
+                true if self.is_keyed() && session.claimed.is_empty() => self.held_since(claim.session, session.time),
                 true => self.still_held(claim.session, &session.claimed),
                 false => Vec::new(),
             };
@@ -45,10 +45,20 @@ impl ConsumerState {
             let time = self.time;
             self.sessions
                 .retain(|_, session| session.time.plus_us(SESSION_IDLE_US) > time);
+            // Those of a keyed consumer are scattered: they are found again by their time, unless the claim before had the same.
+            let is_same_time = self.sessions.get(&claim.session).is_some_and(|last| last.time == time);
+            let none = Claimed {
+                first: Sequence::FIRST,
+                count: 0,
+                attempt: 0,
+            };
             let session = Session {
                 number: claim.number,
-                // Those of a keyed consumer are scattered: they are found again by their time.
-                claimed: if self.is_keyed() { Vec::new() } else { claimed.clone() },
+                claimed: match (self.is_keyed(), is_same_time) {
+                    (true, false) => Vec::new(),
+                    (true, true) if claimed.is_empty() => vec![none],
+                    _ => claimed.clone(),
+                },
                 time,
             };
             self.sessions.insert(claim.session, session);
@@ -135,7 +145,7 @@ impl ConsumerState {
         }
     }
 
-    /// Claims messages that were delivered before, and not acknowledged in time; then those that wait for their first delivery.
+    /// Claims messages that were not acknowledged in time, and those that wait for their first delivery: the earlier ones first.
     fn claim_waiting(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
         let mut claimed: Vec<Claimed> = Vec::new();
         let (mut left, mut room) = (claim.max, self.claimable());
@@ -162,13 +172,17 @@ impl ConsumerState {
         for runs in self.runs.ready_by_key(self.time, room > 0, max) {
             for (first, run) in runs {
                 let is_ready = matches!(run.state, RunState::Waiting { from } if from <= self.time);
-                let most = if run.is_new() { left.min(room) } else { left };
+                let most = if self.runs.needs_room(first, &run) {
+                    left.min(room)
+                } else {
+                    left
+                };
                 let count = run.count.min(most);
                 if !is_ready || count == 0 {
                     break;
                 }
                 left -= count;
-                room -= if run.is_new() { count } else { 0 };
+                room = room.saturating_sub(if run.is_new() { count } else { 0 });
                 let attempt = self.give(claim.session, first, (run, count));
                 given.push((first, count, attempt));
                 if count < run.count {

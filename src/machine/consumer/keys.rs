@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::runs::{Run, RunState};
 use crate::model::TimeUs;
 
-/// A key without a client: whether its first message was never delivered, from when on it can be, its sequence, and the key.
+/// A key without a client: whether all its messages were never delivered, from when on the first can be, its sequence, and the key.
 type Free = (bool, TimeUs, u64, u16);
 
 #[derive(Debug, Default)]
@@ -13,7 +13,9 @@ struct OfKey {
     /// Runs that a client has.
     held: usize,
     /// The others, by their first sequence.
-    waiting: BTreeMap<u64, (bool, TimeUs)>,
+    waiting: BTreeMap<u64, TimeUs>,
+    /// Those of them that were delivered before.
+    again: BTreeSet<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -25,8 +27,8 @@ pub(super) struct Keys {
 impl Keys {
     fn free_of(&self, key: u16) -> Option<Free> {
         let of_key = self.by_key.get(&key).filter(|of_key| of_key.held == 0)?;
-        let (first, (is_new, from)) = of_key.waiting.first_key_value()?;
-        Some((*is_new, *from, *first, key))
+        let (first, from) = of_key.waiting.first_key_value()?;
+        Some((of_key.again.is_empty(), *from, *first, key))
     }
 
     /// Adds a run, or removes it.
@@ -41,8 +43,14 @@ impl Keys {
         match run.state {
             RunState::Held { .. } if is_there => of_key.held += 1,
             RunState::Held { .. } => of_key.held -= 1,
-            RunState::Waiting { from } if is_there => drop(of_key.waiting.insert(first, (run.is_new(), from))),
-            RunState::Waiting { .. } | RunState::Dead => drop(of_key.waiting.remove(&first)),
+            RunState::Waiting { from } if is_there => {
+                of_key.waiting.insert(first, from);
+                of_key.again.extend((!run.is_new()).then_some(first));
+            }
+            RunState::Waiting { .. } | RunState::Dead => {
+                of_key.waiting.remove(&first);
+                of_key.again.remove(&first);
+            }
         }
         if of_key.held == 0 && of_key.waiting.is_empty() {
             self.by_key.remove(&run.key);
@@ -52,7 +60,7 @@ impl Keys {
         }
     }
 
-    /// Up to so many keys that a client can have now. `with_new`: also those whose first message was never delivered.
+    /// Up to so many keys that a client can have now. `with_new`: also those whose messages were never delivered.
     pub fn free(&self, now: TimeUs, with_new: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
         let again = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
@@ -69,6 +77,12 @@ impl Keys {
         let again = self.free.range(..new).next();
         let new = self.free.range(new..).next().filter(|_| with_new);
         again.into_iter().chain(new).map(|(_, from, ..)| *from).min()
+    }
+
+    /// Whether a message of this key that was delivered before waits behind this sequence.
+    pub fn holds_up(&self, key: u16, sequence: u64) -> bool {
+        let last = self.by_key.get(&key).and_then(|of_key| of_key.again.last());
+        last.is_some_and(|last| *last > sequence)
     }
 
     /// The first sequences of up to so many runs that wait.

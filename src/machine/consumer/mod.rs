@@ -79,10 +79,12 @@ struct Session {
 pub struct Consumed {
     /// For each claim.
     pub claims: Vec<Vec<Claimed>>,
-    /// How many messages were settled.
-    pub settled: u64,
+    /// For each part of `settled`: how many messages it has settled.
+    pub settled: Vec<u64>,
     /// How long clients had those that they have acknowledged.
     pub times: AckTimes,
+    /// The consumer's revision then.
+    pub revision: u64,
 }
 
 /// The first dead letters of a consumer from a sequence on, from its records.
@@ -123,6 +125,8 @@ pub struct ConsumerState {
     delivered: u64,
     acknowledged: u64,
     time: TimeUs,
+    /// When new messages were last claimed.
+    advanced: TimeUs,
     /// The dead letters, as they are listed for clients.
     letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
@@ -149,6 +153,7 @@ impl ConsumerState {
             delivered: 0,
             acknowledged: 0,
             time: TimeUs::new(0),
+            advanced: TimeUs::new(0),
             letters: Arc::default(),
             reasons: Reasons::default(),
         }
@@ -190,6 +195,7 @@ impl ConsumerState {
                 delivered: state.delivered,
                 acknowledged: state.acknowledged,
                 time: TimeUs::new(state.time_us),
+                advanced: TimeUs::new(state.advanced_us),
                 letters: Arc::default(),
                 reasons: Reasons::default(),
             });
@@ -227,6 +233,7 @@ impl ConsumerState {
             holder: self.holder,
             generation: self.generation,
             time_us: self.time.get(),
+            advanced_us: self.advanced.get(),
         }
     }
 
@@ -286,6 +293,8 @@ impl ConsumerState {
             dead_letters: self.letters.clone(),
             reasons: self.reasons.shown().clone(),
             next_time: self.runs.next_time(self.room() > 0),
+            time: self.time,
+            advanced: self.advanced,
             has_room: self.has_room(),
         }
     }
@@ -383,11 +392,12 @@ impl ConsumerState {
 
     /// Takes in new messages of a keyed consumer, as the shard's leader has read them.
     fn look_at(&mut self, keys: &pb::Keys, tail: Sequence, done: &mut Done) {
-        let is_next = keys.from == self.next && (keys.from..=tail.get()).contains(&keys.upto);
+        // The floor may have passed the first of them since.
+        let is_next = keys.from <= self.next && (self.next..=tail.get()).contains(&keys.upto);
         if !self.is_keyed() || !is_next {
             return;
         }
-        let mut at = keys.from;
+        let mut at = self.next;
         for (offset, key) in keys.offsets.iter().zip(&keys.keys) {
             let sequence = keys.from + u64::from(*offset);
             let (true, Ok(key)) = ((at..keys.upto).contains(&sequence), u16::try_from(*key)) else {
@@ -434,13 +444,14 @@ impl ConsumerState {
             // What the shard has removed cannot be delivered any more.
             self.runs.change(0..floor.get(), |_, _| None);
         }
+        let next = self.next;
         self.return_overdue();
         let mut done = Done::default();
         let settled = consume
             .settled
             .iter()
             .map(|settled| self.settle(settled, &mut done))
-            .sum();
+            .collect();
         if let Some(keys) = &consume.keys {
             self.look_at(keys, tail, &mut done);
         }
@@ -449,12 +460,24 @@ impl ConsumerState {
             until => tail.min(Sequence::new(until)),
         };
         let claims = consume.claims.iter().map(|claim| self.claim(claim, tail)).collect();
+        if self.next > next {
+            self.advanced = self.time;
+        }
         if self.runs.take_dead_changed() {
             self.reasons.retain(|sequence| self.runs.is_dead(sequence));
             self.list_letters();
         }
         let times = std::mem::take(&mut done.times);
-        (Consumed { claims, settled, times }, done)
+        let revision = self.consumer.revision;
+        (
+            Consumed {
+                claims,
+                settled,
+                times,
+                revision,
+            },
+            done,
+        )
     }
 }
 
@@ -463,9 +486,15 @@ fn spec_of(consumer: &pb::ConsumerRecord) -> &ConsumerSpec {
     consumer.spec.as_ref().unwrap_or(&NONE)
 }
 
+/// For ever, and still a time that can be added to another.
+const WAIT_MAX_US: u64 = u64::MAX / 4;
+
 /// How long an ack is waited for after this delivery.
 fn ack_wait_us(spec: &ConsumerSpec, attempt: u32) -> u64 {
     let back_off = spec.backoff_us.get(attempt.max(1) as usize - 1);
     let back_off = back_off.or(spec.backoff_us.last()).copied();
-    back_off.or(spec.ack_wait_us).unwrap_or(ACK_WAIT_DEFAULT_US).max(1)
+    back_off
+        .or(spec.ack_wait_us)
+        .unwrap_or(ACK_WAIT_DEFAULT_US)
+        .clamp(1, WAIT_MAX_US)
 }

@@ -184,7 +184,8 @@ impl Runs {
     pub fn ready(&self, now: TimeUs, with_new: bool) -> Option<(u64, Run)> {
         let (again, new) = self.first_waiting();
         let ready = again.into_iter().chain(new.filter(|_| with_new));
-        let (.., first) = ready.into_iter().find(|(_, from, _)| *from <= now)?;
+        let ready = ready.filter(|(_, from, _)| *from <= now);
+        let (.., first) = ready.min_by_key(|(.., first)| *first)?;
         Some((first, self.by_sequence[&first]))
     }
 
@@ -195,6 +196,12 @@ impl Runs {
             firsts.map(|first| (first, self.by_sequence[&first])).collect()
         };
         self.keys.free(now, with_new, max).into_iter().map(runs_of).collect()
+    }
+
+    /// Whether a run is for a client only if there is room for more pending messages. Not if one that is pending already waits for it, as
+    /// behind a replayed dead letter: neither would ever be delivered.
+    pub fn needs_room(&self, first: u64, run: &Run) -> bool {
+        run.is_new() && !self.keys.holds_up(run.key, first)
     }
 
     fn index(&mut self, first: u64, run: &Run, is_there: bool) {

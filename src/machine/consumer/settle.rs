@@ -20,6 +20,9 @@ impl ConsumerState {
             self.sessions.remove(&settled.session);
             return 0;
         }
+        if (1..self.consumer.reset_revision).contains(&settled.revision) {
+            return 0;
+        }
         let mut count = 0;
         for pair in settled.ranges.chunks_exact(2) {
             let range = pair[0]..pair[0].saturating_add(pair[1]);
@@ -51,7 +54,7 @@ impl ConsumerState {
                 SettledKind::Done => {
                     let wait = ack_wait_us(spec, run.attempt);
                     let took = match run.state {
-                        RunState::Held { due, .. } => Some((time.get() + wait).saturating_sub(due.get())),
+                        RunState::Held { due, .. } => Some(time.plus_us(wait).get().saturating_sub(due.get())),
                         // Later than it should have been.
                         RunState::Waiting { .. } if run.attempt > 0 => Some(wait),
                         RunState::Waiting { .. } | RunState::Dead => None,
@@ -73,7 +76,9 @@ impl ConsumerState {
                 SettledKind::Returned if is_held => Some(returned(run, time.plus_us(settled.delay_us), max_deliver)),
                 SettledKind::Unused if is_held => Some(unlooked(run)),
                 SettledKind::InProgress if is_held => {
-                    let due = time.plus_us(ack_wait_us(spec, run.attempt));
+                    // A keyed claim is found again by its time, and these are not of a claim in the same entry.
+                    let apart = u64::from(spec.sharing() == ConsumerSharing::Keyed);
+                    let due = time.plus_us(ack_wait_us(spec, run.attempt) + apart);
                     let state = match run.state {
                         RunState::Held { session, .. } => RunState::Held { session, due },
                         state @ (RunState::Waiting { .. } | RunState::Dead) => state,

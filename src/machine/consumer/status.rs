@@ -30,6 +30,10 @@ pub struct ConsumerStatus {
     pub reasons: ReasonsShown,
     /// When messages are to be delivered again, at the earliest.
     pub next_time: Option<TimeUs>,
+    /// Of its last entry.
+    pub time: TimeUs,
+    /// When new messages were last claimed.
+    pub advanced: TimeUs,
     /// New messages may be claimed.
     pub has_room: bool,
 }
@@ -61,9 +65,10 @@ impl ConsumerStatus {
         paused.is_some_and(|until| now.get() < until)
     }
 
-    /// Whether messages are to be delivered again.
+    /// Whether messages are to be delivered again, or their times are those of a clock that was ahead: the next entry corrects them.
     pub fn is_due(&self, now: TimeUs) -> bool {
-        self.next_time.is_some_and(|time| time <= now)
+        let was_ahead = self.pending > 0 && now.plus_us(super::TIME_BACK_US) < self.time;
+        was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
     /// Whether a claim would get anything, in a shard with this tail.

@@ -274,6 +274,16 @@ impl MetaMachine {
                 ));
             }
             group.membership_index = membership.index;
+        } else if group
+            .replicas
+            .iter()
+            .any(|it| change.add.contains(&it.replica_id) && self.may_vote(it))
+        {
+            let what = format!(
+                "group {} may have made its change before the rescue: start or remove the new replica's node",
+                group.group_id
+            );
+            return Err(MetaRefusal::InFlight { what });
         }
         self.bury(&mut group, &change.add, time_us);
         group.epoch += 1;

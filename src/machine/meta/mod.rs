@@ -192,13 +192,19 @@ impl MetaMachine {
     ) -> Result<MetaOutcome, UnknownFeature> {
         let op = command.op.as_ref().ok_or(UnknownFeature::Command)?;
         let time_us = command.time_us;
-        self.requests.forget(sink, time_us);
+        let window_us = Some(command.window_us).filter(|us| *us > 0).unwrap_or(time_us);
+        self.requests.forget(sink, window_us);
         let id = command.request_id.as_str();
         if id.is_empty() {
             return Ok(self.apply_op(sink, time_us, op));
         }
         let digest = requests::digest(op);
-        if let Some(outcome) = requests::check(&self.requests, id, time_us, digest) {
+        if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
+            // No answer is forgotten while too few clocks are heard, and removing the nodes that are gone ends that.
+            let is_full = matches!(outcome, MetaOutcome::Refused(MetaRefusal::RequestsFull));
+            if is_full && command.window_us > 0 && matches!(op, Op::RemoveNode(_)) {
+                return Ok(self.apply_op(sink, time_us, op));
+            }
             return Ok(outcome);
         }
         let outcome = self.apply_op(sink, time_us, op);

@@ -3,6 +3,7 @@
 
 use super::{MetaMachine, MetaOutcome, MetaRefusal, is_live};
 use crate::machine::port::ShardSink;
+use crate::model::NodeId;
 use crate::wire::internal::v1 as pb;
 
 /// More ids and revisions than the lost entries can have given.
@@ -16,6 +17,11 @@ impl pb::ClusterRecord {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
     }
+
+    /// Whether the move into this group was planned before a rescue: the lost entries may have decided it.
+    pub fn may_have_moved(&self, to_group: u64) -> bool {
+        self.skipped.last().is_some_and(|ids| to_group < ids.group_id + SKIPPED)
+    }
 }
 
 impl pb::StreamRecord {
@@ -26,6 +32,14 @@ impl pb::StreamRecord {
 }
 
 impl MetaMachine {
+    /// Whether the lost entries may have made a voter of a learner, and its node may come back with the only copy.
+    pub(super) fn may_vote(&self, learner: &pb::ReplicaRecord) -> bool {
+        let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
+        let node = self.nodes.get(&NodeId::new(learner.node_id));
+        last.is_some_and(|ids| learner.replica_id < ids.replica_id)
+            && node.is_some_and(|node| node.state() != pb::NodeState::Removed)
+    }
+
     pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64) -> Result<MetaOutcome, MetaRefusal> {
         let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
         cluster.skipped.push(pb::SkippedIds {

@@ -55,8 +55,8 @@ impl MetaMachine {
         let id = StreamId::parse(&create.stream_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
         if self.streams.contains_key(&id) {
             return Err(bad(
-                "this cluster has it already, removed or under another name: `mainstem stream ls --removed` shows it, and `mainstem \
-                 stream rm --now` removes it for good",
+                "this cluster has it already, removed or under another name: `mainstem stream ls --removed` shows it; `mainstem \
+                 stream undelete`, then `stream rm --now`, removes it for good",
             ));
         }
         if self.streams.len() >= STREAMS_MAX {

@@ -119,17 +119,16 @@ impl ShardMachine {
         {
             return Ok(Err(conflict));
         }
-        // One that was removed may still be here under the same name.
-        let is_old = |state: &ConsumerState| {
-            state.consumer().id != consumer.id && name_of(state.consumer()) == name_of(&consumer)
-        };
-        let old = self.consumers.iter().filter(|(_, state)| is_old(state));
-        let old: Vec<u64> = old.map(|(id, _)| *id).collect();
-        for id in &old {
-            self.consumers.remove(id);
-            sink.drop_consumer(self.shard, *id);
+        // One of two with the same name was removed. Only the first shard knows which: this order may be the late one.
+        let mut all = self.consumers.values().map(ConsumerState::consumer);
+        let namesake = all.find(|other| other.id != consumer.id && name_of(other) == name_of(&consumer));
+        let mut may_free = namesake.is_some();
+        if let Some(other) = namesake.cloned() {
+            if other.id != set.replaces {
+                return Ok(Err(ConsumerConflict::Exists(Box::new(other))));
+            }
+            self.drop_consumer(sink, other.id);
         }
-        let mut may_free = !old.is_empty();
         let (id, shard) = (consumer.id, self.shard);
         let begin = match set.next {
             0 => self.tail,
@@ -166,18 +165,26 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         id: u64,
     ) -> Result<bool, ViewError> {
+        let existed = self.drop_consumer(sink, id);
+        if existed {
+            self.check_interest(view, sink)?;
+        }
+        Ok(existed)
+    }
+
+    /// Returns whether the shard had it.
+    fn drop_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) -> bool {
         if !self.removed_consumers.contains(&id) {
             self.removed_consumers.push(id);
             let excess = self.removed_consumers.len().saturating_sub(REMOVED_MAX);
             self.removed_consumers.drain(..excess);
             self.write(sink);
         }
-        if self.consumers.remove(&id).is_none() {
-            return Ok(false);
+        let existed = self.consumers.remove(&id).is_some();
+        if existed {
+            sink.drop_consumer(self.shard, id);
         }
-        sink.drop_consumer(self.shard, id);
-        self.check_interest(view, sink)?;
-        Ok(true)
+        existed
     }
 
     /// Applies what a consumer's clients do. `None`: the shard does not have the consumer.
@@ -258,27 +265,33 @@ impl ShardMachine {
         }
     }
 
-    /// The retained messages in these ranges that match, one by one.
+    /// The retained messages in these disjoint ranges that match, one by one. Each batch is read once, however many of the ranges are in it.
     fn select(
         &self,
         view: &dyn ShardView,
         ranges: Vec<Range<u64>>,
         matches: impl Fn(&Range<u64>, &str) -> bool,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        let mut found = Vec::new();
-        for Range { start, end } in ranges {
-            let mut at = Sequence::new(start).max(self.floor);
-            let end = Sequence::new(end).min(self.tail);
-            while at < end {
-                let batch = self.batch_at(view, at)?;
-                self.retained(view, &batch, at, end, |sequence, _, subject| {
-                    let message = sequence.get()..sequence.get() + 1;
-                    if matches(&message, subject) {
-                        found.push(message);
-                    }
-                })?;
-                at = batch.end();
-            }
+        let retained = |range: Range<u64>| range.start.max(self.floor.get())..range.end.min(self.tail.get());
+        let mut ranges: Vec<_> = ranges
+            .into_iter()
+            .map(retained)
+            .filter(|range| !range.is_empty())
+            .collect();
+        ranges.sort_unstable_by_key(|range| range.start);
+        let (mut left, mut at, mut found) = (&ranges[..], 0, Vec::new());
+        while let Some(first) = left.first() {
+            let from = Sequence::new(first.start.max(at));
+            let batch = self.batch_at(view, from)?;
+            self.retained(view, &batch, from, batch.end(), |sequence, _, subject| {
+                let message = sequence.get()..sequence.get() + 1;
+                let range = left.get(left.partition_point(|range| range.end <= message.start));
+                if range.is_some_and(|range| range.start <= message.start) && matches(&message, subject) {
+                    found.push(message);
+                }
+            })?;
+            at = batch.end().get();
+            left = &left[left.partition_point(|range| range.end <= at)..];
         }
         Ok(found)
     }

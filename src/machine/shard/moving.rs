@@ -86,6 +86,11 @@ impl ShardMachine {
         Some(GroupId::new(seal.to_group))
     }
 
+    /// The same for the number of the move.
+    pub fn move_in(record: &[u8]) -> Option<u64> {
+        Some(pb::ShardRecord::decode(record).ok()?.seal?.move_id)
+    }
+
     /// Whether the shard is here as its old group left it for this move, or was adopted already.
     pub fn is_adoptable(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let Some(found) = view.shard_state(ShardId::new(adopt.shard_id))? else {

@@ -292,11 +292,14 @@ impl ShardMachine {
             },
             Err(refusal) => Err(refusal),
         };
-        // The limit was raised, but the shard has not applied that yet.
-        let is_raised = entry.level >= 2 && item.stream_revision > self.revision.get();
+        // The limit was raised, but the shard has not applied that yet. Or it was lowered, and once the client's node knows that, it
+        // has the batch divided.
+        let revision = self.revision.get();
+        let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|refusal| {
             let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
-            match is_raised && is_limit {
+            match entry.level >= 2 && is_other && (is_limit || (item.divisible && refusal == Refusal::LargerThanStream))
+            {
                 true => Refusal::StreamChanged {
                     revision: self.revision.get(),
                 },

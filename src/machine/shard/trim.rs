@@ -2,7 +2,7 @@
 
 use super::ShardMachine;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
-use crate::model::batch::BatchView;
+use crate::model::batch::{BatchHeader, BatchView};
 use crate::model::limits::{TRIM_BATCHES_MAX, TRIM_BYTES_MAX};
 use crate::model::{Sequence, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -97,10 +97,14 @@ impl Work {
         self.level
     }
 
-    /// Counts a batch that was read.
+    /// Counts a batch that was read. From level 2 on by its size when it is decompressed.
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
-        self.bytes += batch.batch.len();
+        let header = BatchHeader::peek(&batch.batch).ok().filter(|_| self.level >= 2);
+        self.bytes += batch
+            .batch
+            .len()
+            .max(header.map_or(0, |header| header.body_bytes as usize));
     }
 
     /// Counts a small record that was looked at.

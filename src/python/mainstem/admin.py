@@ -176,7 +176,7 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
                 raise invalid(f"retention is one of {', '.join(_RETENTION)}, not {value!r}")
             spec.retention = _RETENTION[value]
         elif setting == "sources":
-            spec.sources.extend(types.StreamSource(**asdict(source)) for source in value)
+            spec.sources.extend(_sources(value))
         elif setting == "transform":
             spec.transform.filter, spec.transform.subject = value
         elif setting == "partition_by":
@@ -186,6 +186,13 @@ def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple
         if path not in paths:
             paths.append(path)
     return spec, paths
+
+
+def _sources(given: object) -> list[types.StreamSource]:
+    sources: list[Any] = list(given) if isinstance(given, Iterable) else [given]
+    if not all(isinstance(source, Source) for source in sources):
+        raise TypeError(f"sources is a list such as [Source('orders')], or [] for none, not {given!r}")
+    return [types.StreamSource(**asdict(source)) for source in sources]
 
 
 def _partitioning(by: PartitionBy) -> types.Partitioning:
@@ -234,6 +241,14 @@ class StreamInfo:
     @property
     def bytes(self) -> int:
         return sum(shard.bytes for shard in self.shards)
+
+    @property
+    def sources(self) -> tuple[Source, ...]:
+        return tuple(Source(s.stream, s.filter, s.subject, s.cluster) for s in self.proto.spec.sources)
+
+    @property
+    def sealed(self) -> bool:
+        return self.proto.spec.sealed
 
     @classmethod
     def of(cls, stream: types.Stream) -> StreamInfo:

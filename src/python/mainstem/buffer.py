@@ -62,6 +62,8 @@ class Buffer(Generic[D]):
         """Messages that have left the buffer since their credit was last granted again."""
         self.in_order = False
         """One client gets all messages, or an ack is for several. Then those in hand are remembered."""
+        # The server was asked to keep these for another ack wait, at this time. Until it confirms that, they are stale.
+        self._keeping: tuple[float, list[D]] | None = None
         # With their attempts, and until when they are this client's.
         self._held: dict[Place, tuple[int, float]] = {}
         # They are delivered once more by a new session, although the program has them.
@@ -72,11 +74,12 @@ class Buffer(Generic[D]):
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def add(self, messages: Iterable[D]) -> None:
+    def add(self, messages: Iterable[D], age: float = 0.0) -> None:
+        """`age` is how much of their ack wait is over."""
         now = time.monotonic()
         with self._lock:
             for message in messages:
-                message.stale_at = now + self.ack_wait * _STALE
+                message.stale_at = now - age + self.ack_wait * _STALE
                 attempt, until = self._late.get(message.at, (0, 0.0))
                 if message.at in self._repeated:
                     self._repeated.discard(message.at)
@@ -122,9 +125,11 @@ class Buffer(Generic[D]):
             if self.in_order:
                 found = list(self._waiting)
                 if found[0].stale_at > lost_at:
-                    for message in found:
-                        message.stale_at = now + self.ack_wait * _STALE
+                    if self._keeping:
+                        return []
+                    self._keeping = now, found
                     return found
+                self._keeping = None
                 self._waiting.clear()
                 self.freed += len(found)
                 return []
@@ -133,6 +138,16 @@ class Buffer(Generic[D]):
                 found.append(self._waiting.popleft())
             self.freed += len(found)
         return [message for message in found if message.stale_at > lost_at]
+
+    def kept(self) -> None:
+        """The server has confirmed that it keeps what `stale` returned, which holds if that is still in time."""
+        with self._lock:
+            since, found = self._keeping or (0.0, [])
+            self._keeping = None
+            lost_at = time.monotonic() - self.ack_wait * (_LOST - _STALE)
+            for message in found:
+                if message.stale_at > lost_at:
+                    message.stale_at = since + self.ack_wait * _STALE
 
     @property
     def stale_at(self) -> float | None:
@@ -205,6 +220,7 @@ class Buffer(Generic[D]):
     def begin_again(self) -> None:
         """The consumer was reset: what was answered before comes again, and counts."""
         with self._lock:
+            self._keeping = None
             self._held.clear()
             self._late.clear()
             self._repeated.clear()

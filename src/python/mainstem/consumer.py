@@ -53,6 +53,8 @@ async def in_progress(message: Delivered) -> None:
 
 async def term(message: Delivered, reason: str = "") -> None:
     """Nobody can handle the message: it becomes a dead letter, with the first 256 bytes of the reason."""
+    if not isinstance(reason, str):
+        raise TypeError(f"the reason is a str, not {type(reason).__name__}: pass str(reason)")
     text = reason[:256].encode(errors="replace").decode()
     await message._tie.feed.answer([message], wire.ACK_KIND_DEAD, reason=text)
 
@@ -64,6 +66,9 @@ class DeadLetter(Delivered):
 
     reason: str
     """What was said with `term`; empty if nothing was."""
+
+    def _fields(self) -> tuple[str, ...]:
+        return *super()._fields(), "reason"
 
 
 class Delivery(Delivered):

@@ -61,6 +61,8 @@ class Feed(Generic[D]):
         self._name = 0
         # With which revision the consumer was reset last.
         self._reset_revision: int | None = None
+        # The sessions since then; 0 stands for single calls.
+        self._names = {0}
         # How often acks were dropped because of that.
         self._dropped = 0
         self._consumer = 0
@@ -76,6 +78,8 @@ class Feed(Generic[D]):
         self._said = self._numbered = self._confirmed_up_to = 0
         self._acks: list[wire.Ack] = []
         self._sent: deque[tuple[int, list[wire.Ack]]] = deque()
+        # Which of them asks the server to keep what is in the buffer; 0: none.
+        self._keeping = 0
         # About messages in the buffer. A new session does not repeat them: the messages may have gone elsewhere.
         self._notes: list[wire.Ack] = []
 
@@ -186,6 +190,8 @@ class Feed(Generic[D]):
             return
         for message, earlier in settled:
             self.say(message, kind, delay_us, earlier, reason)
+        if confirm and any(message.session not in self._names for message in messages):
+            raise lost("the consumer was reset: the message comes again")
         if confirm:
             await self.flush()
 
@@ -194,6 +200,8 @@ class Feed(Generic[D]):
 
         Returns the earlier messages for which an ack stands, too.
         """
+        if message.session not in self._names:
+            return []
         if kind == wire.ACK_KIND_IN_PROGRESS:
             self.buffer.prolong(message)
             return []
@@ -204,7 +212,9 @@ class Feed(Generic[D]):
     def say(
         self, message: Delivered, kind: Any, delay_us: int = 0, earlier: Sequence[Place] = (), reason: str = ""
     ) -> None:
-        """Gives an ack to the session, for these earlier messages, too."""
+        """Gives an ack to the session, for these earlier messages, too. Not after a reset: the message comes again."""
+        if message.session not in self._names:
+            return
         _add_done(self._acks, earlier)
         _add(self._acks, message, kind, delay_us, reason)
         self._said += 1
@@ -392,10 +402,13 @@ class Feed(Generic[D]):
             # Its messages come again, also those whose acks are not confirmed.
             self._dropped += bool(self._acks)
             self._acks.clear()
+            self._names = {0}
+            self.buffer.clear()
             self.buffer.begin_again()
         self._reset_revision = consumer.reset_revision
         spec = self._spec = consumer.spec
         self._name = answer.opened.session
+        self._names.add(self._name)
         if spec.ack != wire.ACK_POLICY_NONE:
             waits = list(spec.backoff_us) or [spec.ack_wait_us or ACK_WAIT_US]
             self.buffer.ack_wait = min(waits) / 1e6
@@ -440,9 +453,15 @@ class Feed(Generic[D]):
 
         Where the order matters, the wait for the ack begins again instead.
         """
-        kind = wire.ACK_KIND_IN_PROGRESS if self.buffer.in_order else wire.ACK_KIND_UNUSED
-        for message in self.buffer.stale():
-            _add(self._notes, message, kind)
+        stale = self.buffer.stale()
+        for message in stale:
+            if self.buffer.in_order:
+                _add(self._acks, message, wire.ACK_KIND_IN_PROGRESS)
+            else:
+                _add(self._notes, message, wire.ACK_KIND_UNUSED)
+        if stale and self.buffer.in_order:
+            self._said += 1
+            self._keeping = self._said
 
     @property
     def _wanted(self) -> int:
@@ -475,7 +494,7 @@ class Feed(Generic[D]):
             self._used_bytes += len(answer.batch.batch.batch)
             for message in messages:
                 message.attempt, message.session = answer.batch.attempt, self._name
-            self.buffer.add(messages)
+            self.buffer.add(messages, answer.batch.age_us / 1e6)
             if self.is_stopped:
                 self._give_back_all()
             self._arrived.set()
@@ -484,6 +503,10 @@ class Feed(Generic[D]):
         elif kind == "acked":
             while self._sent and self._sent[0][0] <= answer.acked.through:
                 self._confirmed_up_to = self._sent.popleft()[0]
+            if 0 < self._keeping <= self._confirmed_up_to:
+                self._keeping = 0
+                self.buffer.kept()
+                self._arrived.set()
             self._confirmed.set()
         elif kind == "nodes":
             self._connection.take_nodes(answer.nodes.nodes)

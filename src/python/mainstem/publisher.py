@@ -47,6 +47,8 @@ _RETRY_CLASSES = {
 }
 # A server that has forgotten the producer would store a first batch again; until then it certainly remembers it.
 _KNOWN_SECONDS = 240.0
+# How long after a session was opened an earlier attempt may still arrive.
+_LATE_OPEN_SECONDS = 30.0
 # A node that has not reached the shard's leader for so long may be cut off: another one is tried.
 _ASTRAY_SECONDS = 3.0
 _ASTRAY = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
@@ -94,6 +96,8 @@ class Publisher(Live):
         self._unanswered = self._unanswered_bytes = 0
         self._work, self._room, self._answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._leaving: MainstemError | None = None
+        # Until then, an attempt to open the first session that has failed may still arrive, and replace the session.
+        self._late_opens = 0.0
         self._failure: MainstemError | None = None
         self._end: MainstemError | None = None
         self._closing = False
@@ -316,7 +320,11 @@ class Publisher(Live):
     async def _connect(self, retry_for: float) -> _PublishSession:
         again = self._identity != ("", 0)
 
+        attempts = 0
+
         def first() -> publish_pb2.PublishSessionRequest:
+            nonlocal attempts
+            attempts += 1
             return publish_pb2.PublishSessionRequest(
                 open=publish_pb2.PublishOpen(
                     namespace=self._connection.config.namespace,
@@ -331,6 +339,8 @@ class Publisher(Live):
         for lane in self._lanes:
             lane.has_moved = lane.has_moved or session.cluster != self._cluster
         self._cluster = session.cluster
+        if attempts > 1 and not again and self.producer_id is not None:
+            self._late_opens = time.monotonic() + _LATE_OPEN_SECONDS
         try:
             self._opened(answer.opened, again)
         except MainstemError:
@@ -501,6 +511,7 @@ class Publisher(Live):
         kind = answer.WhichOneof("frame")
         if kind == "ack":
             self._backoff.reset()
+            self._end_late_opens()
             lane, batch = self._answer(answer.ack.shard, answer.ack.producer_sequence)
             lane.strikes = 0
             self._land(lane, batch, answer.ack)
@@ -539,7 +550,7 @@ class Publisher(Live):
         if _has_moved(error):
             self._leaving = error
             return
-        if retry is Retry.CANNOT_WORK:
+        if retry is Retry.CANNOT_WORK or error.reason == "ANSWER_FORGOTTEN":
             if batch.may_be_stored and error.reason in _OF_NOW:
                 error = error.copy(retry=Retry.MAY_HAVE_HAPPENED)
             self._land(lane, batch, error)
@@ -584,6 +595,11 @@ class Publisher(Live):
         self._room.set()
         self._answered.set()
 
+    def _end_late_opens(self) -> None:
+        """The first answer after their time shows whether one has replaced the session."""
+        if self._late_opens and self._late_opens <= time.monotonic():
+            self._late_opens = 0.0
+
     def _settle(self, lane: Lane) -> None:
         """Once everything is answered and something was refused: decides what is sent again, and when."""
         if lane.unanswered or not lane.blocked:
@@ -600,6 +616,10 @@ class Publisher(Live):
             lane.unnumber()
             if self._divide(lane, refusal):
                 return
+        if refusal.reason == "SESSION_REPLACED" and self._late_opens and not self._leaving:
+            self._end_late_opens()
+            self._leaving = lost("an earlier attempt to connect has replaced the session")
+            return
         if refusal.reason in ("OUT_OF_ORDER", "UNKNOWN_PRODUCER") and not self._leaving:
             # Everything before it was answered: a new session tells what the server remembers.
             self._leaving = lost("the server does not know the earlier batches of this publisher")

@@ -51,6 +51,8 @@ def test_messages_come_again_until_they_are_dead(client: Client, stream: str) ->
     with client.consumer(stream, "c") as consumer:
         first, second, third = (next(consumer) for _ in range(3))
         first.nak(delay=0.1)
+        with pytest.raises(TypeError, match="the reason is a str"):
+            second.term(ValueError("no such account"))  # type: ignore[arg-type]
         second.term("no such account")
         third.ack(confirm=True)
         again = next(consumer)
@@ -258,6 +260,9 @@ def test_a_source_is_republished_counted_and_consumed_by_last_subject(client: Cl
     client.create_stream(stream)
     client.publish_many(stream, [Message(f"{stream}.{key}", str(n)) for n, key in enumerate("aba")])
     client.create_stream(copy, sources=[Source(stream, f"{stream}.*", f"{copy}.*")])
+    assert client.stream(copy).sources == (Source(stream, f"{stream}.*", f"{copy}.*"),)
+    with pytest.raises(TypeError, match="sources is a list"):
+        client.update_stream(copy, sources=[stream])  # type: ignore[list-item]
     end = time.monotonic() + 20
     while client.stream(copy).messages < 3 and time.monotonic() < end:
         time.sleep(0.05)

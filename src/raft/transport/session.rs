@@ -23,12 +23,19 @@ const CALLS_MAX: usize = 16_384;
 
 type CallResult = pb::call_answer::Result;
 
-/// A call that waits for its answer, with its share of the budget, which it holds until the answer arrives, whether or
-/// not the caller still waits.
+/// A call that waits for its answer, with its share of the budget, which a large one holds until the answer arrives, whether
+/// or not the caller still waits.
 struct Waiting {
     answer: oneshot::Sender<CallResult>,
     _permits: Option<CallPermits>,
+    /// When its caller has given up. It may still be in the send queue then.
+    abandoned: Option<Instant>,
 }
+
+/// The share of a large call that is abandoned and never answered is freed after this time.
+const ABANDONED_MAX: Duration = Duration::from_secs(60);
+/// Smaller calls free theirs when their caller gives up.
+const LARGE_BYTES: usize = 16 << 10;
 
 /// The share of a service call in the session's limits.
 pub(super) struct CallPermits {
@@ -174,6 +181,7 @@ impl Session {
         let waiting = Waiting {
             answer: tx,
             _permits: permits,
+            abandoned: None,
         };
         {
             let mut calls = self.calls.lock();
@@ -182,13 +190,15 @@ impl Session {
             }
             calls.insert(id, waiting);
         }
-        let sent = SentCall {
+        let mut sent = SentCall {
             session: self.clone(),
             id,
             answer,
             ended: None,
+            is_large: false,
         };
         self.outbox.push(lane, make(id), bytes).map_err(|_| self.reason())?;
+        sent.is_large = bytes >= LARGE_BYTES;
         // Checked after the call is in the list: an end of the session in between has cleared the list.
         if self.ended.is_cancelled() {
             self.calls.lock().remove(&id);
@@ -199,6 +209,10 @@ impl Session {
     /// Waits for a service call's share of the limits, in the order of the requests. `None`: the session ended.
     pub async fn permits(self: &Arc<Self>, bytes: usize) -> Option<CallPermits> {
         let bytes = u32::try_from(bytes.clamp(1, self.service_bytes_max)).unwrap_or(u32::MAX);
+        if self.service_bytes.available_permits() < bytes as usize || self.service_calls.available_permits() == 0 {
+            let is_kept = |waiting: &Waiting| waiting.abandoned.is_none_or(|at| at.elapsed() < ABANDONED_MAX);
+            self.calls.lock().retain(|_, waiting| is_kept(waiting));
+        }
         let take = async {
             Some(CallPermits {
                 _call: self.service_calls.clone().acquire_owned().await.ok()?,
@@ -243,6 +257,7 @@ pub(super) struct SentCall {
     answer: oneshot::Receiver<CallResult>,
     /// Whether it was answered, once that is known.
     ended: Option<bool>,
+    is_large: bool,
 }
 
 impl SentCall {
@@ -257,7 +272,11 @@ impl SentCall {
 impl Drop for SentCall {
     fn drop(&mut self) {
         self.session.counts.ended(self.ended);
-        self.session.calls.lock().remove(&self.id);
+        let mut calls = self.session.calls.lock();
+        match calls.get_mut(&self.id).filter(|_| self.is_large) {
+            Some(waiting) => waiting.abandoned = Some(Instant::now()),
+            None => drop(calls.remove(&self.id)),
+        }
     }
 }
 

@@ -68,7 +68,8 @@ pub(super) struct Claimer {
     has_filters: bool,
     window: u64,
     claimed: VecDeque<Claimed>,
-    claimed_at: Instant,
+    /// The ack wait of what was claimed last began no earlier.
+    pub claimed_at: Instant,
     ack_wait: Duration,
     /// After so many deliveries, a message is dead; 0: never. Without filters, the shard's leader decides that.
     max_deliver: u32,
@@ -216,7 +217,7 @@ impl Claimer {
             session: self.session,
             number,
             max: match self.has_filters || self.reader.may_pass() {
-                true => self.window.max(messages),
+                true => self.window.max(messages).min(WINDOW_MAX),
                 false => messages,
             },
             takes_over: false,
@@ -283,6 +284,11 @@ impl Claimer {
             kind: kind.into(),
             ranges,
             session: self.session,
+            // These are for whoever has the messages, also after a reset.
+            revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
+                true => self.said.revision,
+                false => 0,
+            },
             ..pb::Settled::default()
         }
     }
@@ -451,6 +457,12 @@ impl Claimer {
         }
         self.forget_passed();
         Ok(())
+    }
+
+    /// The same, and these ranges have not reached the client after all.
+    pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), TakeError> {
+        self.unused.extend(ranges);
+        self.give_back().await
     }
 
     /// Drops what was read ahead: nothing is claimed at present.

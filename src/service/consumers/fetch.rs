@@ -7,7 +7,7 @@ use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
 
-use super::claimer::{Claimer, TakeError, Taken};
+use super::claimer::{Claimer, TakeError, Taken, ack_wait};
 use super::{Known, not_found};
 use crate::base::budget::BytePermit;
 use crate::base::reason;
@@ -19,6 +19,7 @@ use crate::service::outgoing::ANSWER_BYTES;
 use crate::service::read::message_of;
 use crate::service::{Refusal, Service};
 use crate::wire::internal as pb;
+use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
 use crate::wire::v1::{self, AckKind, AckPolicy, ConsumerSharing};
 use pb::SettledKind;
 use pb::relay_consumer::What;
@@ -89,8 +90,15 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
                 session,
                 attempt,
                 reason,
+                revision: 0,
             }),
         }
+    }
+    if let Some((shard, _)) = by_shard.iter().find(|(_, settled)| weight(settled) > CALL_WEIGHT_MAX) {
+        let why = format!(
+            "the acks for shard {shard} are too many for one call or frame: send a million messages at a time, at most"
+        );
+        return Err(Refusal::new(reason::BAD_REQUEST, why));
     }
     Ok(by_shard)
 }
@@ -110,8 +118,10 @@ const MORE: Duration = Duration::from_secs(1);
 /// The answer while it is filled.
 struct Page {
     deliveries: Vec<v1::Delivery>,
-    /// When it got its first message.
-    since: Option<Instant>,
+    /// When its first message was claimed: the ack wait runs from then.
+    claimed_at: Option<Instant>,
+    /// How long it is filled from then on.
+    more: Duration,
     messages_max: usize,
     room: usize,
     is_full: bool,
@@ -119,7 +129,7 @@ struct Page {
 
 impl Page {
     fn left(&self) -> u64 {
-        let is_over = self.since.is_some_and(|since| since.elapsed() >= MORE);
+        let is_over = self.claimed_at.is_some_and(|at| at.elapsed() >= self.more);
         match self.is_full || is_over {
             true => 0,
             false => (self.messages_max - self.deliveries.len()) as u64,
@@ -150,7 +160,6 @@ impl Page {
             }
             self.room = self.room.saturating_sub(bytes);
             self.deliveries.push(delivery);
-            self.since.get_or_insert_with(Instant::now);
         }
         Ok(None)
     }
@@ -236,19 +245,25 @@ impl Service {
         };
         let mut page = Page {
             deliveries: Vec::new(),
-            since: None,
+            more: MORE.min(ack_wait(&spec) / 4),
+            claimed_at: None,
             messages_max: request.max_messages as usize,
             room: bytes_max.min(ANSWER_BYTES - OVERHEAD),
             is_full: false,
         };
         let mut delivered = vec![Vec::new(); shards];
+        let ack_wait = ack_wait(&spec);
         let mut memory;
         loop {
             // Before anything is claimed: what cannot be returned would count as delivered.
             memory = Some(self.memory(page.room)?);
             let mut failed = None;
             for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
-                if let Err(error) = self.fill(&mut page, claimer, &spec, delivered).await {
+                // A shard without a leader must not use up the ack wait of what the others have given.
+                let used = page.claimed_at.map(|at| at.elapsed());
+                let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
+                let filling = self.fill(&mut page, claimer, &spec, delivered);
+                if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
                     // If this fails as well, the messages come again after the ack wait.
                     let _ = claimer.give_back().await;
                     failed = Some(error);
@@ -271,6 +286,10 @@ impl Service {
                 () = super::super::drained(&mut draining) => {}
             }
         }
+        if page.claimed_at.is_some_and(|at| at.elapsed() >= ack_wait) {
+            // Another client may have acknowledged them by now.
+            return Ok((v1::ConsumeResponse::default(), None));
+        }
         let answer = v1::ConsumeResponse {
             behind: claimers
                 .iter()
@@ -280,7 +299,13 @@ impl Service {
         };
         if let Some(memory) = &mut memory {
             let bytes = answer.encoded_len();
-            self.fit(memory, bytes)?;
+            if let Err(refusal) = self.fit(memory, bytes) {
+                for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
+                    // If this fails as well, the messages come again after the ack wait.
+                    let _ = claimer.give_back_with(delivered).await;
+                }
+                return Err(refusal);
+            }
             self.broker.metrics().read(answer.deliveries.len() as u64, bytes as u64);
         }
         // Last: after this the call must not be refused.
@@ -301,13 +326,22 @@ impl Service {
         spec: &v1::ConsumerSpec,
         delivered: &mut Vec<u64>,
     ) -> Result<(), TakeError> {
-        while page.left() > 0 && !claimer.is_spent() && claimer.claim(page.left(), 0, Duration::ZERO).await? {
+        // A busy shard in which nothing matches must not keep the others from their turn.
+        let begun = Instant::now();
+        while page.left() > 0
+            && begun.elapsed() < MORE
+            && !claimer.is_spent()
+            && claimer.claim(page.left(), 0, Duration::ZERO).await?
+        {
             while page.left() > 0
                 && let Some(taken) = claimer.next(page.left(), page.room as u64).await?
             {
                 let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
                 let room = page.room;
                 let refused = page.add(claimer.access.place.index, taken, spec.headers_only)?;
+                if !page.deliveries.is_empty() {
+                    page.claimed_at.get_or_insert(claimer.claimed_at.into());
+                }
                 claimer.sent(room.saturating_sub(page.room) as u64);
                 for (from, to) in ranges {
                     let end = refused.map_or(to, |refused| refused.clamp(from, to));

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
+
 use super::{Known, unexpected};
 use crate::base::reason;
 use crate::broker::ShardAccess;
@@ -11,6 +13,8 @@ use crate::broker::get::Wanted;
 use crate::broker::lookup::Consistency;
 use crate::machine::Claimed;
 use crate::model::Sequence;
+use crate::model::limits::DEAD_REASON_BYTES_MAX;
+use crate::service::outgoing::ANSWER_BYTES;
 use crate::service::read::message_of;
 use crate::service::{Refusal, Service};
 use crate::wire::internal as pb;
@@ -21,6 +25,9 @@ use pb::relay_consumer_answer::Result as Answered;
 
 const LETTERS: u32 = 100;
 const LETTERS_MAX: u32 = 1_000;
+const NAMED_MAX: usize = 100_000;
+/// More than a letter has besides its message.
+const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
 impl Service {
     /// The first dead letters of a shard from a sequence on, with the reasons that clients gave.
@@ -51,10 +58,15 @@ impl Service {
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         let after = request.after.unwrap_or_default();
-        let mut answer = v1::ListDeadLettersResponse::default();
+        let (mut answer, mut bytes) = (v1::ListDeadLettersResponse::default(), 0);
+        let _memory = self.memory(ANSWER_BYTES)?;
         for access in known.shards.iter().skip(after.shard as usize) {
             let shard = access.place.index;
-            let mut from = if shard == after.shard { after.sequence + 1 } else { 1 };
+            let mut from = if shard == after.shard {
+                after.sequence.saturating_add(1)
+            } else {
+                1
+            };
             loop {
                 let mut letters = self.letters(&known, access, from).await?;
                 let runs = Claimed::from_numbers(&letters.dead);
@@ -76,6 +88,10 @@ impl Service {
                         Err(ReadError::NotRetained { .. } | ReadError::Deleted(_)) => continue,
                         Err(error) => return Err(error.into()),
                     };
+                    bytes += message.encoded_len() + LETTER_OVERHEAD;
+                    if bytes > ANSWER_BYTES && !answer.letters.is_empty() {
+                        return Ok(answer);
+                    }
                     answer.letters.push(v1::Delivery {
                         message: Some(message),
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
@@ -123,6 +139,10 @@ impl Service {
         let mut named: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for letter in &request.letters {
             named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
+        }
+        if request.letters.len() > NAMED_MAX {
+            let what = format!("at most {NAMED_MAX} letters can be named at a time; without any, all are meant");
+            return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
         let kind = match request.drop {
             true => SettledKind::Dropped,

@@ -71,7 +71,8 @@ fn unexpected() -> Refusal {
 fn not_settled(silent: &[u32]) -> Refusal {
     let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
     let message = format!(
-        "the change is made, but shards {} have not answered: they get it within a minute after they are back",
+        "the change is made, but shards {} have not answered: they get it within a minute after they are back, or when \
+         it is repeated; until then they keep no messages for a new consumer by interest",
         shards.join(", ")
     );
     Refusal::new(reason::NOT_SETTLED, message)
@@ -129,20 +130,44 @@ impl Service {
             consumer.starts.clear();
             consumer.created_starts.clear();
         }
-        let set = pb::SetConsumer {
+        let id = consumer.id;
+        let mut set = pb::SetConsumer {
             shard_id: access.place.shard.get(),
             consumer: Some(consumer),
             next,
             earlier,
             earlier_keys,
+            replaces: 0,
         };
-        match self.broker.ask_consumer(access, What::Set(set)).await? {
-            Answered::Set(set) => Ok(set.conflict),
-            Answered::NoConsumer(_) => Err(ReadError::Removed.into()),
-            Answered::Elsewhere(_) | Answered::Consumed(_) | Answered::Removed(_) | Answered::Consumers(_) => {
-                Err(unexpected())
+        loop {
+            let conflict = match self.broker.ask_consumer(access, What::Set(set.clone())).await? {
+                Answered::Set(set) => set.conflict,
+                Answered::NoConsumer(_) => return Err(ReadError::Removed.into()),
+                Answered::Elsewhere(_) | Answered::Consumed(_) | Answered::Removed(_) | Answered::Consumers(_) => {
+                    return Err(unexpected());
+                }
+            };
+            let Some(Conflict::Exists(other)) = conflict.as_ref().filter(|_| access.place.index > 0) else {
+                return Ok(conflict);
+            };
+            // The first shard has had both, and has one at most.
+            if self.is_removed(access, id).await? {
+                return Ok(Some(Conflict::Removed(true)));
             }
+            set.replaces = other.id;
         }
+    }
+
+    /// Whether the first shard of this shard's stream has no such consumer.
+    async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, Refusal> {
+        let stream = self.broker.view().stream_of(access.place.shard);
+        let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
+        let look = pb::RelayConsumerLook {
+            ids: vec![id],
+            ..pb::RelayConsumerLook::default()
+        };
+        let found = self.look(first.first().ok_or_else(unexpected)?, look).await?;
+        Ok(found.missing.contains(&id))
     }
 
     /// Puts a consumer's settings in force in all shards. The first one decides whether they are, and remembers where the consumer began
@@ -190,6 +215,10 @@ impl Service {
             false => start.or(spec.start.clone()),
         };
         let starts = begin(self, stream, shards, start, Consistency::Linearizable).await?;
+        // Whether a shard has too many subjects must be known before the first one decides. Later they only get fewer.
+        for (access, start) in shards.iter().zip(&starts).skip(1).filter(|_| spec.last_per_subject) {
+            self.last_messages(access, spec, start.get()).await?;
+        }
         Ok(starts.iter().map(|start| start.get()).collect())
     }
 
@@ -210,6 +239,8 @@ impl Service {
             v1::ConsumerSharing::Keyed => key_of(&stream.partitioning, subject, None),
             v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => 0,
         };
+        // What a replica that is behind lacks would count as done.
+        let access = &self.broker.ready(access, Consistency::Linearizable).await?;
         let (mut after, mut last) = (String::new(), Vec::new());
         loop {
             let page = self

@@ -133,7 +133,8 @@ impl Service {
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
                 // It may have been removed since.
                 if self.broker.has_consumer(shard, consumer) {
-                    self.set_in(access, consumer).await?;
+                    // It is tried again, and holds up no other.
+                    let _ = self.set_in(access, consumer).await;
                 }
             }
             Ok::<_, Refusal>(())

@@ -1,26 +1,30 @@
 //! A client's session: credit and acks in, messages out. One task for each shard claims messages, and another one passes acks
 //! on, so that neither waits for the other.
 
+mod open;
+mod returned;
+
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::select_all;
 use prost::Message;
 use tokio::sync::{Mutex, mpsc, watch};
 
+use self::returned::Returned;
 use super::Known;
 use super::claimer::{Claimer, TakeError};
 use super::fetch::settled_from;
 use super::flow::{Confirmations, Credit};
 use super::headers_only::without_payloads;
-use super::sent::Sent;
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
 use crate::service::outgoing::{self, Frames, outgoing};
 use crate::service::read_session::frame_of;
-use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service, SessionKind, drained};
+use crate::service::{Input, Refusal, Service, SessionKind, drained};
 use crate::wire::internal as pb;
+use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
 use crate::wire::v1::consume_session_response::Frame as Out;
 use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
@@ -45,8 +49,8 @@ const RELEASE_MAX: Duration = Duration::from_secs(1);
 const UNHEARD_MAX: u32 = 2;
 /// Ack frames that may wait for a shard's leader: then no more are taken from the client.
 const ACKS_WAITING: usize = 1_024;
-/// Of a client's name for itself.
-const CLIENT_BYTES: usize = 128;
+/// What a frame has besides its batch, at most.
+const FRAME_BYTES: usize = 6;
 
 /// The client of an exclusive consumer must not go on with what it has.
 const TAKEN_AWAY: End = End::GoAway("the exclusive consumer was taken away");
@@ -93,20 +97,6 @@ struct Session {
     returned: Vec<Returned>,
 }
 
-#[derive(Default)]
-struct Returned {
-    /// Held by claims, and while unused messages are given back: the leader may be told twice, and the second time must not take back
-    /// what was claimed again meanwhile.
-    unused: Mutex<()>,
-    /// Of a keyed consumer: its client has returned a message since something was last sent. What was claimed with it must not be sent
-    /// before it comes again.
-    is_new: AtomicBool,
-    /// Held while something is sent. What the client gets before it hears that the server has the message back, it returns as well.
-    sending: Mutex<()>,
-    /// Of a consumer whose acks stand for earlier messages, too.
-    sent: parking_lot::Mutex<Sent>,
-}
-
 /// Acks for one shard, with the ticket of their frame.
 type ShardAcks = (Vec<pb::Settled>, u64);
 
@@ -124,7 +114,7 @@ impl Service {
 }
 
 async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>, output: Output) {
-    let (known, open) = match open(&service, &mut input).await {
+    let (known, open) = match open::open(&service, &mut input).await {
         Ok(opened) => opened,
         Err(End::Refused(refusal)) => return output.send_last(Err(refusal)),
         Err(End::Closed | End::Gone | End::GoAway(_)) => return,
@@ -174,27 +164,6 @@ async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>,
         })))),
         End::Refused(refusal) => session.output.send_last(Err(refusal)),
     }
-}
-
-async fn open(
-    service: &Service,
-    input: &mut Input<v1::ConsumeSessionRequest>,
-) -> Result<(Known, v1::ConsumeOpen), End> {
-    let no_open = |why: &str| End::Refused(Refusal::new(reason::NO_OPEN, why));
-    let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
-    let first = first.map_err(|_| no_open("the session's first frame, `open`, did not come"))??;
-    let Some(In::Open(open)) = first.ok_or(End::Gone)?.frame else {
-        return Err(no_open("a session's first frame must be `open`"));
-    };
-    if open.client.len() > CLIENT_BYTES {
-        let what = format!(
-            "`client` has {} bytes; at most {CLIENT_BYTES} are allowed",
-            open.client.len()
-        );
-        return Err(End::Refused(Refusal::new(reason::BAD_REQUEST, what)));
-    }
-    let known = service.consumer(&open.namespace, &open.stream, &open.consumer).await?;
-    Ok((known, open))
 }
 
 impl Session {
@@ -285,17 +254,19 @@ impl Session {
             self.tell(&[]).await;
         }
         for (shard, settled) in settled {
-            let is_returned = settled
-                .iter()
-                .any(|settled| settled.kind() == pb::SettledKind::Returned);
-            if self.spec.sharing() == ConsumerSharing::Keyed && is_returned {
-                self.returned[shard as usize].is_new.store(true, Ordering::Relaxed);
-            }
+            self.note_returned(shard as usize, &settled);
             if let Some(sender) = senders.get(shard as usize) {
                 let _ = sender.send((settled, ticket)).await;
             }
         }
         Ok(())
+    }
+
+    fn note_returned(&self, shard: usize, settled: &[pb::Settled]) {
+        let is_returned = |settled: &pb::Settled| settled.kind() == pb::SettledKind::Returned;
+        if self.spec.sharing() == ConsumerSharing::Keyed && settled.iter().any(is_returned) {
+            self.returned[shard].is_new.store(true, Ordering::Relaxed);
+        }
     }
 
     async fn tell(&self, tickets: &[u64]) {
@@ -310,11 +281,16 @@ impl Session {
     async fn pass_on(&self, shard: usize, mut acks: mpsc::Receiver<ShardAcks>) -> End {
         let access = &self.known.shards[shard];
         while let Some((mut settled, ticket)) = acks.recv().await {
-            let mut tickets = vec![ticket];
-            while let Ok((more, ticket)) = acks.try_recv() {
+            let (mut tickets, mut weighs) = (vec![ticket], weight(&settled));
+            while weighs < ENTRY_WEIGHT
+                && let Ok((more, ticket)) = acks.try_recv()
+            {
+                weighs += weight(&more);
                 settled.extend(more);
                 tickets.push(ticket);
             }
+            let revision = self.known.consumer.revision;
+            settled.iter_mut().for_each(|settled| settled.revision = revision);
             let consume = pb::RelayConsume {
                 consumer: self.known.consumer.id,
                 settled,
@@ -333,9 +309,14 @@ impl Session {
                     .ask_consumer(access, What::Consume(consume.clone()))
                     .await
                 {
+                    // After a reset they count for nothing. The client finds out, or says them again.
+                    Ok(Answered::Consumed(said)) if said.revision > revision => return CHANGED,
                     Ok(Answered::Consumed(_)) => {
                         drop(unused);
-                        drop(self.returned[shard].sending.lock().await);
+                        let sending = self.returned[shard].sending.lock().await;
+                        // The client gives back what it has when it hears of this: the rest of that claim must not come first.
+                        self.note_returned(shard, &consume.settled);
+                        drop(sending);
                         break self.tell(&tickets).await;
                     }
                     Ok(_) => return self.known.refusal(TakeError::NoConsumer).into(),
@@ -428,11 +409,8 @@ impl Session {
                 claimer.rest();
                 self.say_standing(claimer);
                 let has_any = claimer.wait(WAIT).await?;
-                if is_exclusive && shard == 0 && self.has_lost_it(claimer) {
-                    return Ok(TAKEN_AWAY);
-                }
-                if self.is_outdated(claimer) {
-                    return Ok(CHANGED);
+                if let Some(end) = self.why_over(claimer) {
+                    return Ok(end);
                 }
                 if !has_any {
                     continue;
@@ -442,20 +420,27 @@ impl Session {
                 true => self.generation_now().await,
                 false => 0,
             };
-            *credit = self.credit_for(claimer, shards).await?;
+            *credit = match self.credit_for(claimer, shards).await? {
+                Ok(credit) => credit,
+                Err(end) => return Ok(end),
+            };
             self.say_standing(claimer);
             let has_some = {
                 let _unused = self.returned[shard].unused.lock().await;
                 claimer.claim(credit.messages, generation, CLAIM_WAIT).await?
             };
-            if self.is_outdated(claimer) {
-                return Ok(CHANGED);
+            if let Some(end) = self.why_over(claimer) {
+                return Ok(end);
+            }
+            if claimer.said.revision < self.known.consumer.reset_revision {
+                // The shard has not begun again yet: an ack for these would count after it has.
+                claimer.give_back().await?;
+                self.grant_back(std::mem::take(credit).messages);
+                tokio::time::sleep(LOOK).await;
+                continue;
             }
             if is_exclusive && shard == 0 {
                 let is_ours = claimer.said.holder == self.id;
-                if self.has_lost_it(claimer) {
-                    return Ok(TAKEN_AWAY);
-                }
                 self.generation
                     .send_replace(if is_ours { claimer.said.generation } else { 0 });
                 if !is_ours {
@@ -480,9 +465,13 @@ impl Session {
         }
     }
 
-    /// Whether the consumer's settings are other ones than when the session began.
-    fn is_outdated(&self, claimer: &Claimer) -> bool {
-        claimer.said.revision > self.known.consumer.revision
+    /// Why the session cannot go on, by what a leader has said last.
+    fn why_over(&self, claimer: &Claimer) -> Option<End> {
+        let decides = self.spec.sharing() == ConsumerSharing::Exclusive && claimer.access.place.index == 0;
+        if decides && self.has_lost_it(claimer) {
+            return Some(TAKEN_AWAY);
+        }
+        (claimer.said.revision > self.known.consumer.revision).then_some(CHANGED)
     }
 
     /// Whether the session had an exclusive consumer, and was not the last to get it in the first shard.
@@ -501,18 +490,21 @@ impl Session {
     }
 
     /// Waits for credit. The leader is told meanwhile that the session is there: otherwise another one may get what it has.
-    async fn credit_for(&self, claimer: &mut Claimer, shards: u64) -> Result<v1::ReadCredit, TakeError> {
+    async fn credit_for(&self, claimer: &mut Claimer, shards: u64) -> Result<Result<v1::ReadCredit, End>, TakeError> {
         let mut credit = Box::pin(self.credit.take(shards));
         // Others may wait until this client has enough.
         let mut pause = if claimer.said.has_ranks { Duration::ZERO } else { ALIVE };
         loop {
             tokio::select! {
                 biased;
-                credit = &mut credit => return Ok(credit),
+                credit = &mut credit => return Ok(Ok(credit)),
                 () = tokio::time::sleep(pause) => {
                     claimer.rest();
                     self.say_standing(claimer);
                     claimer.wait(Duration::ZERO).await?;
+                    if let Some(end) = self.why_over(claimer) {
+                        return Ok(Err(end));
+                    }
                     pause = ALIVE;
                 }
             }
@@ -547,11 +539,12 @@ impl Session {
                 false => taken.delivery,
             };
             let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
-            let frame = response(Out::Batch(v1::ConsumeBatch {
+            let mut batch = v1::ConsumeBatch {
                 batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
                 attempt: taken.attempt,
-            }));
-            let Ok(room) = self.output.fit(room, frame.encoded_len()).await else {
+                age_us: u64::MAX,
+            };
+            let Ok(room) = self.output.fit(room, batch.encoded_len() + FRAME_BYTES).await else {
                 return Ok(false);
             };
             let sending = returned.sending.lock().await;
@@ -570,7 +563,13 @@ impl Session {
             if self.spec.ack() == AckPolicy::All {
                 returned.sent.lock().add(&ranges);
             }
-            if self.output.send(Ok(frame), Some(room)).await.is_err() {
+            batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            if self
+                .output
+                .send(Ok(response(Out::Batch(batch))), Some(room))
+                .await
+                .is_err()
+            {
                 return Ok(false);
             }
             drop(sending);
@@ -583,10 +582,11 @@ impl Session {
         Ok(true)
     }
 
-    /// Returns what the client holds, if it has said that it is done. If the connection has broken, the client may still work on
-    /// it, and acknowledge it in its next session. But an exclusive consumer goes to the next client at once.
+    /// Returns what the client holds, if it has said `stop`. A connection that it has given up ends in the same way, and then it may
+    /// still work on it, and acknowledge it in its next session. But an exclusive consumer goes to the next client at once.
     async fn release(&self, end: &End, claimers: Vec<Mutex<Claimer>>) {
-        let returns = matches!(end, End::Closed) || self.spec.sharing() == ConsumerSharing::Exclusive;
+        let is_done = matches!(end, End::Closed) && self.credit.is_over();
+        let returns = is_done || self.spec.sharing() == ConsumerSharing::Exclusive;
         let ended = claimers.into_iter().map(Mutex::into_inner);
         let ended = ended.map(async |mut claimer: Claimer| drop(claimer.end(returns).await));
         futures_util::future::join_all(ended).await;

@@ -60,6 +60,10 @@ pub(super) async fn open(
         }
         // Before the query: whatever an earlier session hands over until then is ahead of it.
         let claim = service.claims.take_over((stream.id, producer, epoch));
+        if !open.some_shards {
+            // It may be another program, which relies on the last sequence even if it goes on at another node.
+            drop(claim.hold());
+        }
         if open.producer_id.is_none() {
             break (stream, claim, UsedSequences::default());
         }
@@ -111,6 +115,7 @@ pub(super) async fn open(
         leaders: leaders.iter().map(|l| (l.shard, (0, l.node_id))).collect(),
         new_leader: None,
         is_behind: false,
+        received: super::Instant::now(),
         is_removed: false,
     };
     Ok(Some((session, opened)))

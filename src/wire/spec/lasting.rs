@@ -43,7 +43,8 @@ pub(super) fn check_together(spec: &StreamSpec) -> Result<(), SpecError> {
         return Err(SpecError::new("counters", why));
     }
     if spec.sealed && !spec.sources.is_empty() {
-        let why = "the stream gathers messages from others: take its sources away in the same change";
+        let why =
+            "a sealed stream has no sources: they are taken away before it is sealed, and none can be added later";
         return Err(SpecError::new("sealed", why));
     }
     Ok(())
@@ -97,18 +98,23 @@ pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
     if let Some((_, field, instead)) = once_set.into_iter().find(|(is_taken_back, _, _)| *is_taken_back) {
         return Some(SpecError::new(field, format!("it is set for good: {instead}")));
     }
-    let of_messages = |spec: &StreamSpec| {
+    let of_messages = [
+        ("limits", old.limits != new.limits),
         (
-            spec.limits,
-            spec.duplicate_window_us,
-            spec.duplicate_ids_max,
-            spec.discard_new_per_subject,
-        )
-    };
-    (old.sealed && of_messages(old) != of_messages(new)).then(|| {
-        let why = "the stream is sealed, and they have no effect any more; description, subjects, metadata, replicas and placement can be changed";
-        SpecError::new("limits", why)
-    })
+            "duplicate_window_us",
+            old.duplicate_window_us != new.duplicate_window_us,
+        ),
+        ("duplicate_ids_max", old.duplicate_ids_max != new.duplicate_ids_max),
+        (
+            "discard_new_per_subject",
+            old.discard_new_per_subject != new.discard_new_per_subject,
+        ),
+    ];
+    let (field, _) = of_messages
+        .into_iter()
+        .find(|(_, is_changed)| old.sealed && *is_changed)?;
+    let why = "the stream is sealed, so this has no effect any more; description, subjects, metadata, replicas and placement can be changed";
+    Some(SpecError::new(field, why))
 }
 
 /// Whether a shard that has not heard of the new settings may still take or remove what they forbid, or refuse what they

@@ -201,6 +201,18 @@ async fn a_damaged_node_without_space_is_not_given_up() {
     busy.verified().await;
 }
 
+/// Starting again does not help, and the node cannot say who it was.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_list_of_peers_ends_the_node_as_damage_does() {
+    let mut cluster = crate::harness::Cluster::start(3, crate::harness::Options::plain()).await;
+    cluster.wait().settled().await;
+    cluster.kill(1).await;
+    let node = &mut cluster[1];
+    std::fs::write(node.data().join("cluster"), "mainstem-cluster 1\n").unwrap();
+    node.launch();
+    assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
+}
+
 /// What no start looks at, readers find: they get it from another node, and the node is rebuilt while it runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_readers_find_damage_is_rebuilt() {

@@ -86,6 +86,7 @@ impl Cluster {
 
     pub fn propose(&mut self, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: 1,
             request_id: String::new(),
             op: Some(op),

@@ -66,6 +66,7 @@ impl Catalog {
     pub fn request(&mut self, request_id: &str, op: Op) -> MetaOutcome {
         self.time_us += 1;
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: self.time_us,
             request_id: request_id.into(),
             op: Some(op),

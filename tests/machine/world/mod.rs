@@ -85,6 +85,7 @@ impl World {
 
     pub fn apply(&mut self, op: Op) -> MetaOutcome {
         let command = pb::MetaCommand {
+            window_us: 0,
             time_us: self.now,
             request_id: String::new(),
             op: Some(op),

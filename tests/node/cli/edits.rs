@@ -151,4 +151,14 @@ async fn a_stream_is_created_again_with_other_shards() {
     let info = cli.json(&["stream", "info", "CP", "--format", "json"]);
     assert_eq!(info["shards"].as_array().unwrap().len(), 3);
     assert_eq!(info["subjects"], serde_json::json!(["CP.>", "other.*"]));
+
+    // These steps would make a plain stream of a work queue.
+    cli.text(&["stream", "create", "jobs", "--retention", "work-queue"]);
+    let said = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
+    assert!(said.contains("--source jobs") && !said.contains("stream rm"), "{said}");
+    cli.text(&["stream", "create", "last", "--max-per-subject", "2"]);
+    let said = cli.fails(2, &["stream", "edit", "last", "--shards", "3"]);
+    assert!(said.contains("--max-per-subject 2"), "{said}");
+    let said = cli.fails(2, &["stream", "edit", "last", "--retention", "interest"]);
+    assert!(said.contains("--retention is fixed"), "{said}");
 }

@@ -399,3 +399,34 @@ fn damage_says_nothing_about_an_earlier_attempt() {
         RetryClass::MayHaveHappened
     );
 }
+
+#[test]
+fn a_publisher_that_stops_at_a_failure_sends_increments_one_batch_at_a_time() {
+    for (has_counters, behind) in [(false, Some(2)), (true, None)] {
+        let mut flight = Flight::new(true);
+        flight.has_counters = has_counters;
+        flight.opened(1, self::flight().window);
+        for payload in [b"first", b"later"] {
+            let mut several = batch(payload);
+            several.messages = 2;
+            flight.admit(several, Instant::now());
+        }
+        next(&mut flight, Moment::now()).unwrap();
+        let sent = next(&mut flight, Moment::now()).unwrap();
+        assert_eq!(sent.map(|(number, _)| number), behind);
+    }
+}
+
+#[test]
+fn a_forgotten_answer_is_not_asked_for_again() {
+    let mut flight = flight();
+    flight.admit(batch(b"unknown"), Instant::now());
+    next(&mut flight, Moment::now()).unwrap();
+    let forgotten = refusal(1, "ANSWER_FORGOTTEN", v1::RetryClass::MayHaveHappened);
+    let (landed, _) = flight.refused(&forgotten, Instant::now()).unwrap();
+    assert_eq!(
+        landed[0].outcome.as_ref().unwrap_err().retry,
+        RetryClass::MayHaveHappened
+    );
+    assert!(flight.is_empty());
+}

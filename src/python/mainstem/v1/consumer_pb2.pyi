@@ -438,12 +438,14 @@ class ConsumeOpened(_message.Message):
     def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ConsumeBatch(_message.Message):
-    __slots__ = ("batch", "attempt")
+    __slots__ = ("batch", "attempt", "age_us")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    AGE_US_FIELD_NUMBER: _ClassVar[int]
     batch: _read_pb2.ReadBatch
     attempt: int
-    def __init__(self, batch: _Optional[_Union[_read_pb2.ReadBatch, _Mapping]] = ..., attempt: _Optional[int] = ...) -> None: ...
+    age_us: int
+    def __init__(self, batch: _Optional[_Union[_read_pb2.ReadBatch, _Mapping]] = ..., attempt: _Optional[int] = ..., age_us: _Optional[int] = ...) -> None: ...
 
 class ConsumeAcked(_message.Message):
     __slots__ = ("through",)

@@ -14,13 +14,13 @@ const LONE_ENTRIES: u8 = 4;
 
 /// What is known of a shard's last entries.
 #[derive(Debug, Default)]
-pub(super) struct Company {
+pub(super) struct Linger {
     /// Counts down from the last entry that had several batches.
     crowded: u8,
     until: Option<Instant>,
 }
 
-impl Company {
+impl Linger {
     /// Notes an entry that was sent.
     pub fn sent(&mut self, batches: usize, bytes: usize, now: Instant) {
         self.crowded = match batches {
@@ -42,11 +42,11 @@ mod tests {
 
     #[test]
     fn only_small_entries_of_many_callers_wait() {
-        let (mut company, now) = (Company::default(), Instant::now());
+        let (mut linger, now) = (Linger::default(), Instant::now());
         let mut waits_after = |batches, bytes| {
-            company.sent(batches, bytes, now);
-            assert_eq!(company.waits_until(now + WAIT_MAX), None);
-            company.waits_until(now).is_some()
+            linger.sent(batches, bytes, now);
+            assert_eq!(linger.waits_until(now + WAIT_MAX), None);
+            linger.waits_until(now).is_some()
         };
         assert!(!waits_after(1, 100));
         assert!(waits_after(2, 200) && waits_after(1, 100));

@@ -1,0 +1,30 @@
+//! How a consumer's session begins.
+
+use super::{End, In, Known};
+use crate::base::reason;
+use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
+use crate::wire::v1;
+
+/// Of a client's name for itself.
+const CLIENT_BYTES: usize = 128;
+
+pub(super) async fn open(
+    service: &Service,
+    input: &mut Input<v1::ConsumeSessionRequest>,
+) -> Result<(Known, v1::ConsumeOpen), End> {
+    let no_open = |why: &str| End::Refused(Refusal::new(reason::NO_OPEN, why));
+    let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
+    let first = first.map_err(|_| no_open("the session's first frame, `open`, did not come"))??;
+    let Some(In::Open(open)) = first.ok_or(End::Gone)?.frame else {
+        return Err(no_open("a session's first frame must be `open`"));
+    };
+    if open.client.len() > CLIENT_BYTES {
+        let what = format!(
+            "`client` has {} bytes; at most {CLIENT_BYTES} are allowed",
+            open.client.len()
+        );
+        return Err(End::Refused(Refusal::new(reason::BAD_REQUEST, what)));
+    }
+    let known = service.consumer(&open.namespace, &open.stream, &open.consumer).await?;
+    Ok((known, open))
+}
