@@ -123,21 +123,24 @@ class Buffer(Generic[D]):
                 return []
             lost_at = now - self.ack_wait * (_LOST - _STALE)
             if self.in_order:
-                found = list(self._waiting)
-                if found[0].stale_at > lost_at:
-                    if self._keeping:
-                        return []
-                    self._keeping = now, found
-                    return found
-                self._keeping = None
-                self._waiting.clear()
-                self.freed += len(found)
-                return []
+                if self._keeping:
+                    return []
+                self._keeping = now, list(self._waiting)
+                return self._keeping[1]
             found = []
             while self._waiting and now >= self._waiting[0].stale_at:
                 found.append(self._waiting.popleft())
             self.freed += len(found)
         return [message for message in found if message.stale_at > lost_at]
+
+    def lost(self) -> list[D]:
+        """Where the order matters: takes everything out if the first message may be with another client by now."""
+        with self._lock:
+            lost_at = time.monotonic() - self.ack_wait * (_LOST - _STALE)
+            if not self.in_order or not self._waiting or self._waiting[0].stale_at > lost_at:
+                return []
+            self._keeping = None
+        return self.clear()
 
     def kept(self) -> None:
         """The server has confirmed that it keeps what `stale` returned, which holds if that is still in time."""

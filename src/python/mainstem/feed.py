@@ -423,6 +423,13 @@ class Feed(Generic[D]):
             if self.is_stopped and not stopped:
                 stopped = True
                 await session.send(wire.ConsumeSessionRequest(acks=wire.ConsumeAcks(stop=True)))
+            if gone := self.buffer.lost():
+                # What is on its way must not come before these.
+                for message in gone:
+                    _add(self._acks, message, wire.ACK_KIND_UNUSED)
+                self._said += 1
+                session.failed(lost("the server has not kept the waiting messages in time"))
+                return
             self._review()
             if self._notes:
                 notes, self._notes = self._notes, []

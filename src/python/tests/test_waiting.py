@@ -77,13 +77,13 @@ def test_nothing_waits_with_a_prefetch_of_one(client: Client, stream: str) -> No
 
 def test_the_order_stays(client: Client, stream: str) -> None:
     client.create_stream(stream)
-    client.create_consumer(stream, "c", exclusive=True, ack_wait=0.6, max_deliver=1)
+    client.create_consumer(stream, "c", exclusive=True, ack_wait=3, max_deliver=1)
     fill(client, stream, 25)
-    with client.consumer(stream, "c", prefetch=10) as consumer:
+    with client.consumer(stream, "c", prefetch=20) as consumer:
         for n in range(25):
             message = next(consumer)
             assert (int(message.payload), message.attempt) == (n, 1)
-            time.sleep(0.1)
+            time.sleep(0.25)
             message.ack()
 
 
@@ -252,3 +252,24 @@ def test_a_fetched_batch_is_acknowledged_at_once(client: Client, stream: str) ->
     consumer.close()
     with pytest.raises(mainstem.Closed, match="consumer"):
         consumer.fetch()
+
+
+def test_the_order_stays_when_the_server_is_late_to_keep_messages(server: Server, client: Client, stream: str) -> None:
+    client.create_stream(stream)
+    client.publish_many(stream, [Message(stream, str(n)) for n in range(8)])
+    client.create_consumer(stream, "c", ack_wait=3, exclusive=True)
+    assert server.process
+    with client.consumer(stream, "c", prefetch=4) as consumer:
+        next(consumer).ack(confirm=True)
+        time.sleep(1.5)
+        # The client asks for more time after 2 s, and gives up after 2.7.
+        server.process.send_signal(signal.SIGSTOP)
+        time.sleep(1.35)
+        server.process.send_signal(signal.SIGCONT)
+        seen: list[int] = []
+        for _ in range(7):
+            message = consumer.next(timeout=10)
+            assert message, seen
+            seen.append(message.sequence)
+            message.ack(confirm=True)
+    assert seen == list(range(2, 9))
