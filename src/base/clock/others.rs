@@ -28,7 +28,7 @@ pub enum Standing {
     Agrees,
     /// The others agree with each other, and are ahead by this much (negative: behind).
     Off { ahead_us: i64 },
-    /// No clock has a majority. The median (of an even number, the later one; of few, the latest) is ahead by this much, and the earliest one by
+    /// No clock has a majority. The median (of an even number, the later one) is ahead by this much, and the earliest one by
     /// `earliest_us`.
     Split { ahead_us: i64, earliest_us: i64 },
 }
@@ -96,17 +96,11 @@ impl Judgement {
             .max_by_key(|at| (close_to(*at), *at == 0))
             .unwrap_or(0);
         let middle = |clocks: &[i64]| clocks.get(clocks.len() / 2).copied().unwrap_or(0);
-        if close_to(most) * 2 <= electors.len() {
+        // Two of five that have just started with the same wrong time must not decide what a third one forgets.
+        let is_outvoted_by_few = !any_confirmed && !agree(most, 0) && close_to(most) * 2 <= members;
+        if close_to(most) * 2 <= electors.len() || is_outvoted_by_few {
             let ahead_us = middle(&electors);
             let earliest_us = electors.first().copied().unwrap_or(0);
-            return (Standing::Split { ahead_us, earliest_us }, false);
-        }
-        // Two of five that have just started with the same wrong time must not decide for a third.
-        if let [earliest_us, .., ahead_us] = electors[..]
-            && !any_confirmed
-            && close_to(most) * 2 <= members
-            && close_to(most) < electors.len()
-        {
             return (Standing::Split { ahead_us, earliest_us }, false);
         }
         let with_most: Vec<i64> = electors.iter().copied().filter(|at| agree(*at, most)).collect();
@@ -226,10 +220,10 @@ mod tests {
             let (right, wrong) = (voice(by, false), voice(by, false));
             // The wrong clock compared with the right ones …
             assert_eq!(judged(Judgement::UNHEARD, 3, &[right, right]), (off, false));
-            // Two of five are away: the other two may be the wrong ones, so the latest clock stamps, and the earliest forgets.
+            // Two of five are away: the other two may be the wrong ones, so the earliest clock decides what is forgotten.
             let few = Judgement::UNHEARD.after(5, &[right, right]);
             assert!(!few.agrees());
-            assert_eq!((few.ahead_us(), few.spread_us()), (by.max(0), by.unsigned_abs()));
+            assert_eq!((few.ahead_us(), few.spread_us()), (by, by.max(0).unsigned_abs()));
             // … or with a single confirmed one.
             assert_eq!(judged(Judgement::UNHEARD, 2, &[voice(by, true)]), (off, false));
             assert_eq!(judged(Judgement::UNHEARD, 3, &[voice(by, true)]), (off, false));
