@@ -121,7 +121,7 @@ class Buffer(Generic[D]):
         with self._lock:
             if not self._waiting or now < self._waiting[0].stale_at:
                 return []
-            lost_at = now - self.ack_wait * (_LOST - _STALE)
+            lost_at = self._lost_at(now)
             if self.in_order:
                 if self._keeping:
                     return []
@@ -133,10 +133,14 @@ class Buffer(Generic[D]):
             self.freed += len(found)
         return [message for message in found if message.stale_at > lost_at]
 
+    def _lost_at(self, now: float) -> float:
+        """A message that became stale by then may be with another client now."""
+        return now - self.ack_wait * (_LOST - _STALE)
+
     def lost(self) -> list[D]:
         """Where the order matters: takes everything out if the first message may be with another client by now."""
         with self._lock:
-            lost_at = time.monotonic() - self.ack_wait * (_LOST - _STALE)
+            lost_at = self._lost_at(time.monotonic())
             if not self.in_order or not self._waiting or self._waiting[0].stale_at > lost_at:
                 return []
             self._keeping = None
@@ -147,7 +151,7 @@ class Buffer(Generic[D]):
         with self._lock:
             since, found = self._keeping or (0.0, [])
             self._keeping = None
-            lost_at = time.monotonic() - self.ack_wait * (_LOST - _STALE)
+            lost_at = self._lost_at(time.monotonic())
             for message in found:
                 if message.stale_at > lost_at:
                     message.stale_at = since + self.ack_wait * _STALE
