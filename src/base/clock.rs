@@ -345,11 +345,15 @@ impl Clock {
     /// The same for what is remembered for so long: if the clock was corrected forwards meanwhile, what was stamped before is younger than
     /// it seems. By a clock that nobody has confirmed nothing is forgotten: 1 is the earliest time, as 0 stands for none.
     pub fn window_of_us(&self, remembered_us: u64) -> u64 {
-        let (now, window) = (self.now_us(), self.window_us());
-        if self.judgement().standing == Standing::Unheard || self.has_slept() {
+        let (now, judgement) = (self.now_us(), self.judgement());
+        if judgement.standing == Standing::Unheard || judgement.is_split_among_few || self.has_slept() {
             return 1;
         }
-        window.min(self.inner.checked.lock().past.expiry_us(now, remembered_us))
+        let checked = self.inner.checked.lock();
+        // Its time goes on from its last timestamp, which it may have taken from a fast clock.
+        let wall = checked.doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
+        let window = now.saturating_sub(judgement.spread_us());
+        window.min(wall).min(checked.past.expiry_us(now, remembered_us))
     }
 
     /// Microseconds on the monotonic clock, for deadlines and durations.
@@ -509,7 +513,12 @@ impl Clock {
         // Answers have different latencies: that is no reason for timestamps to jump.
         let is_as_before = std::mem::discriminant(&before.standing) == std::mem::discriminant(&judgement.standing);
         if is_as_before && judgement.ahead_us().abs_diff(before.ahead_us()) <= BACK_MAX_US {
-            judgement.standing = before.standing;
+            judgement.standing = match (before.standing, judgement.standing) {
+                (Standing::Split { ahead_us, .. }, Standing::Split { earliest_us, .. }) => {
+                    Standing::Split { ahead_us, earliest_us }
+                }
+                (standing, _) => standing,
+            };
         }
         checked.take(judgement, self.inner.source.monotonic_us());
         self.check_locked(&mut checked);

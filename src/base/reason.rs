@@ -67,7 +67,7 @@ reasons! {
     CONSUMERS_OVERLAP: AlreadyExists, CannotWork, "another consumer of the work queue gets some of these messages; the text names it";
     CONSUMER_DIFFERS: AlreadyExists, CannotWork, "a consumer of that name has other settings; the text tells the difference";
     CONSUMER_NOT_FOUND: NotFound, CannotWork, "the stream has no such consumer";
-    COUNTER_FULL: FailedPrecondition, CannotWork, "the total of a counter would leave the range of 64 bits";
+    COUNTER_FULL: FailedPrecondition, CannotWork | DidNotHappen, "the total of a counter would leave the range of 64 bits";
     DAMAGED: DataLoss, CannotWork, "stored data failed its checks and is not served: see the node's log; restore from a backup";
     DELETED: NotFound, CannotWork, "the message was purged";
     DISK_LOW: ResourceExhausted, DidNotHappen, "free space on the node, or tighten limits; reads go on";

@@ -314,6 +314,10 @@ impl ShardReader {
         }
         self.check_history(at.tail).await?;
         if self.next < at.floor {
+            if let Source::There(remote) = &self.source {
+                // The cursor needs the epoch there, which comes with a fetch.
+                remote.fetch(at.floor, 1).await?;
+            }
             return Ok(self.truncated(at.floor));
         }
         at.tail = at.tail.min(self.until);

@@ -337,7 +337,8 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
     let from = Sequence::new(call.from);
     let bytes_max = usize::try_from(call.bytes_max).map_or(FILL_BYTES, |n| n.clamp(1, FILL_BYTES));
     let read = tokio::task::spawn_blocking(move || {
-        let gone = here.shared.positions().gone();
+        let before = here.shared.positions();
+        let (gone, had_schedules) = (before.gone(), before.has_schedules);
         let batches = read_here(&here.shared, groups.state(), from, bytes_max)?;
         here.stays(&groups).map_err(ReadError::Unreachable)?;
         if here.shared.positions().removed {
@@ -354,6 +355,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
             epochs_below: below.get(),
             gathered: gathered.to_vec(),
             gathered_at: gathered_at.get(),
+            has_schedules: had_schedules || here.shared.positions().has_schedules,
         });
         Ok(pb::RelayFetched { result: Some(result) }.encode_to_vec())
     });

@@ -63,7 +63,9 @@ fn refusal_to_pb(refusal: Refusal) -> pb::RelayRefused {
             (W::RollupTooLarge, u64::from(position) * 2 + u64::from(divisible))
         }
         Refusal::PartlyKnown { position } => (W::PartlyKnown, u64::from(position)),
-        Refusal::CounterFull { position } => (W::CounterFull, u64::from(position)),
+        Refusal::CounterFull { position, divisible } => {
+            (W::CounterFull, u64::from(position) * 2 + u64::from(divisible))
+        }
         Refusal::OneOfSubjects { actual, .. } => (W::OneOfSubjects, actual.get()),
     };
     pb::RelayRefused {
@@ -112,7 +114,10 @@ fn refusal_from_pb(refused: pb::RelayRefused) -> Option<Refusal> {
             divisible: figure % 2 == 1,
         },
         W::PartlyKnown => Refusal::PartlyKnown { position: small()? },
-        W::CounterFull => Refusal::CounterFull { position: small()? },
+        W::CounterFull => Refusal::CounterFull {
+            position: u32::try_from(figure / 2).ok()?,
+            divisible: figure % 2 == 1,
+        },
         W::OneOfSubjects => Refusal::OneOfSubjects {
             index: refused.index,
             actual: Sequence::new(figure),
@@ -409,7 +414,10 @@ mod tests {
             },
             Refusal::PartlyKnown { position: 5 },
             Refusal::OneOfSubjects { index: 6, actual },
-            Refusal::CounterFull { position: 7 },
+            Refusal::CounterFull {
+                position: 7,
+                divisible: true,
+            },
         ];
         let stored = [
             ItemOutcome::Stored(StoredItem {

@@ -56,8 +56,8 @@ pub struct RemoteShard {
     applied: Mutex<(GroupId, u64)>,
     /// The freshness that the last replica to answer has reported, and when.
     fresh: Mutex<Option<(pb::RelayFreshness, Instant)>>,
-    /// Of what was last fetched.
-    epochs: Mutex<Epochs>,
+    /// The latest that were fetched, and below which sequence they hold.
+    epochs: Mutex<(Epochs, u64)>,
     /// How far its sources were gathered into the shard when something was last fetched, below which tail.
     gathered: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
     /// When a replica last answered that reports deletions immediately.
@@ -130,9 +130,9 @@ impl RemoteShard {
         as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
     }
 
-    /// The epochs of what was last fetched.
+    /// The epochs of what was fetched.
     pub(super) fn epochs(&self) -> Epochs {
-        self.epochs.lock().clone()
+        self.epochs.lock().0.clone()
     }
 
     pub(super) fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
@@ -264,7 +264,17 @@ impl RemoteShard {
             .ask(group, Ask::AnyReplica, PeerMethod::Fetch, payload, READ_TIMEOUT, parse)
             .await?;
         let epochs = Epochs::of(answer.epochs);
-        self.epochs.lock().clone_from(&epochs);
+        {
+            // The answer to another reader may have overtaken this one.
+            let mut known = self.epochs.lock();
+            if answer.epochs_below >= known.1 {
+                *known = (epochs.clone(), answer.epochs_below);
+            }
+        }
+        if answer.has_schedules {
+            self.positions
+                .send_if_modified(|known| !std::mem::replace(&mut known.has_schedules, true));
+        }
         // What has replaced deleted messages is below this tail: nobody is at the end before it.
         self.reaches(Sequence::new(answer.epochs_below.saturating_sub(1)));
         *self.gathered.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));

@@ -52,6 +52,10 @@ pub mod reason {
     pub const OUT_OF_ORDER: &str = "OUT_OF_ORDER";
     /// The server does not know the producer, or no longer does.
     pub const UNKNOWN_PRODUCER: &str = "UNKNOWN_PRODUCER";
+    /// The server no longer remembers what it answered to a batch that is sent again.
+    pub const ANSWER_FORGOTTEN: &str = "ANSWER_FORGOTTEN";
+    /// A later session of the same producer was opened.
+    pub const SESSION_REPLACED: &str = "SESSION_REPLACED";
     /// Messages were trimmed before they were read. The text names them; reading can go on.
     pub const TRUNCATED: &str = "TRUNCATED";
     /// The stream's shard map has changed since the batch was made.

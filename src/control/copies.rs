@@ -132,7 +132,7 @@ impl Control {
             sources: sources_here(theirs, clusters),
             ..theirs.clone()
         };
-        if spec == stream.spec {
+        if spec == stream.spec && stream.rescued_revision == 0 {
             return Ok(());
         }
         let update = pb::UpdateStream {

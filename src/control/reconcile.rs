@@ -289,6 +289,7 @@ async fn update_shards(
                     shard_id: place.shard.get(),
                     config: Some(config_of(stream, place)),
                     revision: stream.revision.get(),
+                    rescued_revision: stream.rescued_revision,
                 }),
             )
             .await?;
@@ -394,7 +395,7 @@ async fn clear_out(control: &Control) {
             continue;
         }
         // It may have run again since the change was decided, and have what the others lack.
-        if let Some(owner) = owner.filter(|owner| is_yet_to_go || control.is_forgotten_replica(*owner))
+        if let Some(owner) = owner.filter(|owner| is_yet_to_go || control.is_forgotten_replica(group, *owner))
             && !control.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "a replica that is to go stays until a majority has everything without it");
@@ -507,7 +508,15 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
     match owner {
         // It cannot go on, and its successor is placed on this node.
         Some(owner) if is_succeeded(control, &record, owner) => true,
-        Some(owner) => owner.get() < cluster.next_replica_id && !is_member(control, group, owner),
+        Some(owner) if owner.get() >= cluster.next_replica_id || is_member(control, group, owner) => false,
+        // After a rescue, it may be of a forgotten group that had the same id.
+        Some(owner) => {
+            record
+                .removed
+                .iter()
+                .any(|gone| gone.replica_id == owner.get() && is_here(control, gone))
+                || !control.holds_forgotten(group)
+        }
         // Set aside by a version that did not record the owner, and that set aside only removed replicas.
         None => control.groups.is_aside(group),
     }

@@ -247,9 +247,12 @@ impl Control {
                 || (may_have_changed(record) && !majority(voters_after(record).collect()))
         };
         let records = self.view.group_records();
+        let is_used = |record: &pb::GroupRecord| {
+            record.shards > 0 || !self.view.moves_of(GroupId::new(record.group_id)).is_empty()
+        };
         let held = records
             .iter()
-            .filter(|record| record.shards > 0 && record.replicas.iter().any(|replica| replica.node_id == node.get()));
+            .filter(|record| is_used(record) && record.replicas.iter().any(|replica| replica.node_id == node.get()));
         held.filter(|record| is_weak(record))
             .map(|record| record.group_id)
             .collect()

@@ -8,10 +8,14 @@ use crate::raft::Group;
 use crate::storage::StorageError;
 
 impl Control {
-    /// Whether a replica was added by a change that the catalog has forgotten.
-    pub(super) fn is_forgotten_replica(&self, replica: ReplicaId) -> bool {
-        let cluster = self.view.cluster();
-        cluster.is_some_and(|cluster| cluster.is_skipped(replica.get(), |ids| ids.replica_id))
+    /// Whether a replica may have been added by a change that the catalog has forgotten. The entries that a rescue commits may have given
+    /// its id to another one.
+    pub(super) fn is_forgotten_replica(&self, group: GroupId, replica: ReplicaId) -> bool {
+        let is_known = self.view.group_record(group).is_some();
+        self.view.cluster().is_some_and(|cluster| {
+            cluster.is_skipped(replica.get(), |ids| ids.replica_id)
+                || (is_known && cluster.is_from_before_rescue(replica.get()))
+        })
     }
 
     /// Whether a planned move may have been carried out already, so that it can only go on. No shard is adopted before all replicas have

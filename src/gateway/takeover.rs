@@ -212,7 +212,8 @@ impl Gateway {
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
-                    spec: Some(stream.spec.clone()),
+                    // After a rescue, the mirror may have later settings.
+                    spec: (stream.rescued_revision == 0).then(|| stream.spec.clone()),
                     ..takeover::copy_state(&theirs.stream_id, stream.copy.as_ref())
                 },
                 None => pb::CopyState {
@@ -381,6 +382,13 @@ impl Gateway {
             takeover::asked(&own, caller, request.mark, request.epoch)
         };
         if let HandOver::Seal(_) = asked(&stream) {
+            if stream.rescued_revision != 0 {
+                return refused(format!(
+                    "the rescue of cluster {} may have forgotten settings of the stream: check its limits there, and confirm them \
+                     with `mainstem stream edit`",
+                    self.cluster_name
+                ));
+            }
             // From then on this cluster follows the caller.
             if let Err(why) = self.may_follow(caller, &request.stream_id).await {
                 return refused(format!("cluster {} could not follow it then: {why}", self.cluster_name));

@@ -157,7 +157,10 @@ impl GroupMachine {
             Op::CreateShard(create) => self.create(view, sink, create)?,
             Op::UpdateShard(update) => match self.owned(update.shard_id) {
                 Ok(shard) => {
-                    let config = update.config.clone().ok_or(UnknownFeature::Command)?;
+                    let mut config = update.config.clone().ok_or(UnknownFeature::Command)?;
+                    if (1..=shard.revision().get()).contains(&update.rescued_revision) {
+                        config = in_role_of(config, shard.config());
+                    }
                     let revision = Revision::new(update.revision);
                     GroupOutcome::Updated(shard.apply_update(view, sink, level, revision, config)?)
                 }
@@ -331,5 +334,18 @@ impl GroupMachine {
                 .insert(id, ShardMachine::create(sink, id, self.group, config));
         }
         Ok(GroupOutcome::Created { existed })
+    }
+}
+
+/// A shard's own settings, with what the catalog says of its stream's identity and role.
+fn in_role_of(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::ShardConfig {
+    pb::ShardConfig {
+        stream_id: catalog.stream_id,
+        epoch: catalog.epoch,
+        closed: catalog.closed,
+        publish_revision: catalog.publish_revision,
+        follows: catalog.follows,
+        epoch_mark: catalog.epoch_mark,
+        ..own.clone()
     }
 }

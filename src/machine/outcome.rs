@@ -145,7 +145,11 @@ pub enum Refusal {
     PartlyKnown { position: u32 },
     /// A total has 64 bits.
     #[error("message {position}: the total of its counter would be out of the range of 64 bits")]
-    CounterFull { position: u32 },
+    CounterFull {
+        position: u32,
+        /// As for `SubjectFull`.
+        divisible: bool,
+    },
     /// Apply removes what a message replaces in the same step, so that is bounded.
     #[error(
         "message {position}: it would replace more than {TRIM_BATCHES_MAX} messages, which is the most at a time; publish it without the \
@@ -173,7 +177,9 @@ impl Refusal {
     pub fn retry(self) -> RetryClass {
         match matches!(
             self,
-            Refusal::SubjectFull { divisible: true, .. } | Refusal::RollupTooLarge { divisible: true, .. }
+            Refusal::SubjectFull { divisible: true, .. }
+                | Refusal::RollupTooLarge { divisible: true, .. }
+                | Refusal::CounterFull { divisible: true, .. }
         ) {
             true => RetryClass::DidNotHappen,
             false => self.reason().retry,
@@ -185,7 +191,7 @@ impl Refusal {
         let (Refusal::SubjectFull { position, .. }
         | Refusal::RollupTooLarge { position, .. }
         | Refusal::PartlyKnown { position }
-        | Refusal::CounterFull { position }) = self
+        | Refusal::CounterFull { position, .. }) = self
         else {
             return None;
         };
@@ -198,7 +204,7 @@ impl Refusal {
         if let Refusal::SubjectFull { position, .. }
         | Refusal::RollupTooLarge { position, .. }
         | Refusal::PartlyKnown { position }
-        | Refusal::CounterFull { position } = &mut self
+        | Refusal::CounterFull { position, .. } = &mut self
         {
             *position = message;
         }
@@ -262,7 +268,10 @@ impl Refusal {
                 divisible: false,
             } => Some((21, u64::from(position))),
             Refusal::PartlyKnown { position } => Some((22, u64::from(position))),
-            Refusal::CounterFull { position } => Some((23, u64::from(position))),
+            Refusal::CounterFull {
+                position,
+                divisible: false,
+            } => Some((23, u64::from(position))),
             Refusal::RollupTooLarge {
                 position,
                 divisible: false,
@@ -270,6 +279,7 @@ impl Refusal {
             Refusal::OneOfSubjects { index, actual } => Some((ONE_OF_SUBJECTS + u64::from(index), actual.get())),
             Refusal::SubjectFull { divisible: true, .. }
             | Refusal::RollupTooLarge { divisible: true, .. }
+            | Refusal::CounterFull { divisible: true, .. }
             | Refusal::ProducerSequenceZero
             | Refusal::Fenced { .. }
             | Refusal::OutOfOrder { .. }
@@ -307,6 +317,7 @@ impl Refusal {
             }),
             23 => Some(Refusal::CounterFull {
                 position: u32::try_from(figure).ok()?,
+                divisible: false,
             }),
             40 => Some(Refusal::RollupTooLarge {
                 position: u32::try_from(figure).ok()?,

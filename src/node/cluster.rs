@@ -19,7 +19,7 @@ use crate::control::membership::{JoinFacts, JoinServer, Joined, Joining, NoPeer,
 use crate::control::{HintsKeeper, NodeFacts};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
-use crate::storage::{ClusterHints, PeerHint, Rebuild, Store};
+use crate::storage::{ClusterHints, FIRST_NODE, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
 
 /// Maximum number of simultaneous peer connections: two for each, and new ones that arrive before the old ones are
@@ -122,19 +122,18 @@ impl ClusterNode {
             },
         };
         let alone = config.cluster.bootstrap && config.cluster.join.is_none();
-        let hints = match (&identity.cluster_id, &rebuild) {
-            (Some(_), _) => {
-                let hints = ClusterHints::load(&dir).map_err(|e| e.to_string())?;
-                // A node that had no peers so far has founded its cluster. Any other has lost the file.
-                let owner = store.log().meta(GroupId::META).ok().and_then(|meta| meta.owner);
-                hints.unwrap_or_else(|| match owner.filter(|owner| *owner != founder().meta_replica) {
-                    None => founder(),
-                    Some(meta_replica) => ClusterHints {
-                        founder: false,
-                        meta_replica,
-                        peers: Vec::new(),
-                    },
-                })
+        let hints = match (known_hints(store)?, &rebuild) {
+            (Some(hints), _) => hints,
+            // It was admitted, and has lost the answer before it took part in anything. The cluster gives it again.
+            (None, _) if identity.cluster_id.is_some() => {
+                let addresses = ways_in(config, rebuild.as_ref());
+                if addresses.is_empty() {
+                    return Err(
+                        "the file `cluster` is missing: name a node of the cluster with --join HOST:PORT".into(),
+                    );
+                }
+                let joined = joining(addresses, identity.cluster_id.clone()).run(stop).await;
+                enter(store, joined.map_err(|e| e.to_string())?).await?
             }
             (None, None) if alone => found(store).await?,
             (None, _) => {
@@ -349,6 +348,27 @@ pub async fn give_up(
     Ok(())
 }
 
+/// What a store says of its cluster; `None`: the node has to join one, or to found one.
+fn known_hints(store: &Store) -> Result<Option<ClusterHints>, String> {
+    let identity = store.identity();
+    if identity.cluster_id.is_none() {
+        return Ok(None);
+    }
+    if let Some(hints) = ClusterHints::load(&store.options().dir).map_err(|e| e.to_string())? {
+        return Ok(Some(hints));
+    }
+    // A node that had no peers so far has founded its cluster. Any other has lost the file.
+    let owner = store.log().meta(GroupId::META).ok().and_then(|meta| meta.owner);
+    Ok(match owner.filter(|owner| *owner != founder().meta_replica) {
+        None => (identity.node_id == FIRST_NODE).then(founder),
+        Some(meta_replica) => Some(ClusterHints {
+            founder: false,
+            meta_replica,
+            peers: Vec::new(),
+        }),
+    })
+}
+
 /// What the founder of a cluster knows about it.
 fn founder() -> ClusterHints {
     ClusterHints {
@@ -394,4 +414,22 @@ async fn record(store: &Arc<Store>, hints: ClusterHints, cluster_id: String, nod
     });
     let recorded = recorded.await.map_err(|e| e.to_string())?;
     recorded.map_err(|e| format!("the cluster could not be noted: {e}"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::storage::StoreOptions;
+
+    #[test]
+    fn without_the_file_of_its_cluster_only_the_first_node_is_a_founder() {
+        for (node, expected) in [(FIRST_NODE, Some(founder())), (NodeId::new(2), None)] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = Store::open(StoreOptions::new(dir.path()), None).unwrap();
+            assert_eq!(known_hints(&store), Ok(None));
+            store.join_cluster("c", node).unwrap();
+            assert_eq!(known_hints(&store), Ok(expected));
+        }
+    }
 }

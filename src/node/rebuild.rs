@@ -146,7 +146,7 @@ pub(super) async fn agree(context: &Context, why: &str) -> Result<(), StartError
     let (trial, place) = (rebuild.clone(), dir.clone());
     let tried = tokio::task::spawn_blocking(move || trial.try_out(&place)).await;
     let tried = tried.map_err(|e| StartError::Failed(e.to_string()))?;
-    tried.map_err(|e| kept(format!("nothing can be written to the data directory: {e}")))?;
+    tried.map_err(|e| kept(format!("the data directory cannot be rearranged: {e}")))?;
     tracing::error!(
         "the data of this node is damaged: {why}. The others of its cluster are asked to rebuild its replicas; until they \
          agree nothing is changed here"

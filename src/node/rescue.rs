@@ -2,6 +2,7 @@
 //! node.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -122,6 +123,7 @@ fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
     let dir = &args.data_dir;
     let hints = ClusterHints::load(dir).map_err(|e| e.to_string())?;
     let hints = hints.ok_or_else(|| format!("{} is not the data of a node with peers", dir.display()))?;
+    check_owner(dir)?;
     let store = open(dir)?;
     let left = Left::read(&store, GroupId::META).map_err(|e| e.to_string());
     let nodes = Nodes::read(&store, &hints);
@@ -142,6 +144,24 @@ fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
         false => nodes.list(gone.into_iter()),
     };
     Ok((left, hints, gone_names))
+}
+
+/// Opening a store writes files, which the node could not open if they were another user's.
+// There is no safe wrapper in `std`.
+#[allow(unsafe_code)]
+fn check_owner(dir: &Path) -> Result<(), String> {
+    // Written at every start.
+    let owner = std::fs::metadata(dir.join("IDENTITY")).map(|file| file.uid());
+    // SAFETY: it has no arguments and cannot fail.
+    let user = unsafe { libc::geteuid() };
+    match owner.ok().filter(|owner| *owner != user) {
+        None => Ok(()),
+        Some(owner) => Err(format!(
+            "the files in {} belong to user {owner}, and the node could not open those of user {user}: run this as the node's user, \
+             such as with `sudo -u '#{owner}' mainstem rescue …`",
+            dir.display()
+        )),
+    }
 }
 
 /// The hints with the replica of the catalog that this node has. The catalog may have assigned it another one, which was not

@@ -161,7 +161,7 @@ impl Running {
                         )),
                         Found::Running,
                     ),
-                    None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage()) => {
+                    None if ClusterHints::load(&context.config.node.data_dir).is_err_and(|e| e.is_damage) => {
                         (StartError::Damaged(e), Found::Nothing)
                     }
                     None => (StartError::Failed(e), Found::Nothing),

@@ -80,24 +80,17 @@ impl CatalogPublisher {
     }
 }
 
-/// The whole catalog, as changes.
-fn everything(meta: &MetaMachine) -> Vec<MetaChange> {
+/// The whole catalog as changes, including the lists of groups and streams, by which an observer drops what no longer exists.
+fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
     let cluster = meta.cluster().cloned().map(MetaChange::Cluster);
+    let streams = meta.streams().filter_map(|s| StreamId::parse(&s.stream_id));
     cluster
         .into_iter()
         .chain(meta.nodes().cloned().map(MetaChange::Node))
         .chain(meta.groups().cloned().map(MetaChange::Group))
         .chain(meta.streams().cloned().map(MetaChange::Stream))
+        .chain([groups_of(meta), MetaChange::Streams(streams.collect())])
         .collect()
-}
-
-/// The whole catalog, including the lists of groups and streams, by which an observer drops what no longer exists.
-fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
-    let mut all = everything(meta);
-    all.push(groups_of(meta));
-    let streams = meta.streams().filter_map(|s| StreamId::parse(&s.stream_id));
-    all.push(MetaChange::Streams(streams.collect()));
-    all
 }
 
 fn groups_of(meta: &MetaMachine) -> MetaChange {
@@ -109,16 +102,12 @@ pub(super) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     let stream = match outcome {
         MetaOutcome::Refused(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
-        // With a new cluster version, streams wait for shards that they did not wait for before.
+        // With a new cluster version, streams wait for shards that they did not wait for before. Groups may have been lost with a
+        // node, and streams with a rescue.
         MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
         | MetaOutcome::NodeChanged(_)
-        | MetaOutcome::ClusterChanged(_) => {
-            let mut all = everything(meta);
-            // Groups may have been lost with a node.
-            all.push(groups_of(meta));
-            return all;
-        }
+        | MetaOutcome::ClusterChanged(_) => return whole_catalog(meta),
         MetaOutcome::GroupChanged(group) => {
             let id = GroupId::new(group.group_id);
             out.push(group_change(meta, id));

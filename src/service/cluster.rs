@@ -174,8 +174,7 @@ impl Service {
     }
 
     pub async fn step_down(&self, request: v1::StepDownRequest) -> Result<v1::StepDownResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::step_down_request::Target::Shard(shard) => Target::Shard(shard),
             v1::step_down_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
@@ -185,8 +184,7 @@ impl Service {
     }
 
     pub async fn move_replica(&self, request: v1::MoveReplicaRequest) -> Result<v1::MoveReplicaResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let target = match request.target.ok_or_else(no_target)? {
             v1::move_replica_request::Target::Shard(shard) => Target::Shard(shard),
             v1::move_replica_request::Target::GroupId(group) => Target::Group(GroupId::new(group)),
@@ -207,8 +205,7 @@ impl Service {
     }
 
     pub async fn drain_node(&self, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         node_named(&request.node)?;
         let id = known_as(request.request_id)?;
         let operations = &self.operations;
@@ -219,8 +216,7 @@ impl Service {
     }
 
     pub async fn undrain_node(&self, request: v1::UndrainNodeRequest) -> Result<v1::UndrainNodeResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         node_named(&request.node)?;
         let id = known_as(request.request_id)?;
         let node = self.operations.undrain_node(&request.node, id).await;
@@ -230,8 +226,7 @@ impl Service {
     }
 
     pub async fn remove_node(&self, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         node_named(&request.node)?;
         let id = known_as(request.request_id)?;
         let node = self
@@ -247,8 +242,7 @@ impl Service {
         &self,
         request: v1::UpdateSettingsRequest,
     ) -> Result<v1::UpdateSettingsResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let update = pb::UpdateSettings {
             meta_voters_max: request.meta_voters_max,
             replace_after_us: request.replace_after_us,

@@ -37,7 +37,7 @@ fn role_of(copy: &pb::StreamCopy) -> v1::MirrorRole {
 
 impl Service {
     pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::CreateMirrorResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let request_id = known_as(request.request_id)?;
         let namespace = namespace_or_default(&request.namespace);
         let theirs = self.operations.describe_in(&request.cluster, namespace, &request.name);
@@ -165,7 +165,7 @@ impl Service {
         &self,
         request: v1::PromoteMirrorRequest,
     ) -> Result<v1::PromoteMirrorResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
         let is_for_consumers = stream.spec.retention() == v1::RetentionPolicy::Interest;
         if is_for_consumers && !self.has_consumers(&stream).await? {
@@ -268,7 +268,7 @@ impl Service {
     }
 
     pub async fn rejoin_mirror(&self, request: v1::RejoinMirrorRequest) -> Result<v1::RejoinMirrorResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let cannot = |why: String| failed(format!("stream {:?} cannot rejoin: {why}", request.name));
         self.control.catch_up().await.map_err(Refusal::from)?;
         let stream = self.stream(&request.namespace, &request.name).await?;
@@ -314,7 +314,7 @@ impl Service {
     }
 
     pub async fn detach_mirror(&self, request: v1::DetachMirrorRequest) -> Result<v1::DetachMirrorResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
         let mark = rand::random_range(1..=u64::MAX);
         let detach = |own: &pb::StreamCopy| takeover::detach(own, mark).map(Some);

@@ -213,6 +213,17 @@ impl Service {
         self.belongs()
     }
 
+    /// The same for a change. It may have waited here while the process was suspended: its client may have sent it to another node
+    /// since, and its request id or message ids may be forgotten.
+    fn accepting_changes(&self) -> Result<(), Refusal> {
+        self.accepting()?;
+        if self.broker.clock().has_just_resumed() {
+            let message = "the node has stood still for a while; nothing was done, try again";
+            return Err(Refusal::new(reason::STOPPING, message));
+        }
+        Ok(())
+    }
+
     /// Refuses everything once the node was removed from its cluster: its data is outdated.
     fn belongs(&self) -> Result<(), Refusal> {
         let removed = self.alarms.removed();

@@ -32,9 +32,9 @@ const ON_THE_WAY_US: u64 = 10_000_000;
 impl Service {
     /// Stores messages. The answer is sent when a quorum has them on disk.
     pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, Refusal> {
-        self.accepting()?;
         let (received, mut looks) = (Instant::now(), 0);
         loop {
+            self.accepting_changes()?;
             match self.publish_messages(&request, received).await {
                 Ok(response) => return Ok(response),
                 Err(refusal) => self.look_again(refusal, &mut looks).await?,
@@ -78,18 +78,6 @@ struct Ready {
 }
 
 impl Service {
-    /// Refuses what may have waited here while the process was suspended: its client may have sent it again to another node since, and
-    /// the message ids may be forgotten.
-    pub(super) fn check_age(&self) -> Result<(), Refusal> {
-        match self.broker.clock().has_just_resumed() {
-            true => {
-                let message = "the node has stood still for a while; nothing was done, try again";
-                Err(Refusal::new(reason::STOPPING, message))
-            }
-            false => Ok(()),
-        }
-    }
-
     async fn publish_messages(
         &self,
         request: &v1::PublishRequest,
@@ -111,7 +99,6 @@ impl Service {
                 ),
             ));
         }
-        self.check_age()?;
         let stream = if request.stream.is_empty() {
             crate::model::subject::validate_subject(&first.subject)
                 .map_err(|e| Refusal::new(reason::BAD_MESSAGE, e.to_string()))?;

@@ -7,7 +7,7 @@ use crate::wire::v1;
 
 impl Service {
     pub async fn set_remote(&self, request: v1::SetRemoteRequest) -> Result<v1::SetRemoteResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let remote = request
             .remote
             .ok_or_else(|| Refusal::new(reason::BAD_REQUEST, "name the cluster that is to be linked"))?;
@@ -17,7 +17,7 @@ impl Service {
     }
 
     pub async fn remove_remote(&self, request: v1::RemoveRemoteRequest) -> Result<v1::RemoveRemoteResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let id = known_as(request.request_id)?;
         self.operations.remove_remote(request.name, id).await?;
         Ok(v1::RemoveRemoteResponse {})

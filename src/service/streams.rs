@@ -185,7 +185,7 @@ fn replica_of(replica: &v1::ReplicaReport) -> v1::Replica {
 
 impl Service {
     pub async fn create_stream(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let spec = request
             .spec
             .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
@@ -250,8 +250,7 @@ impl Service {
     }
 
     pub async fn update_stream(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let spec = request
             .spec
             .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
@@ -290,8 +289,7 @@ impl Service {
     }
 
     pub async fn delete_stream(&self, request: v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let stream = self
             .control
             .remove_stream(
@@ -312,8 +310,7 @@ impl Service {
         &self,
         request: v1::UndeleteStreamRequest,
     ) -> Result<v1::UndeleteStreamResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         if let Some(id) = &request.stream_id
             && StreamId::parse(id).is_none()
         {
@@ -338,8 +335,7 @@ impl Service {
     }
 
     pub async fn purge_stream(&self, request: v1::PurgeStreamRequest) -> Result<v1::PurgeStreamResponse, Refusal> {
-        self.accepting()?;
-        self.check_age()?;
+        self.accepting_changes()?;
         let upto = match request.upto {
             None => PurgeUpto::Everything,
             Some(v1::purge_stream_request::Upto::BeforeSequence(n)) => PurgeUpto::Before(Sequence::new(n)),

@@ -8,7 +8,6 @@ use super::identity::{self, TextFault};
 use crate::model::{NodeId, ReplicaId};
 
 const NAME: &str = "cluster";
-const DAMAGED: &str = "it is damaged";
 
 /// The last known start of another node's store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,13 +47,8 @@ pub struct ClusterHints {
 pub struct HintsError {
     pub file: PathBuf,
     pub what: String,
-}
-
-impl HintsError {
     /// Starting again does not help.
-    pub fn is_damage(&self) -> bool {
-        self.what.starts_with(DAMAGED)
-    }
+    pub is_damage: bool,
 }
 
 impl ClusterHints {
@@ -63,12 +57,16 @@ impl ClusterHints {
         let error = |what: String| HintsError {
             file: dir.join(NAME),
             what,
+            is_damage: false,
         };
         let read = identity::read_text(dir, NAME).map_err(|e| error(e.to_string()))?;
         let Some(text) = read else { return Ok(None) };
         let parsed = text.and_then(|text| Self::parse(&text));
         parsed.map(Some).map_err(|fault| match fault {
-            TextFault::Bad(why) => error(format!("{DAMAGED}: {why}")),
+            TextFault::Bad(why) => HintsError {
+                is_damage: true,
+                ..error(format!("it is damaged: {why}"))
+            },
             TextFault::Newer(version) => {
                 error(format!("it is of a later version ({version}); install a newer version"))
             }
@@ -181,6 +179,6 @@ mod tests {
         let text = std::fs::read_to_string(&file).expect("there");
         std::fs::write(&file, text.replace("7412", "7413")).expect("written");
         let error = ClusterHints::load(dir.path()).expect_err("damaged");
-        assert!(error.to_string().contains("damaged"), "{error}");
+        assert!(error.is_damage && error.to_string().contains("damaged"), "{error}");
     }
 }

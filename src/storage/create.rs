@@ -95,7 +95,9 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
         return Err(text_damage(dir, IDENTITY_FILE, "it is missing"));
     }
     // A node that starts over has its former data in the same directory.
-    names.retain(|n| n != LOCK_FILE && n != "lost+found" && n != REBUILD_FILE && !n.starts_with(ASIDE));
+    let unfinished = format!("{INIT_FILE}.tmp");
+    let ignored = [LOCK_FILE, "lost+found", REBUILD_FILE, &unfinished];
+    names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(ASIDE));
     match names.first() {
         None => Ok(None),
         Some(name) => Err(OpenError::NotADataDir {

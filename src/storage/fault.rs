@@ -82,10 +82,10 @@ impl StorageError {
     }
 }
 
-/// Whether the folder exists. An error while checking does not mean that it is missing.
+/// Whether the folder exists and holds anything: a volume that is not mounted leaves an empty one. An error while checking does not mean that it is missing.
 pub(super) fn has_folder(dir: &Path) -> io::Result<bool> {
     match fs::metadata(dir) {
-        Ok(found) => Ok(found.is_dir()),
+        Ok(found) => Ok(found.is_dir() && fs::read_dir(dir)?.next().is_some()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(e) => Err(e),
     }

@@ -16,10 +16,13 @@ use std::path::{Path, PathBuf};
 
 use super::error::{Area, OpenError};
 use super::store::ASIDE_DIR;
-use super::wal_check::{BLOCK, Bad, FIRST, HEADER, LAST, WHOLE, cut, parse};
+use super::wal_check::{BLOCK, Bad, FIRST, HEADER, LAST, MIDDLE, WHOLE, cut, parse};
 
 /// The record kinds that are written into recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
+
+/// What reaches the disk as a whole.
+const PAGE: usize = 4_096;
 
 /// Checks the manifests of both databases, before either is opened.
 pub(super) fn check(dir: &Path) -> Result<(), OpenError> {
@@ -56,12 +59,17 @@ fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
 
 /// The start of the last record, if it is incomplete.
 fn torn_tail(bytes: &[u8]) -> Option<usize> {
-    let (mut good_end, mut is_bad) = (0, false);
+    let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
+    // A block ends with zeros, and at most one page follows it. A flush syncs several records at once: those in that page prove nothing.
+    let mut is_last_page = false;
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
         let mut at = 0;
         while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER) {
             let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
             if rest[6] == 0 && length == 0 && !is_bad {
+                // If a record has begun, the page with its end is not on disk.
+                is_bad = is_begun;
+                is_last_page = rest.iter().all(|byte| *byte == 0) && bytes.len() <= (number + 1) * BLOCK + PAGE;
                 break;
             }
             let Ok((kind, _)) = parse(rest) else {
@@ -70,9 +78,12 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
                 continue;
             };
             at += HEADER + length;
+            // The page with the beginning of its record is not on disk.
+            is_bad |= matches!(kind, MIDDLE | LAST) && !is_begun;
+            is_begun = matches!(kind, FIRST | MIDDLE);
             match kind {
                 // An intact record follows: then this is damage, which RocksDB reports.
-                WHOLE | FIRST if is_bad => return None,
+                WHOLE | FIRST if is_bad && !is_last_page => return None,
                 WHOLE | LAST if !is_bad => good_end = number * BLOCK + at,
                 _ => {}
             }
@@ -114,4 +125,29 @@ fn recycled_record(bytes: &[u8]) -> Option<usize> {
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::crc32c::crc32c;
+
+    fn record(kind: u8, length: usize) -> Vec<u8> {
+        let content = [vec![kind], vec![7; length]].concat();
+        let crc = crc32c(&content).rotate_right(15).wrapping_add(0xA282_EAD8);
+        [&crc.to_le_bytes()[..], &(length as u16).to_le_bytes(), &content].concat()
+    }
+
+    #[test]
+    fn a_record_of_which_a_page_is_missing_is_torn() {
+        let whole = record(WHOLE, 100);
+        let first = record(FIRST, BLOCK - whole.len() - HEADER);
+        let (last, zeros) = (record(LAST, 10), vec![0; first.len()]);
+        let torn = |parts: &[&[u8]]| torn_tail(&[&whole[..], &parts.concat()].concat());
+        assert_eq!(torn(&[&first, &last]), None);
+        assert_eq!(torn(&[&zeros, &last]), Some(whole.len()));
+        assert_eq!(torn(&[&first, &zeros[..last.len()]]), Some(whole.len()));
+        assert_eq!(torn(&[&zeros, &last, &whole]), Some(whole.len()), "synced together");
+        assert_eq!(torn(&[&zeros, &last, &whole.repeat(50)]), None, "damage");
+    }
 }

@@ -95,4 +95,4 @@ pub use state_pieces::{Digest, ExportPosition, PIECE_BYTES, Piece, Stretch, unit
 pub use state_read::BatchScan;
 pub use state_select::Selected;
 pub use state_stage::{Finish, Received, StageError, StagedGroup, Staging};
-pub use store::Store;
+pub use store::{FIRST_NODE, Store};

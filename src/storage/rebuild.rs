@@ -74,9 +74,18 @@ impl Rebuild {
         })
     }
 
-    /// Tests whether [`begin`](Self::begin) could write its files: after the members have agreed, it would be too late
+    /// Tests whether [`begin`](Self::begin) could write its files, and the data could be moved aside: after the members have agreed, it would be too late
     /// to find out. Blocks.
     pub fn try_out(&self, dir: &Path) -> io::Result<()> {
+        const NO_FILE: &str = "no such file";
+        for entry in old_data(dir)? {
+            // A mount point in between is reported before the missing file, also a bind mount.
+            let moved = fs::rename(dir.join(NO_FILE), entry.path().join(NO_FILE));
+            if moved.is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices) && !entry.file_type()?.is_symlink() {
+                let name = entry.file_name();
+                return Err(io::Error::other(format!("{} is a volume of its own", name.display())));
+            }
+        }
         let path = dir.join(format!("{REBUILD_FILE}.tmp"));
         let mut file = fs::File::create(&path)?;
         file.write_all(self.to_text().as_bytes())?;
@@ -99,13 +108,8 @@ impl Rebuild {
         let _lock = DirLock::take(dir).map_err(|e| io::Error::other(e.to_string()))?;
         let aside = dir.join(&self.aside);
         fs::create_dir_all(&aside)?;
-        for entry in fs::read_dir(dir)? {
-            let name = entry?.file_name();
-            let text = name.to_string_lossy();
-            let stays = [LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*text);
-            if !stays && !text.starts_with(ASIDE) {
-                fs::rename(dir.join(&name), aside.join(&name))?;
-            }
+        for entry in old_data(dir)? {
+            fs::rename(entry.path(), aside.join(entry.file_name()))?;
         }
         identity::sync_dir(dir)?;
         identity::sync_dir(&aside)?;
@@ -186,6 +190,17 @@ fn successor(store_id: u128) -> u128 {
 fn read_identity(dir: &Path) -> Option<Identity> {
     let text = identity::read_text(dir, IDENTITY_FILE).ok()??.ok()?;
     Identity::parse(&text).ok()
+}
+
+/// What a rebuild moves aside, besides the identity.
+fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
+    let mut all = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+    all.retain(|entry| {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        ![LOCK_FILE, REBUILD_FILE, IDENTITY_FILE, "lost+found"].contains(&&*name) && !name.starts_with(ASIDE)
+    });
+    Ok(all)
 }
 
 #[cfg(test)]

@@ -31,9 +31,12 @@ use super::staged_file::{hex, unhex};
 use super::state::StateDb;
 use super::state_export::ExportedShards;
 use super::state_pieces::{ExportPosition, Family, Stretch};
-use super::state_stage::{INSTALL_FILE, StagedGroup, remove_dir};
+use super::state_stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
+
+/// The applied marker of a group between its old state and the new one.
+const INSTALLING: &[u8] = b"installing";
 
 /// The content of `INSTALL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -137,6 +140,8 @@ impl StateDb {
         if manifest.group == GroupId::META {
             batch.drop_all_meta();
         }
+        // If `INSTALL` is lost, what is left must not pass for the state at that index.
+        batch.set_applied(manifest.group, manifest.index_meanwhile(), INSTALLING);
         self.write(batch)?;
         self.flush()
     }
@@ -186,6 +191,21 @@ impl StateDb {
         self.flush()
     }
 
+    /// At start, when the interrupted installations are finished: no group is left in the middle of one.
+    pub(super) fn check_installed(&self) -> Result<(), StorageError> {
+        for (group, _) in self.applied_groups() {
+            if self.applied(group)?.is_some_and(|(_, marker)| marker == INSTALLING) {
+                return Err(StorageError::Corrupt {
+                    area: Area::State,
+                    kind: "install file",
+                    key: group.to_string(),
+                    detail: format!("a snapshot was being installed, and its files in {INCOMING_DIR}/ are gone"),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// At start: finishes the interrupted installations. Incomplete transfers are kept, to be continued.
     pub(super) fn recover_incoming(&self) -> Result<(), StorageError> {
         let io = |e: io::Error| StorageError::Engine {
@@ -211,7 +231,8 @@ impl StateDb {
                     let text = String::from_utf8(bytes).map_err(|_| bad("it is not text"))?;
                     let manifest = Manifest::parse(&text).ok_or_else(|| bad("it is not what was written"))?;
                     let here = self.0.applied.lock().get(&manifest.group).copied();
-                    if manifest.keeps() && here != manifest.base && here != Some(manifest.applied) {
+                    let expected = [manifest.base, Some(manifest.index_meanwhile()), Some(manifest.applied)];
+                    if manifest.keeps() && !expected.contains(&here) {
                         return Err(bad("the state is not the one that a part of was to stay"));
                     }
                     for (_, name) in &manifest.files {
@@ -238,6 +259,11 @@ impl StateDb {
 }
 
 impl Manifest {
+    /// The applied index that goes with [`INSTALLING`].
+    fn index_meanwhile(&self) -> LogIndex {
+        self.base.unwrap_or(LogIndex::new(0))
+    }
+
     fn of(
         staged: &StagedGroup,
         sealed: &BTreeSet<ShardId>,

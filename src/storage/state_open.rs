@@ -93,6 +93,7 @@ pub(super) fn open(
         _lock: lock.clone(),
     }));
     let loaded = state.load().and_then(|()| state.recover_incoming());
+    let loaded = loaded.and_then(|()| state.check_installed());
     loaded.map_err(|e| failed("reading state/", e.fault(), e.to_string()))?;
     check(&state.applied_groups().into_iter().collect(), logs, opts)?;
     Ok(state)

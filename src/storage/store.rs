@@ -30,6 +30,9 @@ use crate::model::NodeId;
 /// The folder for bytes that are cut off or set aside.
 pub(super) const ASIDE_DIR: &str = "aside";
 
+/// The id of a node until it joins a cluster, and so that of each cluster's founder.
+pub const FIRST_NODE: NodeId = NodeId::new(1);
+
 /// An open data directory.
 pub struct Store {
     identity: Mutex<Identity>,
@@ -59,7 +62,7 @@ impl Store {
         let cache = Cache::new_lru_cache(opts.block_cache_bytes);
         let mut identity = match create::read_identity(&opts.dir)? {
             Some(identity) => identity,
-            None => create::create(&opts, expected_node.unwrap_or(NodeId::new(1)), &cache)?,
+            None => create::create(&opts, expected_node.unwrap_or(FIRST_NODE), &cache)?,
         };
         if let Some(expected) = expected_node
             && expected != identity.node_id

@@ -41,7 +41,7 @@ pub(super) const BLOCK: usize = 32 << 10;
 pub(super) const HEADER: usize = 7;
 pub(super) const WHOLE: u8 = 1;
 pub(super) const FIRST: u8 = 2;
-const MIDDLE: u8 = 3;
+pub(super) const MIDDLE: u8 = 3;
 pub(super) const LAST: u8 = 4;
 /// Longest value of the batch record: number and digest.
 const RECORD_VALUE: usize = FRAME_BYTES + 16;

@@ -5,9 +5,9 @@
 //! it proves less, but nothing wrong. A log that is behind its witness, or has another digest at its number, has lost
 //! data.
 //!
-//! One case remains undetected: a power failure that loses the newest witness writes, together with damage to the very
-//! last synced write of the log. Damage to any earlier write is detected without the witness, because a later one
-//! follows it.
+//! One case remains undetected: a power failure that loses the newest witness writes, together with damage that takes
+//! the end of the log back no further than the witness. Damage to a write that an intact one follows is detected without
+//! the witness.
 //!
 //! Slot, 64 bytes, at 0 and at 4096, little endian: magic "MSWITNES" (8), version (1), zero (3), CRC of all the rest
 //! (4), store id (16), number (8), digest (8), zero (16).

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use mainstem::storage::{Store, StoreOptions};
 use mainstem::wire::v1;
 use tonic::Code;
 
@@ -207,6 +208,32 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
     let mut alone = Node::new("alone", Options::plain());
     alone.set_data(node.data());
     refused(alone, &["--peer-listen"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_machine_from_one_image_does_not_take_the_place_of_the_first() {
+    let mut cluster = Cluster::found(Options::plain()).await;
+    let mut first = cluster.joiner(0);
+    drop(Store::open(StoreOptions::new(first.data()), None).unwrap());
+    let image = tempfile::tempdir().unwrap();
+    harness::copy_dir(first.data(), image.path());
+    first.launch();
+    first.ready().await;
+    cluster.nodes.push(first);
+    let mut second = cluster.joiner(0);
+    harness::copy_dir(image.path(), second.data());
+    second.launch();
+    let is_refused =
+        async |node: &Node| until("it is refused", async || node.has_logged(&["this disk is a copy"])).await;
+    is_refused(&second).await;
+    // Nor after a restart, while the first one is away.
+    cluster.wait().settled().await;
+    second.kill9().await;
+    cluster.kill(1).await;
+    let mut third = cluster.joiner(0);
+    third.set_data(second.data());
+    third.launch();
+    is_refused(&third).await;
 }
 
 /// The id of the cluster that a node is in.

@@ -133,7 +133,13 @@ fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
     let add = |by| item(&[("a".into(), 1, None), ("b".into(), by, None)], Codec::None);
     let outcomes = copy.publish(1, vec![add(i64::MAX), add(1), add(-1)]);
     assert_eq!(totals(&outcomes[0]), [1, i64::MAX]);
-    assert_eq!(outcomes[1], ItemOutcome::Refused(Refusal::CounterFull { position: 1 }));
+    assert_eq!(
+        outcomes[1],
+        ItemOutcome::Refused(Refusal::CounterFull {
+            position: 1,
+            divisible: false
+        })
+    );
     assert_eq!(
         totals(&outcomes[2]),
         [2, i64::MAX - 1],

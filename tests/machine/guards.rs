@@ -56,6 +56,7 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
         shard_id: SHARD.get(),
         config: Some(config),
         revision,
+        rescued_revision: 0,
     };
     let outcome = replica.apply(Op::UpdateShard(update));
     assert_eq!(outcome, GroupOutcome::Updated(UpdateOutcome::Applied));

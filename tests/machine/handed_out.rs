@@ -366,3 +366,21 @@ fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
         [(1, 3, 1), (4, 3, 2)]
     );
 }
+
+/// The answer to the first one was lost, and a session has claimed the messages meanwhile.
+#[test]
+fn what_a_single_call_returns_twice_stays_with_a_session() {
+    let mut replica = Replica::keeping(RetentionPolicy::Limits);
+    replica.set(1, 1, 1, consumer(ConsumerSharing::Shared));
+    replica.publish(3, 1_000);
+    assert_eq!(runs(&replica.consume(consume(vec![], claim(0, 1, 0)))), [(1, 3, 1)]);
+    let unused = || pb::Settled {
+        of_calls: true,
+        ..settled(SettledKind::Unused, (1, 3))
+    };
+    assert_eq!(
+        runs(&replica.consume(consume(vec![unused()], claim(7, 1, 0)))),
+        [(1, 3, 1)]
+    );
+    assert_eq!(runs(&replica.consume(consume(vec![unused()], claim(8, 1, 0)))), []);
+}

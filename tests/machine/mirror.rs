@@ -289,6 +289,22 @@ fn producers_never_run_ahead_of_the_messages() {
     assert_eq!(mirror.machine.messages(), 200);
 }
 
+/// The origin has forgotten the producer, whose numbers have begun again.
+#[test]
+fn a_promoted_mirror_repeats_no_answer_whose_time_is_over() {
+    let mut origin = Copy::new(config(false, None));
+    let mut mirror = Copy::new(config(true, None));
+    let first = || vec![item(&[None], Some((5, 1)))];
+    origin.publish(1, first());
+    mirror.mirror(&origin.part(Sequence::FIRST, usize::MAX));
+    let mut promoted = config(false, None);
+    promoted.epoch_mark = 3;
+    let later = promoted.producer_idle_us + 2;
+    mirror.update(2, promoted);
+    mirror.publish(later, first());
+    assert_eq!(mirror.machine.tail().get(), 3);
+}
+
 #[test]
 fn only_what_fits_is_mirrored() {
     let mut origin = Copy::new(config(false, None));
@@ -354,6 +370,7 @@ fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
             shard_id: SHARD.get(),
             config: Some(config),
             revision,
+            rescued_revision: 0,
         }));
         assert_eq!(replica.shard().messages(), 5, "follows: {follows}");
     }

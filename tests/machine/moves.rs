@@ -269,6 +269,7 @@ fn nothing_of_a_sealed_shard_changes() {
             shard_id: SHARD.get(),
             config: Some(config()),
             revision: 9,
+            rescued_revision: 0,
         }),
         Op::RemoveShard(pb::RemoveShard { shard_id: SHARD.get() }),
         seal(GroupId::new(11), 6),

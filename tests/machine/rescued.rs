@@ -2,8 +2,12 @@
 
 use mainstem::machine::MetaRefusal;
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
+use mainstem::wire::spec::normalise;
+use mainstem::wire::v1::{Limits, StreamSpec};
 
+use crate::support::SHARD;
 use crate::support::catalog::{Catalog, change};
+use crate::support::replica::Replica;
 
 fn remove(grace_us: u64) -> Op {
     Op::RemoveStream(pb::RemoveStream {
@@ -73,4 +77,83 @@ fn a_change_from_before_is_not_given_up_while_its_node_may_come_back() {
     catalog.copy().done(abort.clone());
     catalog.done(Op::Rescued(pb::Rescued {}));
     assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
+}
+
+/// A leader that was cut off has the entry, and the others gave its ids to another stream.
+#[test]
+fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
+    for dedicated in [false, true] {
+        let mut catalog = Catalog::new(3);
+        catalog.raise(2);
+        let (_, known_shard, known_group) = catalog.stream("old", 1, true);
+        let (_, shard, group) = catalog.copy().stream("theirs", 3, dedicated);
+        let spec = StreamSpec {
+            name: "stale".into(),
+            replicas: 3,
+            dedicated,
+            ..StreamSpec::default()
+        };
+        let create = Op::CreateStream(pb::CreateStream {
+            stream_id: format!("{:032x}", 77),
+            spec: Some(normalise(&spec).unwrap()),
+            ..pb::CreateStream::default()
+        });
+        catalog.request("r", create.clone());
+        catalog.done(Op::Rescued(pb::Rescued {}));
+        assert!(catalog.machine.stream_by_name("default", "stale").is_none());
+        assert!(catalog.machine.groups().all(|known| known.group_id != group));
+        let cluster = catalog.machine.cluster().unwrap().clone();
+        assert!(cluster.is_skipped(shard, |ids| ids.shard_id) && cluster.is_skipped(group, |ids| ids.group_id));
+        assert!(!cluster.is_skipped(known_shard, |ids| ids.shard_id));
+        assert!(!cluster.is_skipped(known_group, |ids| ids.group_id));
+        catalog.request("r", create);
+        let again = catalog.machine.stream_by_name("default", "stale").unwrap();
+        assert!(again.shards[0].shard_id > shard);
+    }
+}
+
+/// The catalog has forgotten the edit that raised the limit. Restoring the stream is no edit.
+#[test]
+fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
+    let mut catalog = Catalog::new(3);
+    catalog.raise(2);
+    catalog.stream("old", 3, true);
+    catalog.done(remove(1));
+    catalog.done(Op::Rescued(pb::Rescued {}));
+    catalog.done(undelete());
+    let stream = catalog.machine.stream_by_name("default", "old").unwrap();
+    let update = |revision, rescued_revision, max_messages| {
+        let limits = Some(Limits {
+            max_messages,
+            ..Limits::default()
+        });
+        pb::group_command::Op::UpdateShard(pb::UpdateShard {
+            shard_id: SHARD.get(),
+            config: Some(pb::ShardConfig {
+                limits,
+                ..pb::ShardConfig::default()
+            }),
+            revision,
+            rescued_revision,
+        })
+    };
+    let mut replica = Replica::new(pb::ShardConfig::default());
+    replica.apply(update(stream.rescued_revision, 0, None));
+    replica.publish(10, 1_000);
+    replica.apply(update(stream.revision, stream.rescued_revision, Some(3)));
+    assert_eq!(replica.shard().messages(), 10);
+    replica.apply(update(stream.revision + 1, 0, Some(3)));
+    assert_eq!(replica.shard().messages(), 3);
+
+    // Also an edit that changes nothing in the catalog has to reach the shards.
+    let (revision, spec) = (stream.revision, stream.spec.clone());
+    catalog.done(Op::UpdateStream(pb::UpdateStream {
+        namespace: "default".into(),
+        name: "old".into(),
+        spec,
+        base_revision: revision,
+        ..pb::UpdateStream::default()
+    }));
+    let stream = catalog.machine.stream_by_name("default", "old").unwrap();
+    assert_eq!((stream.rescued_revision, stream.loosened_revision), (0, revision + 1));
 }

@@ -209,6 +209,7 @@ impl World {
             shard_id: SHARD.get(),
             config: Some(config(&stream)),
             revision: stream.revision,
+            rescued_revision: 0,
         }));
         if stream.shards[0].updated_revision < stream.publish_revision && shard.revision() >= stream.publish_revision {
             self.done(Op::ShardsUpdated(pb::ShardsUpdated {

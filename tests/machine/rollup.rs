@@ -325,3 +325,20 @@ fn only_the_last_message_leaves_a_marker() {
     assert_eq!(retained(&replica), [(4, "a".to_owned())]);
     assert_eq!(replica.shard().due().timed, Some(TimeUs::new(10_120)));
 }
+
+#[test]
+fn producers_outlive_the_messages_that_are_replaced() {
+    let mut replica = Replica::new(allowing());
+    let of = |producer_id, replaces| pb::PublishItem {
+        producer: Some(pb::ProducerStamp {
+            producer_id,
+            epoch: 1,
+            sequence: 1,
+        }),
+        ..item(&[(record("a", None), replaces)])
+    };
+    replica.publish_items(1, vec![of(5, Nothing)]);
+    replica.publish_items(2, vec![of(6, All)]);
+    replica.publish_items(3, vec![of(5, Nothing), of(6, All)]);
+    assert_eq!(retained(&replica), [(2, "a".to_owned())]);
+}

@@ -120,6 +120,7 @@ fn update(replica: &mut Replica, change: impl FnOnce(&mut pb::ShardConfig)) {
         shard_id: SHARD.get(),
         revision: replica.shard().revision().get() + 1,
         config: Some(config),
+        rescued_revision: 0,
     }));
 }
 

@@ -243,6 +243,7 @@ impl Script {
                     shard_id,
                     config: Some(config(&words[1..])),
                     revision: number(&words, "revision").unwrap_or(self.revision),
+                    rescued_revision: 0,
                 };
                 writeln!(out, "{:?}", self.apply(Op::UpdateShard(update))).unwrap();
             }

@@ -310,6 +310,7 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
         shard_id: SHARD.get(),
         revision,
         config: Some(config),
+        rescued_revision: 0,
     }));
 }
 
@@ -349,6 +350,7 @@ fn a_mirror_removes_what_is_due_once_it_is_written_here() {
             epoch_mark: 7,
             ..mirror.shard().config().clone()
         }),
+        rescued_revision: 0,
     }));
     mirror.expire(109, &[]);
     assert_eq!(mirror.shard().messages(), 2);

@@ -1,5 +1,6 @@
 //! The command line against a real server.
 
+mod consuming;
 mod edits;
 mod publishing;
 

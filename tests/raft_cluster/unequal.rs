@@ -77,6 +77,7 @@ impl Unequal {
                 ..pb::ShardConfig::default()
             }),
             revision: stream.revision.get() + 1,
+            rescued_revision: 0,
         };
         lab.propose(group, command(Op::UpdateShard(update))).await;
         for n in 0..20 {

@@ -109,6 +109,7 @@ fn something(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) ->
                 shard_id: shard.get(),
                 config: Some(config(shard, rng)),
                 revision: known.revision,
+                rescued_revision: 0,
             })
         }
         _ => {

@@ -42,6 +42,8 @@ pub struct Judgement {
     /// How far the slowest clock that stamps messages is behind the time that this node goes by. Two clocks that each agree with a third one may be almost
     /// twice as far apart as clocks that agree.
     pub lag_us: u64,
+    /// The clocks are split, and no majority of the nodes has answered: even the earliest one may be wrong.
+    pub is_split_among_few: bool,
 }
 
 impl Judgement {
@@ -50,12 +52,14 @@ impl Judgement {
         standing: Standing::Unheard,
         confirmed: false,
         lag_us: 0,
+        is_split_among_few: false,
     };
     /// For a node without peers.
     pub const ALONE: Self = Self {
         standing: Standing::Agrees,
         confirmed: false,
         lag_us: 0,
+        is_split_among_few: false,
     };
 
     /// The next judgement, from the reported times and this earlier one. The cluster has `members` nodes, including
@@ -73,6 +77,7 @@ impl Judgement {
             standing,
             confirmed,
             lag_us: lag_us.max(self.lag_us.saturating_sub(LAG_LESS_US)),
+            is_split_among_few: matches!(standing, Standing::Split { .. }) && (voices.len() + 1) * 2 <= members,
         }
     }
 

@@ -177,6 +177,14 @@ impl World {
                 self.nodes.len(),
                 self.now_us
             );
+            let forgets = node.clock.as_ref().map(|clock| clock.window_of_us(2 * MINUTE_US));
+            assert!(
+                forgets.is_none_or(|by| by < self.now_us + 2 * MINUTE_US),
+                "seed {}: node {at} forgets message ids by {forgets:?}, it is {}: {:?}",
+                self.seed,
+                self.now_us,
+                self.states()
+            );
         }
     }
 }

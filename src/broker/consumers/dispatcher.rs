@@ -124,7 +124,8 @@ impl Dispatcher {
                 answer_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
                 return;
             }
-            let Some(status) = self.shared.consumer(self.consumer) else {
+            let status = self.shared.consumer(self.consumer);
+            let Some(status) = status.filter(|_| !self.shared.positions().closed) else {
                 answer_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
                 if !proposed.is_empty() {
                     let (calls, outcome) = first_of(&mut proposed).await;

@@ -51,6 +51,8 @@ impl KeyReader {
     /// The keys of the messages from this one on, below `until`. `None`: there are none now.
     pub async fn read(&mut self, from: u64, until: Sequence) -> Result<Option<pb::Keys>, ReadError> {
         let first = Sequence::new(from);
+        // Offsets have 32 bits.
+        let until = until.min(first.plus(u32::MAX.into()));
         self.reader.read_range(first, until);
         let mut keys = pb::Keys {
             from,

@@ -104,6 +104,12 @@ impl Broker {
                 Ok(Answered::Consumed(said)) if may_have && said.settled < letters_in(&what) => {
                     return Err(ReadError::Unknown("the leader's first answer was lost".into()));
                 }
+                // The other change may have come after this one.
+                Ok(Answered::Set(set))
+                    if may_have && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
+                {
+                    return Err(ReadError::Unknown("the leader's first answer was lost".into()));
+                }
                 Ok(answer) => return Ok(answer),
             }
         }
@@ -149,6 +155,8 @@ impl Broker {
         let answered = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
+                // Its stream is removed, and another one may have the name.
+                Ok(()) if shared.positions().closed => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
                 Ok(()) => {
                     let mut found = figures_of(&shared, &look);
                     self.more_letters(&shared, &look, &mut found).await?;

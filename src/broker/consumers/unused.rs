@@ -1,5 +1,6 @@
 //! Which consumers are in use, as far as a shard's leader knows.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,22 +25,23 @@ impl Broker {
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
         self.dispatchers.known.keep(self.groups().directory());
         let mut unused = Vec::new();
-        let mut known = Vec::new();
+        let mut known = HashSet::new();
         for shared in self.groups().directory().all() {
             let group = self.groups().get(shared.group());
-            let Some(group) = group.filter(|group| group.leads_quorum(QUORUM_AGE)) else {
+            let Some(group) = group.filter(Group::leads) else {
                 continue;
             };
+            let is_sure = group.leads_quorum(QUORUM_AGE);
             for status in shared.consumers() {
                 let inactive = status.consumer.spec.as_ref().and_then(|spec| spec.inactive_us);
                 let Some(inactive) = inactive else { continue };
                 let id = status.consumer.id;
-                known.push(id);
+                known.insert(id);
                 let mut used = self.dispatchers.used.lock();
                 // One that was just created counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
-                if shared.positions().closed {
-                    // Nobody can use it while its stream is removed, and it is to be there if the stream comes back.
+                if shared.positions().closed || !is_sure {
+                    // Nobody can use it while its stream is removed or has no quorum, and it is to be there afterwards.
                     *last = Instant::now();
                 }
                 drop(used);

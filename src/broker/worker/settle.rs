@@ -165,7 +165,7 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
         | Refusal::ProducerSequenceReused
         | Refusal::Sealed
         | Refusal::PartlyKnown { .. }
-        | Refusal::CounterFull { .. }
+        | Refusal::CounterFull { divisible: false, .. }
         | Refusal::OneOfSubjects { .. }
         | Refusal::SubjectFull { divisible: false, .. }
         | Refusal::RollupTooLarge { divisible: false, .. }
@@ -179,6 +179,7 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
         | Refusal::StreamFull
         | Refusal::SubjectFull { divisible: true, .. }
         | Refusal::RollupTooLarge { divisible: true, .. }
+        | Refusal::CounterFull { divisible: true, .. }
         | Refusal::IdsFull { .. } => match astray {
             true => Weight::ForNow,
             false => Weight::Final,

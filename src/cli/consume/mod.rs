@@ -99,9 +99,13 @@ impl ConsumeArgs {
         let mut source = match self.follow {
             true => {
                 let consumer = client.consumer(&self.stream, &self.name);
-                // While a command runs, nobody else could work on further messages.
-                let prefetch = left.clamp(1, u64::from(page) * 10) as u32;
-                let prefetch = if self.exec.is_some() { 1 } else { prefetch };
+                // While a command runs, nobody else could work on further messages. Without acks, those beyond the count would be lost.
+                let one_by_one = self.exec.is_some() || (spec.ack() == AckPolicy::None && self.count.is_some());
+                let prefetch = if one_by_one {
+                    1
+                } else {
+                    left.clamp(1, u64::from(PAGE) * 10) as u32
+                };
                 let consumer = consumer
                     .prefetch(prefetch)
                     .priority(self.priority.unwrap_or_default())
@@ -148,6 +152,14 @@ impl ConsumeArgs {
                 return Err(Failure::usage(what).hint(hint));
             }
             AckPolicy::None | AckPolicy::All | AckPolicy::Explicit | AckPolicy::Unspecified => {}
+        }
+        let only_looks = !self.ack && self.exec.is_none() && spec.ack() != AckPolicy::None;
+        if only_looks && self.follow && spec.max_deliver > 0 {
+            let what = format!(
+                "{name} limits the deliveries of a message: what --follow only shows would become dead letters"
+            );
+            let hint = format!("add --ack, or look at the stream: mainstem sub {}", self.stream);
+            return Err(Failure::usage(what).hint(hint));
         }
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if is_for_sessions && !self.follow {

@@ -44,11 +44,12 @@ pub(super) struct Taken {
     handle: Handle,
 }
 
-fn ack(message: &StoredMessage, kind: AckKind, delay: Duration) -> Ack {
+fn ack(message: &StoredMessage, attempt: u32, kind: AckKind, delay: Duration) -> Ack {
     Ack {
         shard: message.shard,
         sequence: message.sequence,
         count: 1,
+        attempt,
         kind: kind.into(),
         delay_us: u64::try_from(delay.as_micros()).unwrap_or(u64::MAX),
         ..Ack::default()
@@ -97,7 +98,7 @@ impl<'a> Source<'a> {
         match (self, &taken.handle) {
             (_, Handle::Session(delivered)) => delivered.in_progress(),
             (Source::Calls(calls), Handle::Call) => {
-                let ack = ack(&taken.message, AckKind::InProgress, Duration::ZERO);
+                let ack = ack(&taken.message, taken.attempt, AckKind::InProgress, Duration::ZERO);
                 // If this fails, the next one may not.
                 let _ = calls.call(vec![ack], 0).await;
             }
@@ -120,7 +121,7 @@ impl<'a> Source<'a> {
                     Fate::Failed => (&mut calls.acks, AckKind::Return),
                     Fate::Unused => (&mut calls.unused, AckKind::Unused),
                 };
-                list.push(ack(&taken.message, kind, retry_after));
+                list.push(ack(&taken.message, taken.attempt, kind, retry_after));
             }
             (Source::Session(_), Handle::Call) => {}
         }
@@ -135,7 +136,7 @@ impl<'a> Source<'a> {
                 acks.append(&mut calls.unused);
                 let rest = std::mem::take(&mut calls.page).map(|delivery| {
                     let message = delivery.message.unwrap_or_default().into();
-                    ack(&message, AckKind::Unused, Duration::ZERO)
+                    ack(&message, delivery.attempt, AckKind::Unused, Duration::ZERO)
                 });
                 acks.extend(rest);
                 match acks.is_empty() {

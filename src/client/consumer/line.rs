@@ -57,6 +57,12 @@ impl Sent {
         }
     }
 
+    /// Whether a message comes again that should not, if these acks are lost. Others only come later.
+    pub fn is_final(&self) -> bool {
+        let is_final = |ack: &v1::Ack| matches!(ack.kind(), v1::AckKind::Done | v1::AckKind::Dead);
+        self.acks.iter().any(is_final)
+    }
+
     /// The messages that are done with.
     pub fn settled(&self) -> impl Iterator<Item = (u32, u64)> {
         self.acks.iter().flat_map(settled_by)

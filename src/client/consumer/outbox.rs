@@ -13,8 +13,10 @@ use crate::wire::v1::{Ack, AckKind};
 
 /// With so much waiting, messages that are only in progress are not reported.
 const BUSY: usize = 100_000;
-/// A message that was settled too late comes again within this time, if at all.
+/// A message that was settled too late comes again within this time, if at all. Then it may wait for the application for an ack wait.
 const LATE: Duration = Duration::from_secs(60);
+/// A longer ack wait does not count for that: they are kept in memory.
+const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// So many of them are kept without looking at their age.
 const LATE_MIN: usize = 1_000;
 /// So many commands are worth a frame, however soon after the last one.
@@ -43,6 +45,8 @@ impl Command {
     }
 }
 
+type Taken = (u64, Option<Instant>);
+
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Command>,
@@ -57,12 +61,35 @@ struct State {
     returning: Option<HashMap<u32, usize>>,
     /// Of a consumer whose acks are for all earlier messages, too: those that the application has taken and not settled. They may have come
     /// in an earlier session, of which the server cannot know that it was this client's.
-    /// Each with the time until which no other client got it.
-    taken: Option<BTreeMap<(u32, u64), Option<Instant>>>,
-    /// Messages that were settled, and may be on their way again all the same. By shard and sequence, with when that was noted.
-    late: HashMap<(u32, u64), Instant>,
+    /// Each with its place in the order in which they were taken, and the time until which no other client got it.
+    taken: Option<BTreeMap<(u32, u64), Taken>>,
+    taken_count: u64,
+    late: Late,
+}
+
+/// Messages that were settled, and may be on their way again all the same.
+#[derive(Default)]
+struct Late {
+    /// By shard and sequence: when that was noted.
+    noted: HashMap<(u32, u64), Instant>,
     /// With more of them, the old ones are looked for.
-    late_max: usize,
+    max: usize,
+    /// How long a message may wait for the application.
+    ack_wait: Duration,
+}
+
+impl Late {
+    fn kept_for(&self) -> Duration {
+        LATE + self.ack_wait.min(LATE_ACK_WAIT_MAX)
+    }
+
+    fn drop_old(&mut self) {
+        if self.noted.len() > self.max {
+            let kept_for = self.kept_for();
+            self.noted.retain(|_, noted| noted.elapsed() < kept_for);
+            self.max = (self.noted.len() * 2).max(LATE_MIN);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -78,13 +105,6 @@ impl std::fmt::Debug for Outbox {
         f.debug_struct("Outbox")
             .field("waiting", &self.state.lock().waiting.len())
             .finish()
-    }
-}
-
-fn drop_old(late: &mut HashMap<(u32, u64), Instant>, late_max: &mut usize) {
-    if late.len() > *late_max {
-        late.retain(|_, noted| noted.elapsed() < LATE);
-        *late_max = (late.len() * 2).max(LATE_MIN);
     }
 }
 
@@ -160,8 +180,11 @@ impl Outbox {
 
     /// The application has taken a message.
     pub fn took(&self, place: (u32, u64), until: Option<Instant>) {
-        if let Some(taken) = &mut self.state.lock().taken {
-            taken.insert(place, until);
+        let state = &mut *self.state.lock();
+        if let Some(taken) = &mut state.taken {
+            state.taken_count += 1;
+            // A second copy keeps the place of the first, which may be the one that is acknowledged.
+            taken.entry(place).or_insert((state.taken_count, until)).1 = until;
         }
     }
 
@@ -171,26 +194,30 @@ impl Outbox {
         let State {
             taken: Some(taken),
             late,
-            late_max,
             ..
         } = &mut *state
         else {
             return Vec::new();
         };
-        taken.remove(&(shard, sequence));
+        let Some((number, _)) = taken.remove(&(shard, sequence)).filter(|_| is_done) else {
+            return Vec::new();
+        };
         let (now, mut runs) = (Instant::now(), Vec::<(u64, u64)>::new());
-        let all = (shard, 0)..(shard, sequence);
-        while is_done && let Some((earlier, until)) = taken.range(all.clone()).next().map(|(at, until)| (*at, *until)) {
+        // Not one that came again, after this one.
+        let before = taken
+            .range((shard, 0)..(shard, sequence))
+            .filter(|(_, taken)| taken.0 < number);
+        for (earlier, until) in before.map(|(at, taken)| (*at, taken.1)).collect::<Vec<_>>() {
             taken.remove(&earlier);
             if until.is_some_and(|until| until <= now) {
-                late.insert(earlier, now);
+                late.noted.insert(earlier, now);
             }
             match runs.last_mut().filter(|(first, count)| first + count == earlier.1) {
                 Some((_, count)) => *count += 1,
                 None => runs.push((earlier.1, 1)),
             }
         }
-        drop_old(late, late_max);
+        late.drop_old();
         runs
     }
 
@@ -223,11 +250,15 @@ impl Outbox {
 
     /// Messages were settled, and the server may not have heard it in time.
     pub fn note_late(&self, places: impl IntoIterator<Item = (u32, u64)>) {
-        let mut state = self.state.lock();
+        let late = &mut self.state.lock().late;
         let now = Instant::now();
-        state.late.extend(places.into_iter().map(|place| (place, now)));
-        let State { late, late_max, .. } = &mut *state;
-        drop_old(late, late_max);
+        late.noted.extend(places.into_iter().map(|place| (place, now)));
+        late.drop_old();
+    }
+
+    /// How long a message may wait for the application.
+    pub fn set_ack_wait(&self, ack_wait: Duration) {
+        self.state.lock().late.ack_wait = ack_wait;
     }
 
     /// The same for all acks that are not sent yet.
@@ -248,7 +279,7 @@ impl Outbox {
         *resets += 1;
         let mut state = self.state.lock();
         state.waiting.retain(|command| !matches!(command, Command::Ack(..)));
-        state.late.clear();
+        state.late.noted.clear();
         state.taken.iter_mut().for_each(BTreeMap::clear);
         state.returning.iter_mut().for_each(HashMap::clear);
         *resets
@@ -261,8 +292,9 @@ impl Outbox {
 
     /// Whether a message that came was settled before.
     pub fn was_settled(&self, place: (u32, u64)) -> bool {
-        let noted = self.state.lock().late.remove(&place);
-        noted.is_some_and(|noted| noted.elapsed() < LATE)
+        let late = &mut self.state.lock().late;
+        let noted = late.noted.remove(&place);
+        noted.is_some_and(|noted| noted.elapsed() < late.kept_for())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -295,6 +327,28 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn an_ack_for_all_is_not_for_what_came_later() {
+        let outbox = Outbox::default();
+        outbox.ack_all(true);
+        [9, 10, 5, 10].into_iter().for_each(|at| outbox.took((0, at), None));
+        assert_eq!(outbox.settle((0, 10), true), [(9, 1)]);
+        assert_eq!(outbox.settle((0, 10), true), [], "its second copy");
+    }
+
+    #[test]
+    fn a_late_ack_is_remembered_for_as_long_as_the_second_copy_may_wait() {
+        let outbox = Outbox::default();
+        let ago = Instant::now()
+            .checked_sub(LATE + Duration::from_secs(1))
+            .expect("a past");
+        outbox.state.lock().late.noted.extend([((0, 1), ago), ((0, 2), ago)]);
+        assert!(!outbox.was_settled((0, 1)));
+        outbox.set_ack_wait(Duration::MAX);
+        outbox.note_late([(0, 3)]);
+        assert!(outbox.was_settled((0, 2)));
+    }
 
     #[tokio::test]
     async fn only_a_few_acks_that_nobody_waits_for_are_held_back() {

@@ -70,7 +70,7 @@ pub(super) struct Session {
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// The server was told to deliver nothing more.
     is_stopped: bool,
-    /// Some acks were given up: see [`GIVE_UP`].
+    /// Acks that settle messages for good were given up: see [`GIVE_UP`].
     has_given_up: bool,
 }
 
@@ -232,6 +232,7 @@ impl Session {
                 Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US)).mul_f64(0.9)
             }
         };
+        outbox.set_ack_wait(self.ack_wait);
         let pending_max = match spec.max_ack_pending {
             0 => ACK_PENDING_DEFAULT,
             max => max.into(),
@@ -246,7 +247,7 @@ impl Session {
         while self.sent.front().is_some_and(is_hopeless)
             && let Some(sent) = self.sent.pop_front()
         {
-            self.has_given_up = true;
+            self.has_given_up |= sent.is_final();
             self.note_returned(&sent, outbox);
         }
         for sent in &mut self.sent {

@@ -10,10 +10,12 @@
 //! the application assigns epochs, and a higher one may already belong to this publisher's successor.
 
 mod divide;
+mod resume;
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,9 +26,6 @@ use super::ticket::{BatchReceipt, Outcome, Ticket, closed_error};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{PRODUCER_IDLE_PARTS, PRODUCER_IDLE_US};
 use crate::wire::v1;
-
-/// Errors about the present state. They say nothing about whether an earlier attempt stored the batch.
-const IS_OF_NOW: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
 
 /// A batch that has a producer sequence.
 #[derive(Debug)]
@@ -46,6 +45,8 @@ pub(super) struct Entry {
     unfit: Vec<u32>,
     /// The batches behind it are not sent until it is answered.
     is_probe: bool,
+    /// It has several messages, and was last sent to be stored or refused whole.
+    is_whole: bool,
 }
 
 /// An encoded batch and the ticket on which its callers wait.
@@ -121,6 +122,8 @@ struct Lane {
     strict: bool,
     /// The next session is in another cluster, which knows only the batches that it has.
     has_moved: bool,
+    /// What a cluster that was left may know as the last sequence, if the numbers went back in the next one.
+    former: Range<u64>,
 }
 
 /// What the session has to do after an answer.
@@ -215,9 +218,11 @@ impl Flight {
         self.has_room(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.refused)
     }
 
-    /// Whether this shard takes new batches: not while refused ones wait to be resent.
+    /// Whether this shard takes new batches: not while refused ones wait to be resent, or a new one could not be divided.
     pub(super) fn shard_is_open(&self, shard: u32) -> bool {
-        self.lanes.get(shard as usize).is_some_and(|l| !l.refused)
+        self.lanes
+            .get(shard as usize)
+            .is_some_and(|l| !l.refused && l.is_divisible())
     }
 
     /// Gives the batch its producer sequence. It is sent when its turn comes.
@@ -261,6 +266,7 @@ impl Flight {
             let lane = &mut self.lanes[at];
             let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
+            entry.is_whole = !divisible && entry.batch.messages > 1;
             // If it is refused, it uses up its number, and the batches behind it would be stored.
             entry.is_probe |= lane.strict && (!divisible || self.has_counters);
             // With any other sequence, a server that has forgotten the producer answers with an error.
@@ -297,6 +303,9 @@ impl Flight {
     ) -> Result<(Vec<Landed>, Need), ClientError> {
         let shard = receipt.shard;
         let lane = self.answered(shard, sequence, State::Done(Ok(receipt)), false)?;
+        if sequence + 1 >= lane.former.end {
+            lane.former = 0..0;
+        }
         lane.strikes = 0;
         Ok(lane.settle(now))
     }
@@ -311,7 +320,7 @@ impl Flight {
         let state = match found.retry {
             RetryClass::CannotWork => State::Done(Err(found)),
             // Its sequence is used up, and no later attempt learns more.
-            RetryClass::MayHaveHappened if found.reason == "ANSWER_FORGOTTEN" => State::Done(Err(found)),
+            RetryClass::MayHaveHappened if found.reason == reason::ANSWER_FORGOTTEN => State::Done(Err(found)),
             RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Refused(found),
         };
         let lane = self.answered(error.shard, error.producer_sequence, state, uncertain)?;
@@ -339,15 +348,12 @@ impl Flight {
             .ok_or_else(stray)?;
         lane.refused |= matches!(state, State::Refused(_));
         entry.state = match state {
-            // The error says nothing about an earlier attempt, which may have been stored.
-            State::Done(Err(error)) if entry.uncertain && IS_OF_NOW.contains(&error.reason.as_str()) => {
-                State::Done(Err(error.with_retry(RetryClass::MayHaveHappened)))
-            }
+            State::Done(Err(error)) => State::Done(Err(entry.failure(error))),
             State::Done(Ok(mut receipt)) => {
                 receipt.drop_uncertain_place(entry.batch.messages);
                 State::Done(Ok(receipt))
             }
-            state @ (State::Waiting | State::Sent | State::Refused(_) | State::Done(Err(_))) => state,
+            state @ (State::Waiting | State::Sent | State::Refused(_)) => state,
         };
         entry.uncertain |= uncertain;
         if !entry.uncertain {
@@ -357,13 +363,6 @@ impl Flight {
         self.sent_batches -= 1;
         self.sent_bytes -= entry.batch.bytes.len() as u64;
         Ok(lane)
-    }
-
-    /// The next session is in another cluster.
-    pub(super) fn moved(&mut self) {
-        for lane in &mut self.lanes {
-            lane.has_moved = true;
-        }
     }
 
     /// When some refused batches are to be sent again.
@@ -393,39 +392,6 @@ impl Flight {
             }
             lane.rewind();
         }
-    }
-
-    /// Continues the sequences of an earlier publisher with the same producer id. Only before the first batch.
-    pub(super) fn start_after(&mut self, last_applied: impl Fn(u32) -> u64) {
-        for (lane, shard) in self.lanes.iter_mut().zip(0..) {
-            debug_assert!(
-                lane.entries.is_empty(),
-                "the first session is opened before the first batch"
-            );
-            lane.last_sequence = last_applied(shard);
-        }
-    }
-
-    /// Continues from what the server remembers of this producer. If it has forgotten some batches, sequences continue
-    /// from the last that it knows, but only if no unanswered batch can have been stored. Shards that did not answer
-    /// (`None`) continue where they were.
-    pub(super) fn resume(&mut self, last_applied: impl Fn(u32) -> Option<u64>) -> Result<(), ClientError> {
-        for (lane, shard) in self.lanes.iter_mut().zip(0..) {
-            let answered_up_to = lane.last_sequence - lane.entries.len() as u64;
-            let Some(applied) = last_applied(shard) else { continue };
-            let has_moved = std::mem::take(&mut lane.has_moved);
-            if applied < answered_up_to {
-                lane.renumber_after(applied, has_moved && applied > 0)?;
-            }
-            if applied > lane.last_sequence {
-                return Err(ClientError::local(
-                    tonic::Code::FailedPrecondition,
-                    "PRODUCER_IN_USE",
-                    format!("another publisher uses this producer id: shard {shard} has batch {applied} of it"),
-                ));
-            }
-        }
-        Ok(())
     }
 
     /// Since when no shard has made progress. None if nothing is in flight.
@@ -535,21 +501,6 @@ impl Lane {
             self.strikes += 1;
             self.resend_at = Some(now + pause);
         }
-    }
-
-    /// The server knows no sequence after `applied`. Batches that were certainly not stored get new sequences; with `has_none`, that is
-    /// all of them.
-    fn renumber_after(&mut self, applied: u64, has_none: bool) -> Result<(), ClientError> {
-        let is_open = |e: &Entry| (e.uncertain && !has_none) || matches!(e.state, State::Done(_));
-        if self.entries.iter().any(is_open) {
-            return Err(forgotten());
-        }
-        self.last_sequence = applied;
-        for entry in &mut self.entries {
-            self.last_sequence += 1;
-            entry.sequence = self.last_sequence;
-        }
-        Ok(())
     }
 
     /// Refused batches are to be sent again. Batches behind them with a known outcome keep it: their sequences are used

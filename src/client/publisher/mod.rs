@@ -277,7 +277,8 @@ impl PublisherBuilder {
 /// Messages are gathered into batches, by size and by time, and sent without waiting for earlier ones. Acks come in
 /// the order of the messages of each shard. When the connection breaks or the server is busy, batches are sent again
 /// under the numbers they had, so that none is stored twice. Memory is bounded: `publish` waits while too much is
-/// unacknowledged. A message that the stream does not take fails alone, whatever else was in its batch.
+/// unacknowledged. A message that the stream does not take fails alone, whatever else was in its batch. Only a
+/// batch that was under way when a connection broke fails whole, as [`DidNotHappen`](crate::RetryClass::DidNotHappen).
 ///
 /// **End it with [`close`](Self::close), or [`finish`](Self::finish) where it is shared.** Messages are sent in the
 /// background: what is not yet sent when a publisher is dropped is lost, and only a warning in the log shows it.

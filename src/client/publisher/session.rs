@@ -172,7 +172,7 @@ impl Session {
             &self.connection,
             &self.config.stream,
             Some(self.identity.producer),
-            true,
+            !self.flight.needs_all_shards(),
         )
         .await;
         let (line, opened) = match opened {
@@ -424,7 +424,7 @@ impl Session {
                 let (landed, need) = self.flight.refused(&error, now).map_err(End::Fatal)?;
                 self.report(landed);
                 let error = ClientError::from_batch_error(&error);
-                if error.reason == "SESSION_REPLACED" && self.late_opens.is_some() {
+                if error.reason == reason::SESSION_REPLACED && self.late_opens.is_some() {
                     self.late_opens.take_if(|until| *until <= now);
                     return Ok(Some(End::Reopen));
                 }

@@ -194,6 +194,9 @@ impl Control {
         let pongs = self.ping_nodes(&[], PING).await;
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|pong| pong.group_id == group.get() && pong.leads);
+        // After a rescue it may have voters that the catalog has forgotten, and need them.
+        let is_listed = |id: &u64| record.replicas.iter().any(|known| known.replica_id == *id);
+        let led = led.filter(|pong| pong.voters.iter().all(is_listed));
         let complete = led.map(|pong| {
             let others = pong.current.iter().filter(|id| **id != replica.get());
             others.filter(|id| voters.contains(id)).count()

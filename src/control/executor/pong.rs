@@ -86,6 +86,10 @@ impl Control {
                     false => Vec::new(),
                 },
                 leads,
+                voters: match leads {
+                    true => group.members().voters.into_iter().map(ReplicaId::get).collect(),
+                    false => Vec::new(),
+                },
             });
         }
         // A new leader may not have applied all committed entries yet.

@@ -258,6 +258,8 @@ impl Inner {
             ),
             // The node is admitted once the other one is renamed or removed.
             Err(AdminError::Refused(refusal @ MetaRefusal::NodeNameTaken { .. })) => refused(refusal.to_string(), true),
+            // If it ended, it would be restarted until it looked like a much later start of the other one.
+            Err(AdminError::Refused(refusal @ MetaRefusal::StoreTaken { .. })) => refused(refusal.to_string(), true),
             Err(AdminError::Refused(refusal)) => refused(refusal.to_string(), false),
             Err(error) => refused(error.to_string(), true),
         }
@@ -362,6 +364,12 @@ impl Control {
                 return Err(AdminError::NotReady("the cluster is being founded".into()));
             }
             let own = nodes.iter().find(|node| node.store_id == join.store_id);
+            if let Some(other) = own.filter(|own| self.is_other_machine(own, &join)) {
+                return Err(AdminError::Refused(MetaRefusal::StoreTaken {
+                    store_id: join.store_id,
+                    node_id: other.node_id,
+                }));
+            }
             let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
             // The entries that a rescue has lost may have given the next ids.
             let rescues = self.view.cluster().map_or(0, |cluster| cluster.skipped.len() as u64);
@@ -382,6 +390,20 @@ impl Control {
             refusal = Some(refused);
         }
         Err(refusal.map_or_else(odd_answer, AdminError::Refused))
+    }
+
+    /// Whether a known store asks from another machine, which was made from an image with a data directory. A node that asks
+    /// again under another name or address has never spoken to a peer. It has restarted, unless its store is yet to be created
+    /// by a rebuild.
+    fn is_other_machine(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
+        let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
+        if is_as_before || known.state() == pb::NodeState::Removed {
+            return false;
+        }
+        let mut seen = self.peers.iter().flat_map(|peers| peers.known());
+        known.node_id == self.facts.node.get()
+            || (1..=known.incarnation).contains(&join.incarnation)
+            || seen.any(|peer| peer.node.get() == known.node_id)
     }
 
     fn accepted(&self, node: &pb::NodeRecord) -> pb::JoinAccepted {

@@ -273,7 +273,11 @@ impl Operations {
     ) -> Result<v1::Node, OrderError> {
         // Another node may have the name by now.
         self.control.catch_up().await?;
-        let node_id = self.find_node(node)?.node_id;
+        let node_id = match self.control.earlier_outcome(&request_id)? {
+            // The request is sent again, because its answer was lost.
+            Some(MetaOutcome::NodeChanged(removed)) if removed.name == node => removed.node_id,
+            Some(_) | None => self.find_node(node)?.node_id,
+        };
         let call = pb::NodeReportCall {
             no_groups: true,
             ..pb::NodeReportCall::default()

@@ -44,7 +44,7 @@ impl ConsumerState {
         self.runs.change(range, |range, run| {
             let is_held = match run.state {
                 RunState::Held { session, .. } => {
-                    let is_theirs = settled.session == 0 || session == settled.session;
+                    let is_theirs = (settled.session == 0 && !settled.of_calls) || session == settled.session;
                     is_theirs && (settled.attempt == 0 || run.attempt == settled.attempt)
                 }
                 RunState::Waiting { .. } | RunState::Dead => false,

@@ -36,7 +36,7 @@ pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Sha
 impl MetaMachine {
     /// The value of `loosened_revision` after an update of the stream.
     pub(super) fn loosen(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
-        match self.is_checked() && is_looser(old, new) {
+        match self.is_checked() && (is_looser(old, new) || stream.rescued_revision != 0) {
             true => stream.next_revision(),
             false => stream.loosened_revision,
         }

@@ -80,7 +80,9 @@ pub enum MetaRefusal {
     )]
     OtherStore { node_id: u64, known: String, found: String },
     /// The store has joined as another node: this is the copy of a disk.
-    #[error("store {store_id} has joined as node #{node_id}: this disk is a copy of that one")]
+    #[error(
+        "store {store_id} has joined as node #{node_id}: this disk is a copy of that one; empty its data directory"
+    )]
     StoreTaken { store_id: String, node_id: u64 },
     /// The node was removed, and node ids are not reused.
     #[error(

@@ -180,6 +180,13 @@ impl MetaMachine {
             for place in &stream.shards {
                 let shard = (spec_of(stream).name.as_str(), place.index);
                 used.entry(place.group_id).or_default().push(shard);
+                // It may be sealed, and then it can only go on.
+                let moving = place.moving.filter(|moving| moving.step() != pb::MoveStep::GivenUp);
+                if let Some(moving) =
+                    moving.filter(|moving| moving.to_group != place.group_id && self.cluster_version() >= 2)
+                {
+                    used.entry(moving.to_group).or_default().push(shard);
+                }
             }
         }
         used

@@ -71,6 +71,23 @@ impl Requests {
         }
     }
 
+    /// Drops the answers about a stream: a request that is repeated is carried out again.
+    pub fn forget_stream(&mut self, sink: &mut dyn ShardSink, stream_id: &str) {
+        self.by_id.retain(|id, request| {
+            let stays = request
+                .record
+                .stream
+                .as_ref()
+                .is_none_or(|stream| stream.stream_id != stream_id);
+            if !stays {
+                self.bytes -= request.bytes;
+                self.by_time.remove(&(request.record.time_us, id.clone()));
+                sink.drop_meta(MetaKind::Request, id.as_bytes());
+            }
+            stays
+        });
+    }
+
     pub fn is_full(&self) -> bool {
         self.by_id.len() >= REQUESTS_MAX || self.bytes >= REQUESTS_BYTES_MAX
     }

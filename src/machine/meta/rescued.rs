@@ -1,10 +1,13 @@
 //! The catalog after `mainstem rescue`. Its lost entries may have given ids and revisions, and restored streams: none of these ids
 //! and revisions is given again, and no removed stream ends soon.
 
+use std::sync::Arc;
+
 use super::{MetaMachine, MetaOutcome, MetaRefusal, is_live};
-use crate::machine::port::ShardSink;
-use crate::model::NodeId;
+use crate::machine::port::{MetaKind, ShardSink};
+use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
+use crate::wire::v1::StreamState;
 
 /// More ids and revisions than the lost entries can have given.
 const SKIPPED: u64 = 1_000_000_000;
@@ -16,6 +19,13 @@ impl pb::ClusterRecord {
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
+    }
+
+    /// Whether a replica got its id before the last rescue.
+    pub fn is_from_before_rescue(&self, replica: u64) -> bool {
+        self.skipped
+            .last()
+            .is_some_and(|ids| replica < ids.replica_id + SKIPPED)
     }
 
     /// Whether the move into this group was planned before a rescue: the lost entries may have decided it.
@@ -40,13 +50,44 @@ impl MetaMachine {
             && node.is_some_and(|node| node.state() != pb::NodeState::Removed)
     }
 
-    pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64) -> Result<MetaOutcome, MetaRefusal> {
-        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
-        cluster.skipped.push(pb::SkippedIds {
+    /// Forgets the last streams if they never became active. The entries that created them may never have been committed, and lost
+    /// ones may have given the same ids to other streams. Returns the first ids that the catalog does not know afterwards.
+    fn forget_unconfirmed(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) -> pb::SkippedIds {
+        let mut first = pb::SkippedIds {
             group_id: cluster.next_group_id,
             replica_id: cluster.next_replica_id,
             shard_id: cluster.next_shard_id,
-        });
+        };
+        let mut streams: Vec<_> = self.streams.values().cloned().collect();
+        streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
+        let is_new = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Creating && stream.revision == 1;
+        let unconfirmed: Vec<_> = streams.iter().rev().take_while(is_new).collect();
+        let before: Vec<GroupId> = self.groups.keys().copied().collect();
+        for stream in &unconfirmed {
+            self.unindex(stream);
+            self.drop_stream(sink, stream);
+            self.requests.forget_stream(sink, &stream.stream_id);
+            first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
+        }
+        // The groups that were created for them.
+        for id in before.iter().copied().rev().filter(|_| !unconfirmed.is_empty()) {
+            let is_used = |group: &Arc<pb::GroupRecord>| group.formed || group.shards > 0;
+            if self.groups.get(&id).is_some_and(is_used) || self.move_of(id).is_some() {
+                break;
+            }
+            self.groups.remove(&id);
+            sink.drop_meta(MetaKind::Group, &id.get().to_be_bytes());
+            cluster.pool_groups.retain(|pooled| *pooled != id.get());
+        }
+        let gone = before.iter().find(|id| !self.groups.contains_key(id));
+        first.group_id = gone.map_or(first.group_id, |id| id.get());
+        first
+    }
+
+    pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64) -> Result<MetaOutcome, MetaRefusal> {
+        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
+        let skipped = self.forget_unconfirmed(sink, &mut cluster);
+        cluster.skipped.push(skipped);
         cluster.next_group_id += SKIPPED;
         cluster.next_replica_id += SKIPPED;
         cluster.next_shard_id += SKIPPED;
@@ -55,6 +96,9 @@ impl MetaMachine {
         for mut stream in streams.collect::<Vec<_>>() {
             // The revision itself stays: otherwise the catalog's older settings, which may keep less, would come back unasked.
             stream.revision_floor = stream.next_revision() + SKIPPED;
+            if stream.rescued_revision == 0 {
+                stream.rescued_revision = stream.revision;
+            }
             if !is_live(&stream) && !stream.doomed {
                 stream.removed_until_us = stream.removed_until_us.max(time_us.saturating_add(GRACE_US));
             }

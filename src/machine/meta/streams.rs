@@ -135,7 +135,8 @@ impl MetaMachine {
         if let Some(fields) = spec::fixed_difference(old, new) {
             return Err(MetaRefusal::Fixed { name: name(), fields });
         }
-        if spec::difference(old, new).is_none() {
+        // After a rescue, its shards may have other settings than these.
+        if spec::difference(old, new).is_none() && stream.rescued_revision == 0 {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         // A mirror gets whatever its origin has.
@@ -163,6 +164,7 @@ impl MetaMachine {
                 publish_revision,
                 former_subjects,
                 loosened_revision,
+                rescued_revision: 0,
                 spec: Some(new.clone()),
                 ..pb::StreamRecord::clone(&stream)
             },
@@ -325,11 +327,7 @@ impl MetaMachine {
             return Ok(MetaOutcome::StreamDoomed(stream));
         }
         let stream = self.end_lost_moves(sink, stream)?;
-        let id = id_of(&stream);
-        self.streams.remove(&id);
-        self.updating.remove(&id);
-        sink.drop_meta(MetaKind::Stream, &id.get().to_be_bytes());
-        self.release_shards(sink, &stream.shards);
+        self.drop_stream(sink, &stream);
         for place in stream
             .shards
             .iter()
@@ -348,6 +346,15 @@ impl MetaMachine {
             self.put_cluster(sink, cluster);
         }
         Ok(MetaOutcome::StreamForgotten(stream))
+    }
+
+    /// Removes the record of a stream whose name and subjects are free.
+    pub(super) fn drop_stream(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord) {
+        let id = id_of(stream);
+        self.streams.remove(&id);
+        self.updating.remove(&id);
+        sink.drop_meta(MetaKind::Stream, &id.get().to_be_bytes());
+        self.release_shards(sink, &stream.shards);
     }
 
     /// Whether a removed stream can still be restored: until its end is decided, which takes agreeing clocks. In cluster

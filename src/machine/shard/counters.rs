@@ -9,6 +9,7 @@ use crate::machine::outcome::{Duplicate, Refusal};
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::batch::BatchView;
+use crate::wire::internal::v1 as pb;
 
 /// The total that a message has. One that is no number, such as a mark of a removal, ends a counter.
 fn total_in(payload: &[u8]) -> i64 {
@@ -78,8 +79,9 @@ impl ShardMachine {
         base: Sequence,
         (subjects, groups): (&Subjects, &[u32]),
         (batch, duplicates): (&BatchView, &[Duplicate]),
-        increments: &[i64],
+        item: &pb::PublishItem,
     ) -> Result<Result<Counted, Refusal>, ViewError> {
+        let increments = &item.increments;
         if increments.len() != groups.len() {
             return Ok(Err(Refusal::BadBatch));
         }
@@ -93,7 +95,8 @@ impl ShardMachine {
                 payloads.push(None);
             } else {
                 let Some(sum) = total.checked_add(*increment) else {
-                    return Ok(Err(Refusal::CounterFull { position }));
+                    let divisible = item.divisible && batch.len() > 1;
+                    return Ok(Err(Refusal::CounterFull { position, divisible }));
                 };
                 *total = sum;
                 payloads.push(Some(sum.to_string()));

@@ -49,6 +49,11 @@ impl ShardMachine {
         self.config.follows
     }
 
+    /// Whether it is written here in the place of another cluster, and has no message of its own yet.
+    pub(super) fn has_just_taken_over(&self) -> bool {
+        self.config.epoch_mark != 0 && self.epochs.below(self.tail).newest() != self.config.epoch_mark
+    }
+
     /// Begins the epoch that the settings name, if this cluster has just started to write the stream.
     pub(super) fn begin_epoch(&mut self) {
         let mark = self.config.epoch_mark;
@@ -185,7 +190,7 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// Removes everything, and goes on at a later sequence: the other copy has nothing below it any more.
+    /// Removes all messages, and goes on at this sequence. Producers stay: they would not be fenced any more.
     pub(super) fn jump_to(
         &mut self,
         view: &dyn ShardView,
@@ -263,6 +268,10 @@ impl ShardMachine {
                 true => Digest::of_batch(&batch.batch),
                 false => Digest::UNKNOWN,
             };
+            // The other copy has forgotten them: one may have begun again with a lower epoch.
+            let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
+            self.producers
+                .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
             let max = self.config.producers_max;
             self.producers.follow(&stamp, batch.append_time, answer, digest, max);
         }

@@ -142,6 +142,12 @@ impl ShardMachine {
         };
         self.advance_window(sink, entry.level, TimeUs::new(publish.time_us), TimeUs::new(earliest));
         self.ids.forget(self.window, self.config.duplicate_window_us);
+        if self.has_just_taken_over() {
+            // As a mirror it has had no expiry. The former writer has forgotten them, and they may have begun again with 1.
+            let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
+            self.producers
+                .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
+        }
         self.store_all(entry, sink, &publish.items, scratch)
     }
 
@@ -383,7 +389,7 @@ impl ShardMachine {
         }
         let records = (&scratch.subjects, scratch.groups.as_slice());
         let batch = (&found.view, found.duplicates.as_slice());
-        let counted = self.count(entry.view, entry.base, records, batch, &item.increments)?;
+        let counted = self.count(entry.view, entry.base, records, batch, item)?;
         Ok(counted.map(|counted| Found {
             view: counted.view,
             totals: counted.totals,

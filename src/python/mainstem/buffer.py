@@ -5,6 +5,7 @@ The program takes them in its own thread; the session adds them in that of the e
 
 from __future__ import annotations
 
+import itertools
 import math
 import threading
 import time
@@ -109,7 +110,7 @@ class Buffer(Generic[D]):
     def hold_again(self, places: list[Place]) -> None:
         """An ack that stood for these has failed: if the program repeats it, it stands for them again."""
         with self._lock:
-            self._held.update(dict.fromkeys(places, (0, math.inf)))
+            self._held = {**dict.fromkeys(places, (0, math.inf)), **self._held}
 
     def _hold(self, message: Delivered) -> None:
         if self.in_order:
@@ -194,9 +195,11 @@ class Buffer(Generic[D]):
         if not self.in_order and time.monotonic() < message.stale_at:
             return []
         with self._lock:
-            if with_earlier:
+            if with_earlier and message.at in self._held:
                 shard, last = message.at
-                done = {at: held for at, held in self._held.items() if at[0] == shard and at[1] <= last}
+                # Not one that came again, after this one.
+                before = itertools.takewhile(lambda held: held[0] != message.at, self._held.items())
+                done = {at: held for at, held in before if at[0] == shard and at[1] <= last}
             else:
                 done = {}
             done[message.at] = (message.attempt, message.stale_at)

@@ -185,7 +185,7 @@ class Feed(Generic[D]):
                 if acks:
                     await self._consume(acks, 0, 0.0)
             except BaseException:
-                self.buffer.hold_again([at for _, earlier in settled for at in earlier])
+                self.buffer.hold_again([at for message, earlier in settled if earlier for at in (*earlier, message.at)])
                 raise
             return
         for message, earlier in settled:

@@ -32,6 +32,7 @@ class Batch:
     first_sent: tuple[float, float] | None = None
     may_be_stored: bool = False
     bound: bool = False
+    is_whole: bool = False
     refusal: MainstemError | None = None
     unfit: list[int] = field(default_factory=list)
     origin: Batch | None = None
@@ -56,6 +57,8 @@ class Lane:
         """Something was refused: nothing is sent before everything is answered."""
         self.has_moved = False
         """The session is in another cluster than the last one."""
+        self.former = range(0)
+        """What a cluster that was left may know as the last number, if the numbers went back in the next one."""
         self.resume_at = 0.0
         self.strikes = 0
         self.progress_at = 0.0
@@ -63,6 +66,11 @@ class Lane:
     @property
     def is_empty(self) -> bool:
         return not self.flight and not self.queue
+
+    @property
+    def must_ask(self) -> bool:
+        """No batch may be sent before the shard has said which number it knows."""
+        return self.has_moved and bool(self.former)
 
     @property
     def is_bound(self) -> bool:
@@ -75,6 +83,9 @@ class Lane:
         for batch in self.flight:
             if not batch.sent:
                 return batch
+        if self.is_bound:
+            # A new batch could not be divided either.
+            return None
         # A batch that is not full waits until the shard has answered the ones before it.
         return self.queue[0] if self.queue and (len(self.queue) > 1 or not self.flight) else None
 
@@ -91,11 +102,15 @@ class Lane:
 def resume(lane: Lane, applied: int) -> None:
     """Goes on from the last number that the server remembers of a shard."""
     before = lane.flight[0].number - 1 if lane.flight else lane.last_number
-    if applied > lane.last_number:
+    has_moved, lane.has_moved = lane.has_moved, False
+    is_former = has_moved and before < applied and applied in lane.former
+    if applied > lane.last_number and not is_former:
         raise MainstemError("another publisher uses the same producer id and epoch", reason="PRODUCER_IN_USE")
     # A cluster that was promoted by force may lack the last batches. If it knows this producer, it has none after them.
-    lacks_the_rest, lane.has_moved = lane.has_moved and applied > 0, False
-    if applied < before:
+    lacks_the_rest = has_moved and 0 < applied < before
+    if has_moved and applied < before:
+        lane.former = range(before, lane.last_number + 1)
+    if applied < before or is_former:
         if not lacks_the_rest and any(batch.may_be_stored for batch in lane.flight):
             raise forgotten()
         lane.unnumber()

@@ -54,6 +54,18 @@ _ASTRAY_SECONDS = 3.0
 _ASTRAY = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
 # These refusals speak of the present state, not of an earlier attempt.
 _OF_NOW = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"}
+# Some messages of a batch may have caused these.
+_OF_SOME = {
+    "BAD_MESSAGE",
+    "BATCH_LARGER_THAN_STREAM",
+    "COUNTER_FULL",
+    "HEADER_NOT_ALLOWED",
+    "MESSAGE_TOO_LARGE",
+    "ROLLUP_TOO_LARGE",
+    "SUBJECT_FULL",
+    "SUBJECT_NOT_IN_STREAM",
+    "TOO_MANY_MESSAGE_IDS",
+}
 
 
 class Publisher(Live):
@@ -331,7 +343,7 @@ class Publisher(Live):
                     stream=self.stream,
                     producer_id=self.producer_id,
                     producer_epoch=self.producer_epoch,
-                    some_shards=again,
+                    some_shards=again and not any(lane.must_ask for lane in self._lanes),
                 )
             )
 
@@ -364,6 +376,8 @@ class Publisher(Live):
             for shard, lane in enumerate(self._lanes):
                 if shard not in opened.unanswered_shards:
                     resume(lane, last.get(shard, 0))
+            if any(lane.must_ask for lane in self._lanes):
+                raise lost("a shard has not said which batches it knows")
             return
         for shard, lane in enumerate(self._lanes):
             lane.last_number = last.get(shard, 0)
@@ -490,6 +504,7 @@ class Publisher(Live):
                     self._leaving = forgotten()
                     return None
             batch.sent = True
+            batch.is_whole = len(batch.records) > 1 and lane.is_bound
             lane.resume_at = 0.0
             lane.unanswered += 1
             self._unanswered += 1
@@ -514,6 +529,8 @@ class Publisher(Live):
             self._end_late_opens()
             lane, batch = self._answer(answer.ack.shard, answer.ack.producer_sequence)
             lane.strikes = 0
+            if batch.number + 1 >= lane.former.stop:
+                lane.former = range(0)
             self._land(lane, batch, answer.ack)
             self._settle(lane)
         elif kind == "error":
@@ -553,6 +570,9 @@ class Publisher(Live):
         if retry is Retry.CANNOT_WORK or error.reason == "ANSWER_FORGOTTEN":
             if batch.may_be_stored and error.reason in _OF_NOW:
                 error = error.copy(retry=Retry.MAY_HAVE_HAPPENED)
+            elif batch.is_whole and error.reason in _OF_SOME:
+                why = f"its batch was refused whole, perhaps for another message: {refusal.message}"
+                error = error_of(why, refusal.reason, Retry.DID_NOT_HAPPEN.value, refusal.code, metadata)
             self._land(lane, batch, error)
         else:
             batch.refusal = error

@@ -284,6 +284,7 @@ impl Claimer {
             kind: kind.into(),
             ranges,
             session: self.session,
+            of_calls: self.session == 0,
             // These are for whoever has the messages, also after a reset.
             revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
                 true => self.said.revision,

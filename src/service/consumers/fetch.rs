@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use futures_util::future::{select_all, try_join_all};
 use prost::{Message, length_delimiter_len};
 use tokio::time::Instant;
@@ -90,7 +91,7 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
                 session,
                 attempt,
                 reason,
-                revision: 0,
+                ..pb::Settled::default()
             }),
         }
     }
@@ -108,6 +109,17 @@ impl Known {
         match error {
             TakeError::NoConsumer => not_found(&self.stream, &self.spec().name),
             TakeError::Read(error) => error.into(),
+        }
+    }
+
+    /// The same for an error of one shard. The first one decides which consumers there are, and the others are told soon.
+    pub(super) fn refusal_of(&self, shard: u32, error: TakeError) -> Refusal {
+        match error {
+            TakeError::NoConsumer if shard > 0 => Refusal::new(
+                reason::NOT_READY,
+                format!("shard {shard} does not have the consumer, or its last change, yet"),
+            ),
+            error @ (TakeError::NoConsumer | TakeError::Read(_)) => self.refusal(error),
         }
     }
 }
@@ -185,18 +197,25 @@ impl Service {
     /// Carries out acks. They are durable when this returns.
     async fn settle(&self, known: &Known, acks: Vec<v1::Ack>) -> Result<(), Refusal> {
         let settled = settled_from(acks, known.shards.len())?;
-        let calls = settled.into_iter().filter_map(|(shard, settled)| {
+        let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
+            // Repeated, it would take them from a session that has got them since: under the same attempt.
+            let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
+            unused.for_each(|one| one.of_calls = one.session == 0);
             let access = known.shards.get(shard as usize)?;
             let consume = pb::RelayConsume {
                 consumer: known.consumer.id,
                 settled,
                 ..pb::RelayConsume::default()
             };
-            Some(self.broker.ask_consumer(access, What::Consume(consume)))
+            Some(
+                self.broker
+                    .ask_consumer(access, What::Consume(consume))
+                    .map_ok(move |answer| (shard, answer)),
+            )
         });
-        for answer in try_join_all(calls).await? {
+        for (shard, answer) in try_join_all(calls).await? {
             if matches!(answer, Answered::NoConsumer(_)) {
-                return Err(known.refusal(TakeError::NoConsumer));
+                return Err(known.refusal_of(shard, TakeError::NoConsumer));
             }
         }
         Ok(())
@@ -262,15 +281,15 @@ impl Service {
                 // A shard without a leader must not use up the ack wait of what the others have given.
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
-                let filling = self.fill(&mut page, claimer, &spec, delivered);
+                let filling = self.fill(&mut page, claimer, &known, delivered);
                 if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
                     // If this fails as well, the messages come again after the ack wait.
                     let _ = claimer.give_back().await;
-                    failed = Some(error);
+                    failed = Some(known.refusal_of(claimer.access.place.index, error));
                 }
             }
-            if let Some(error) = failed.filter(|_| page.deliveries.is_empty()) {
-                return Err(known.refusal(error));
+            if let Some(refusal) = failed.filter(|_| page.deliveries.is_empty()) {
+                return Err(refusal);
             }
             let left = until.saturating_duration_since(Instant::now());
             let mut draining = self.draining.clone();
@@ -278,11 +297,16 @@ impl Service {
                 break;
             }
             drop(memory.take());
-            let waits = claimers
-                .iter_mut()
-                .map(|claimer| Box::pin(claimer.wait(left.min(WAIT))));
+            let waits = claimers.iter_mut().map(|claimer| {
+                let (known, shard) = (&known, claimer.access.place.index);
+                Box::pin(
+                    claimer
+                        .wait(left.min(WAIT))
+                        .map_err(move |error| known.refusal_of(shard, error)),
+                )
+            });
             tokio::select! {
-                (waited, ..) = select_all(waits) => drop(waited.map_err(|error| known.refusal(error))?),
+                (waited, ..) = select_all(waits) => drop(waited?),
                 () = super::super::drained(&mut draining) => {}
             }
         }
@@ -323,9 +347,10 @@ impl Service {
         &self,
         page: &mut Page,
         claimer: &mut Claimer,
-        spec: &v1::ConsumerSpec,
+        known: &Known,
         delivered: &mut Vec<u64>,
     ) -> Result<(), TakeError> {
+        let headers_only = known.consumer.spec.as_ref().is_some_and(|spec| spec.headers_only);
         // A busy shard in which nothing matches must not keep the others from their turn.
         let begun = Instant::now();
         while page.left() > 0
@@ -333,12 +358,16 @@ impl Service {
             && !claimer.is_spent()
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
+            if claimer.said.revision < known.consumer.reset_revision {
+                // The shard has not begun again yet: these would come again when it has, acknowledged or not.
+                return Err(TakeError::NoConsumer);
+            }
             while page.left() > 0
                 && let Some(taken) = claimer.next(page.left(), page.room as u64).await?
             {
                 let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
                 let room = page.room;
-                let refused = page.add(claimer.access.place.index, taken, spec.headers_only)?;
+                let refused = page.add(claimer.access.place.index, taken, headers_only)?;
                 if !page.deliveries.is_empty() {
                     page.claimed_at.get_or_insert(claimer.claimed_at.into());
                 }

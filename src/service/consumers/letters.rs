@@ -117,7 +117,7 @@ impl Service {
         &self,
         request: v1::SettleDeadLettersRequest,
     ) -> Result<v1::SettleDeadLettersResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;

@@ -100,14 +100,31 @@ impl Service {
         Ok(!found.consumers.is_empty())
     }
 
+    /// A stream, its shards, and what the first one says of its consumers. That also shows that the stream is not a removed one.
+    async fn look_first(
+        &self,
+        (namespace, stream): (&str, &str),
+        look: pb::RelayConsumerLook,
+    ) -> Result<(Arc<StreamView>, Vec<ShardAccess>, Vec<pb::ConsumerFigures>), Refusal> {
+        let mut looks = 0;
+        loop {
+            let stream = self.stream(namespace, stream).await?;
+            let shards = self.broker.shards_of(&stream, &[])?;
+            match self.look(shards.first().ok_or_else(unexpected)?, look.clone()).await {
+                Ok(found) => return Ok((stream, shards, found.consumers)),
+                Err(refusal) => self.look_again(refusal, &mut looks).await?,
+            }
+        }
+    }
+
     /// Finds a consumer.
     async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<Known, Refusal> {
-        let stream = self.stream(namespace, stream).await?;
-        let shards = self.broker.shards_of(&stream, &[])?;
-        let first = shards.first().ok_or_else(unexpected)?;
-        let found = self.look(first, named(name)).await?.consumers.into_iter().next();
+        let (stream, shards, found) = self.look_first((namespace, stream), named(name)).await?;
+        let found = found.into_iter().next();
         let consumer = found
             .and_then(|found| found.consumer)
+            // Without a name, the shard lists its consumers.
+            .filter(|_| !name.is_empty())
             .ok_or_else(|| not_found(&stream, name))?;
         Ok(Known {
             stream,
@@ -290,13 +307,14 @@ impl Service {
         &self,
         request: v1::CreateConsumerRequest,
     ) -> Result<v1::CreateConsumerResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         self.needs_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
         let spec = consumer_spec::normalise(&spec).map_err(|e| Refusal::new(reason::BAD_CONSUMER, e.to_string()))?;
-        let stream = self.stream(&spec.namespace, &spec.stream).await?;
+        let (stream, mut shards, _) = self
+            .look_first((&spec.namespace, &spec.stream), named(&spec.name))
+            .await?;
         check_start(&stream, &spec, None)?;
-        let mut shards = self.broker.shards_of(&stream, &[])?;
         let starts = self.starts_of(&stream, &mut shards, &spec, None).await?;
         let mut tries = 0..TRIES;
         let (consumer, existed) = loop {
@@ -354,8 +372,6 @@ impl Service {
         request: v1::ListConsumersRequest,
     ) -> Result<v1::ListConsumersResponse, Refusal> {
         self.belongs()?;
-        let stream = self.stream(&request.namespace, &request.stream).await?;
-        let shards = self.broker.shards_of(&stream, &[])?;
         let max = match request.page_size {
             0 => PAGE_SIZE_MAX,
             size => size.min(PAGE_SIZE_MAX),
@@ -365,10 +381,12 @@ impl Service {
             max,
             ..pb::RelayConsumerLook::default()
         };
-        let pages = join_all(shards.iter().map(|access| self.look(access, look.clone()))).await;
-        let mut pages = pages.into_iter();
-        let first = pages.next().ok_or_else(unexpected)??.consumers;
+        let (_, shards, first) = self
+            .look_first((&request.namespace, &request.stream), look.clone())
+            .await?;
+        let pages = join_all(shards.iter().skip(1).map(|access| self.look(access, look.clone()))).await;
         let others: Vec<_> = pages
+            .into_iter()
             .map(|page| page.map(|page| page.consumers).unwrap_or_default())
             .collect();
         let next = match first.last().and_then(|last| last.consumer.as_ref()?.spec.as_ref()) {
@@ -405,7 +423,7 @@ impl Service {
         &self,
         request: v1::UpdateConsumerRequest,
     ) -> Result<v1::UpdateConsumerResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let wanted = request.spec.unwrap_or_default();
         // The stream may have been removed, and created again.
         self.control.catch_up().await?;
@@ -429,7 +447,7 @@ impl Service {
         &self,
         request: v1::ResetConsumerRequest,
     ) -> Result<v1::ResetConsumerResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         self.control.catch_up().await?;
         let mut known = self
             .consumer(&request.namespace, &request.stream, &request.name)
@@ -476,7 +494,7 @@ impl Service {
         &self,
         request: v1::DeleteConsumerRequest,
     ) -> Result<v1::DeleteConsumerResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         self.control.catch_up().await?;
         let known = self.consumer(&request.namespace, &request.stream, &request.name).await;
         let known = match known {

@@ -16,7 +16,7 @@ impl Service {
         &self,
         request: v1::ReleaseConsumerRequest,
     ) -> Result<v1::ReleaseConsumerResponse, Refusal> {
-        self.accepting()?;
+        self.accepting_changes()?;
         let known = self
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;

@@ -81,7 +81,10 @@ impl Service {
         let unused = shards.iter().map(async |access| {
             let found = self.look(access, look.clone()).await?.consumers;
             // A shard that does not have it yet knows of no client.
-            let is_used = |figures: &pb::ConsumerFigures| Some(figures.unused_us) <= spec.inactive_us;
+            let is_used = |figures: &pb::ConsumerFigures| {
+                let is_changed = |now: &pb::ConsumerRecord| now.id == consumer.id && now.revision > consumer.revision;
+                Some(figures.unused_us) <= spec.inactive_us || figures.consumer.as_ref().is_some_and(is_changed)
+            };
             Ok::<_, Refusal>(!found.iter().any(is_used))
         });
         let is_unused = join_all(unused).await.into_iter().all(|unused| unused.unwrap_or(false));

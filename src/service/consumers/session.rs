@@ -319,7 +319,7 @@ impl Session {
                         drop(sending);
                         break self.tell(&tickets).await;
                     }
-                    Ok(_) => return self.known.refusal(TakeError::NoConsumer).into(),
+                    Ok(_) => return self.known.refusal_of(access.place.index, TakeError::NoConsumer).into(),
                     // Acks may be repeated, here or by the client in its next session.
                     Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
                         unheard += 1;
@@ -467,18 +467,18 @@ impl Session {
 
     /// Why the session cannot go on, by what a leader has said last.
     fn why_over(&self, claimer: &Claimer) -> Option<End> {
-        let decides = self.spec.sharing() == ConsumerSharing::Exclusive && claimer.access.place.index == 0;
-        if decides && self.has_lost_it(claimer) {
+        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_it(claimer) {
             return Some(TAKEN_AWAY);
         }
         (claimer.said.revision > self.known.consumer.revision).then_some(CHANGED)
     }
 
-    /// Whether the session had an exclusive consumer, and was not the last to get it in the first shard.
-    fn has_lost_it(&self, first: &Claimer) -> bool {
-        let (known, said) = (*self.generation.borrow(), &first.said);
+    /// Whether the session had an exclusive consumer, and was not the last to get it. A late release can tell another shard alone.
+    fn has_lost_it(&self, claimer: &Claimer) -> bool {
+        let (known, said) = (*self.generation.borrow(), &claimer.said);
+        let is_others = claimer.access.place.index == 0 && said.holder != self.id;
         // It may have been taken away and given back. A former leader may say less than is known.
-        known > 0 && (said.generation > known || (said.generation == known && said.holder != self.id))
+        known > 0 && (said.generation > known || (said.generation == known && is_others))
     }
 
     fn say_standing(&self, claimer: &mut Claimer) {

@@ -311,6 +311,25 @@ fn a_damaged_install_file_is_damage() {
     }
 }
 
+/// A sealed shard outlives its replica, and the next one has applied nothing.
+#[test]
+fn a_first_install_beside_a_sealed_shard_is_finished() {
+    let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
+    fill(&from, &[1, 2], 40);
+    let staged = stage_all(&to, &from);
+    crash_in_install(to, staged, &[ShardId::new(9)].into(), LogIndex::new(90), 2);
+    assert_eq!(chunks(&open(dirs[1].path())), chunks(&from));
+}
+
+#[test]
+fn an_install_whose_files_were_removed_is_damage() {
+    let (dirs, _, received) = cut_short(2);
+    fs::remove_dir_all(received).unwrap();
+    let refused = try_open(dirs[1].path()).map(|_| ()).unwrap_err();
+    assert!(matches!(refused, OpenError::StateDamaged { .. }), "{refused}");
+}
+
 /// A full disk, for example, is not damage, for which a node would give up its data.
 #[test]
 fn an_install_that_cannot_be_finished_now_is_finished_later() {

@@ -4,9 +4,24 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::{Encoded, Entry, Landed, Lane, State};
-use crate::error::reason;
+use crate::error::{ClientError, RetryClass, reason};
 use crate::model::BatchView;
 use crate::model::batch::BatchHeader;
+
+/// Errors about the present state. They say nothing about whether an earlier attempt stored the batch.
+const IS_OF_NOW: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
+/// Errors that some messages of a batch may have caused.
+const IS_OF_SOME: [&str; 9] = [
+    "BAD_MESSAGE",
+    "BATCH_LARGER_THAN_STREAM",
+    "COUNTER_FULL",
+    "HEADER_NOT_ALLOWED",
+    "MESSAGE_TOO_LARGE",
+    "ROLLUP_TOO_LARGE",
+    "SUBJECT_FULL",
+    "SUBJECT_NOT_IN_STREAM",
+    "TOO_MANY_MESSAGE_IDS",
+];
 
 impl Entry {
     pub(super) fn new(sequence: u64, batch: Encoded) -> Self {
@@ -20,7 +35,23 @@ impl Entry {
             travelled: false,
             unfit: Vec::new(),
             is_probe: false,
+            is_whole: false,
         }
+    }
+
+    /// What a final refusal means for each of its messages.
+    pub(super) fn failure(&self, mut error: ClientError) -> ClientError {
+        let reason = error.reason.as_str();
+        if self.uncertain && IS_OF_NOW.contains(&reason) {
+            error.retry = RetryClass::MayHaveHappened;
+        } else if self.is_whole && IS_OF_SOME.contains(&reason) {
+            error.retry = RetryClass::DidNotHappen;
+            error.message = format!(
+                "its batch was refused whole, perhaps for another message: {}",
+                error.message
+            );
+        }
+        error
     }
 
     /// No copy of it can be stored under its sequence any more.

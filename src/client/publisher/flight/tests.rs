@@ -430,3 +430,32 @@ fn a_forgotten_answer_is_not_asked_for_again() {
     );
     assert!(flight.is_empty());
 }
+
+#[test]
+fn good_messages_do_not_fail_for_good_with_a_bad_one_after_a_reconnect() {
+    let mut flight = flight();
+    let mut several = batch(b"three");
+    several.messages = 3;
+    flight.admit(several, Instant::now());
+    next(&mut flight, Moment::now()).unwrap();
+    flight.disconnected();
+    assert!(!flight.next_to_send(1, Moment::now()).unwrap().unwrap().divisible);
+    assert!(!flight.shard_is_open(0), "a new batch could not be divided either");
+    let refused = refusal(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
+    let (landed, _) = flight.refused(&refused, Instant::now()).unwrap();
+    assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, RetryClass::DidNotHappen);
+    assert!(flight.shard_is_open(0));
+}
+
+/// The other cluster has not heard of the last batches, and the first one still knows them.
+#[test]
+fn numbers_go_on_in_a_cluster_that_gets_its_stream_back() {
+    let mut flight = flight();
+    flight.start_after(|_| 8);
+    flight.moved();
+    flight.resume(|_| Some(6)).unwrap();
+    flight.admit(batch(b"tick"), Instant::now());
+    flight.moved();
+    flight.resume(|_| Some(8)).unwrap();
+    assert_eq!(next(&mut flight, Moment::now()).unwrap().unwrap().0, 9);
+}

@@ -1,0 +1,76 @@
+//! Where the producer sequences go on in a new session.
+
+use super::{Entry, Flight, Lane, State, forgotten};
+use crate::error::ClientError;
+
+impl Flight {
+    /// The next session is in another cluster.
+    pub(in crate::publisher) fn moved(&mut self) {
+        for lane in &mut self.lanes {
+            lane.has_moved = true;
+        }
+    }
+
+    /// Whether no batch may be sent before every shard has said which sequence it knows.
+    pub(in crate::publisher) fn needs_all_shards(&self) -> bool {
+        self.lanes.iter().any(|l| l.has_moved && !l.former.is_empty())
+    }
+
+    /// Continues the sequences of an earlier publisher with the same producer id. Only before the first batch.
+    pub(in crate::publisher) fn start_after(&mut self, last_applied: impl Fn(u32) -> u64) {
+        for (lane, shard) in self.lanes.iter_mut().zip(0..) {
+            debug_assert!(
+                lane.entries.is_empty(),
+                "the first session is opened before the first batch"
+            );
+            lane.last_sequence = last_applied(shard);
+        }
+    }
+
+    /// Continues from what the server remembers of this producer. If it has forgotten some batches, sequences continue
+    /// from the last that it knows, but only if no unanswered batch can have been stored. Shards that did not answer
+    /// (`None`) continue where they were.
+    pub(in crate::publisher) fn resume(
+        &mut self,
+        last_applied: impl Fn(u32) -> Option<u64>,
+    ) -> Result<(), ClientError> {
+        for (lane, shard) in self.lanes.iter_mut().zip(0..) {
+            let answered_up_to = lane.last_sequence - lane.entries.len() as u64;
+            let Some(applied) = last_applied(shard) else { continue };
+            let has_moved = std::mem::take(&mut lane.has_moved);
+            if applied < answered_up_to {
+                if has_moved {
+                    lane.former = answered_up_to..lane.last_sequence + 1;
+                }
+                lane.renumber_after(applied, has_moved && applied > 0)?;
+            } else if has_moved && applied > answered_up_to && lane.former.contains(&applied) {
+                lane.renumber_after(applied, false)?;
+            }
+            if applied > lane.last_sequence {
+                return Err(ClientError::local(
+                    tonic::Code::FailedPrecondition,
+                    "PRODUCER_IN_USE",
+                    format!("another publisher uses this producer id: shard {shard} has batch {applied} of it"),
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Lane {
+    /// The server knows no sequence after `applied`. Batches that were certainly not stored get new sequences; with `has_none`, that is
+    /// all of them.
+    fn renumber_after(&mut self, applied: u64, has_none: bool) -> Result<(), ClientError> {
+        let is_open = |e: &Entry| (e.uncertain && !has_none) || matches!(e.state, State::Done(_));
+        if self.entries.iter().any(is_open) {
+            return Err(forgotten());
+        }
+        self.last_sequence = applied;
+        for entry in &mut self.entries {
+            self.last_sequence += 1;
+            entry.sequence = self.last_sequence;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,51 @@
+//! `mainstem consume` uses up no message that it does not show.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
+use super::Cli;
+use crate::harness::{Node, Options};
+
+#[tokio::test]
+async fn looking_makes_no_dead_letters() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.ok(&["stream", "create", "s"]);
+    cli.ok(&["consumer", "create", "s", "c", "--max-deliver", "1"]);
+    cli.piped(&["pub", "s", "-q"], b"a\nb\n");
+    let said = cli.fails(2, &["consume", "s", "c", "--follow", "-n", "2"]);
+    assert!(said.contains("dead letters"), "{said}");
+    assert_eq!(cli.text(&["consume", "s", "c", "--raw"]), "a\nb\n");
+    assert_eq!(cli.text(&["consume", "s", "c", "--raw", "--ack"]), "a\nb\n");
+}
+
+#[tokio::test]
+async fn a_count_leaves_the_rest_to_a_consumer_without_acks() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.ok(&["stream", "create", "s"]);
+    cli.ok(&["consumer", "create", "s", "c", "--ack", "none"]);
+    cli.piped(&["pub", "s", "-q"], "x\n".repeat(90).as_bytes());
+    let mut command = cli.command(&["consume", "s", "c", "--raw", "--follow", "-n", "100"]);
+    let mut consuming = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(consuming.stdout.take().unwrap()).lines();
+    // By then it has returned their credit.
+    assert_eq!(lines.by_ref().take(90).count(), 90);
+    cli.piped(&["pub", "s", "-q"], "x\n".repeat(50).as_bytes());
+    assert_eq!(lines.count(), 10);
+    assert!(consuming.wait().unwrap().success());
+    assert_eq!(cli.text(&["consume", "s", "c", "--raw"]).lines().count(), 40);
+}
+
+/// As from a script whose variable is not set.
+#[tokio::test]
+async fn an_empty_name_stands_for_no_consumer() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.ok(&["stream", "create", "s"]);
+    cli.ok(&["consumer", "create", "s", "c"]);
+    cli.piped(&["pub", "s", "-q"], b"a\n");
+    assert!(!cli.run(&["consume", "s", "", "--ack"]).status.success());
+    assert!(!cli.run(&["consumer", "rm", "s", "", "--yes"]).status.success());
+    assert_eq!(cli.text(&["consume", "s", "c", "--raw"]), "a\n");
+}
