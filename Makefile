@@ -39,7 +39,7 @@ SCHEDULES ?= 200
 SEEDS ?= 500
 FIGURE ?=
 
-.PHONY: help deps env build install demo demo-regions test test-python test-upgrade check tidy fix bench torture clean-data
+.PHONY: help deps env build install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
 
 help: ## These lines
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -70,9 +70,25 @@ demo-regions: $(if $(PROGRAM),,build) ## Two regions: a mirror, a lost region, a
 	@deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM))"
 
 # Always the whole workspace: a part of it would have other features of its dependencies, which would be compiled again.
-# Tests of clusters mostly wait for their processes: more at a time than there are processors.
+CARGO_TEST := env -u MAKEFLAGS -u MFLAGS cargo test --locked --workspace --no-fail-fast
+TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(basename $(notdir $(wildcard tests/faults/tests/*.rs)))
+# These only compute, and depend on no clock: they get the processor time that the others leave, and report at their end.
+COMPUTING := machine simulation
+
 test: deps ## Everything that must pass
-	RUST_TEST_THREADS=$${RUST_TEST_THREADS:-$$(($$(nproc) * 3 / 2))} cargo test --locked --workspace --no-fail-fast
+	$(CARGO_TEST) --no-run
+	$(MAKE) --jobs=2 --keep-going test-computing test-waiting
+
+# One test compares two runs, which have differed when they were starved of processor time.
+test-computing:
+	said=$$({ $(CARGO_TEST) --test simulation the_same_seed && \
+	    nice -n 19 $(CARGO_TEST) $(addprefix --test ,$(COMPUTING)) -- --skip the_same_seed; } 2>&1) || { echo "$$said"; exit 1; }; echo "$$said"
+
+# These mostly wait for their processes: more at a time than there are processors.
+test-waiting: export RUST_TEST_THREADS ?= $(shell echo $$(($$(nproc) * 2)))
+test-waiting:
+	$(CARGO_TEST) --lib --bins $(addprefix --test ,$(filter-out $(COMPUTING),$(TEST_PROGRAMS)))
+	$(CARGO_TEST) --doc
 	$(MAKE) test-python
 
 test-python: ## Only the Python client, against the program that `make test` has built

@@ -141,12 +141,16 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
 async fn a_local_read_tells_how_much_is_missing() {
     let (mut cluster, all) = forgetful().await;
     let away = (cluster.wait().leader("s").await + 1) % 3;
-    cluster.kill(away).await;
+    let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
+    let by = By::Sequence(proto::GetBySequence { shard: 0, sequence: 1 });
+    // It has the first message, and its state is written when it stops.
+    until("it has a message", async || here.get("s", by.clone()).await.is_ok()).await;
+    cluster[away].term();
+    cluster[away].wait_exit().await;
     publish(&all, 10..MESSAGES).await;
     purged(&cluster, away).await;
     cluster[away].restart().await;
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
-    let by = By::Sequence(proto::GetBySequence { shard: 0, sequence: 1 });
     let expected = (MESSAGES - 10) * SIZE as u64;
     let mut reported = 0;
     until("it tells what it lacks", async || {

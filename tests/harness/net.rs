@@ -311,9 +311,6 @@ fn socket_inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
     };
     let (local, remote) = (hex(local), hex(remote));
     let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-    let line = table.lines().find_map(|line| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        (words.get(1) == Some(&local.as_str()) && words.get(2) == Some(&remote.as_str())).then_some(words)
-    });
-    line?.get(9).map(ToString::to_string)
+    let (_, line) = table.split_once(&format!(": {local} {remote} "))?;
+    line.split_whitespace().nth(6).map(ToString::to_string)
 }

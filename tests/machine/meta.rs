@@ -15,6 +15,7 @@ use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 
 use crate::support::Store;
+use crate::support::cpu_time;
 
 fn load(store: &Store) -> MetaMachine {
     let state = store.0.borrow();
@@ -418,14 +419,14 @@ fn ten_thousand_streams() {
     };
     apply(init());
     apply(node(1));
-    let begun = std::time::Instant::now();
+    let begun = cpu_time();
     for i in 0..10_000u128 {
         // All under one first token, which is the worst for an index by first token.
         let name = format!("s{i}");
         let spec = spec(&name, &[&format!("orders.{i}.>"), &format!("other.*.{i}")]);
         assert!(matches!(apply(create(i + 1, spec)), MetaOutcome::StreamCreated(_)));
     }
-    let each = begun.elapsed() / 10_000;
+    let each = (cpu_time() - begun) / 10_000;
     println!("{each:?} per create");
     assert!(each.as_millis() < 2, "{each:?} per create");
     let outcome = apply(create(20_000, spec("last", &["orders.777.x"])));

@@ -16,6 +16,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::FileFailurePersistence;
 
+use crate::support::cpu_time;
 use crate::world::story::{ZONES, live, story};
 use crate::world::{self, Change, World};
 
@@ -292,10 +293,10 @@ fn ten_thousand_groups() {
     }
     reports.meta.leader = Some(ReplicaId::new(1));
     reports.meta.voters = [ReplicaId::new(1)].into();
-    let begun = std::time::Instant::now();
+    let begun = cpu_time();
     let shape = ClusterShape::of(&cluster, &nodes, &groups, []);
     let actions = plan(&shape, &reports, now);
-    println!("{} actions in {:?}", actions.len(), begun.elapsed());
+    println!("{} actions in {:?}", actions.len(), cpu_time() - begun);
     assert!(
         actions
             .iter()
@@ -312,7 +313,7 @@ fn ten_thousand_groups() {
             .any(|action| matches!(&action.step, Step::ChangeReplicas { add, .. } if add == &[NodeId::new(10)])),
         "the empty node gets something"
     );
-    assert!(begun.elapsed().as_secs() < 5);
+    assert!((cpu_time() - begun).as_secs() < 5);
     // What somebody has just had handed over stays where it is.
     for report in reports.nodes.values_mut() {
         report.handed_over = groups.iter().map(|group| GroupId::new(group.group_id)).collect();

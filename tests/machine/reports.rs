@@ -1,10 +1,10 @@
 //! What is gathered of a large cluster is looked through once.
 
-use std::time::Instant;
-
 use mainstem::control::reports::{Gathered, Picture};
 use mainstem::model::{GroupId, NodeId};
 use mainstem::wire::internal::v1 as pb;
+
+use crate::support::cpu_time;
 
 /// Three nodes with so many groups of three replicas, and these shards in them.
 fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
@@ -57,7 +57,7 @@ fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
 fn a_hundred_thousand_shards_are_looked_through_once() {
     for groups in [16, 20_000] {
         let (records, gathered) = gathered(groups, 100_000);
-        let begun = Instant::now();
+        let begun = cpu_time();
         let picture = Picture::of(&gathered);
         for shard in 0..100_000 {
             let group = shard % groups;
@@ -68,7 +68,7 @@ fn a_hundred_thousand_shards_are_looked_through_once() {
             let reported = picture.group(record, &|node| node.to_string(), &|_| None);
             assert_eq!(reported.leader_node, Some(record.group_id % 3));
         }
-        println!("{groups} groups: {:?}", begun.elapsed());
-        assert!(begun.elapsed().as_secs() < 5);
+        println!("{groups} groups: {:?}", cpu_time() - begun);
+        assert!((cpu_time() - begun).as_secs() < 5);
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng};
 use tonic::Code;
 
 use crate::harness::api::{Api, Event, Failure, Read};
@@ -26,15 +26,9 @@ fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
 
 /// The n-th payload of a stream: determined by its number alone.
 fn payload(n: u64, size: usize) -> Vec<u8> {
-    let mut state = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut out = n.to_le_bytes().to_vec();
-    while out.len() < size.max(8) {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        out.extend(state.to_le_bytes());
-    }
-    out.truncate(size.max(8));
+    let mut out = vec![0; size.max(8)];
+    StdRng::seed_from_u64(n).fill_bytes(&mut out);
+    out[..8].copy_from_slice(&n.to_le_bytes());
     out
 }
 

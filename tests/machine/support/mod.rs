@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mainstem::machine::ShardMachine;
@@ -451,4 +452,16 @@ impl ShardSink for Deferred {
         let key = key.to_vec();
         self.push(move |store| store.drop_meta(kind, &key));
     }
+}
+
+/// The processor time that this thread has used. Unlike the time that has passed, it does not depend on what else runs.
+#[allow(unsafe_code)]
+pub fn cpu_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is there to be filled.
+    assert_eq!(
+        unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) },
+        0
+    );
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
