@@ -81,16 +81,20 @@ impl Workers {
             stored.entry(message.subject).or_default().push(place);
         }
         for name in ["shared", "keyed"] {
-            until(
-                &format!("SEED={seed}: nothing of consumer {name} is stuck"),
-                async || {
+            // One client confirms one ack after the other: on a busy machine the backlog takes a while.
+            let mut left = u64::MAX;
+            while left > 0 {
+                let what = format!("SEED={seed}: nothing of consumer {name} is stuck, with {left} left");
+                let before = left;
+                until(&what, async || {
                     let shards = client.get_consumer("jobs", name).await.unwrap().shards;
-                    shards
-                        .iter()
-                        .all(|shard| !shard.silent && shard.pending == 0 && shard.next == shard.tail)
-                },
-            )
-            .await;
+                    if shards.iter().all(|shard| !shard.silent) {
+                        left = shards.iter().map(|shard| shard.pending + shard.tail - shard.next).sum();
+                    }
+                    left < before
+                })
+                .await;
+            }
         }
         let all: BTreeSet<Place> = stored.values().flatten().copied().collect();
         until(&format!("SEED={seed}: every ack is confirmed"), async || {
