@@ -188,7 +188,7 @@ class Client(Live):
         """Publishes messages in batches, each stored once, and returns their acks in the same order.
 
         All are sent, also if some are refused. Then the first error is raised; its `outcomes` has the ack or the
-        error of each message.
+        error of each message. If the cluster is away for too long, no more are taken from `messages`.
         """
         async with self.publisher(stream) as publisher:
             return await publisher.publish_many(messages)

@@ -6,17 +6,21 @@ import asyncio
 import atexit
 import contextlib
 import functools
+import itertools
 import multiprocessing.util
 import os
 import threading
+import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import Future
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from concurrent import futures
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from mainstem import aio, consumer
 from mainstem.connection import DEFAULT_SERVER, EXIT_SECONDS, Live, close_all
-from mainstem.messages import Message, Span, StoredMessage
+from mainstem.errors import InvalidArgument, MainstemError, closed, timed_out
+from mainstem.messages import Ack, Message, Span, StoredMessage, span_us
+from mainstem.publisher import Messages
 from mainstem.v1.consumer_pb2 import ACK_KIND_DONE
 
 if TYPE_CHECKING:
@@ -86,6 +90,53 @@ def run(work: Coroutine[Any, Any, T]) -> T:
         raise
 
 
+def _publish_many(publish: Callable[[Messages], Coroutine[Any, Any, list[Ack]]], messages: Messages) -> list[Ack]:
+    """Reads a lazy source in the caller's thread: it may wait, also for a blocking client."""
+    if isinstance(messages, (Sequence, AsyncIterable)):
+        return run(publish(messages))
+    loop, room, taken = _running_loop(), threading.Semaphore(0), 0
+    # A message, the end of the source, or its exception.
+    outbox: asyncio.Queue[list[Message] | Exception] = asyncio.Queue()
+
+    async def queued() -> AsyncIterator[Message]:
+        # Not before the session is open: a call that did not happen leaves the source as it was.
+        room.release(_OUTBOX_MESSAGES)
+        while isinstance(one := await outbox.get(), list):
+            if not one:
+                return
+            room.release()
+            yield one[0]
+        raise one
+
+    source = iter(messages)
+    future = asyncio.run_coroutine_threadsafe(publish(queued()), loop)
+    future.add_done_callback(lambda _: room.release())
+    try:
+        last: list[Message] | Exception = []
+        try:
+            while room.acquire() and not future.done() and (one := list(itertools.islice(source, 1))):
+                loop.call_soon_threadsafe(outbox.put_nowait, [_copy(one[0])])
+                taken += 1
+        except Exception as of_source:
+            last = of_source
+        loop.call_soon_threadsafe(outbox.put_nowait, last)
+        error = future.exception()
+        if isinstance(error, MainstemError) and error.outcomes:
+            error.outcomes = [*error.outcomes, *[closed("publisher")] * (taken - len(error.outcomes))]
+        return future.result()
+    finally:
+        future.cancel()
+
+
+def _copy(message: Message) -> Message:
+    """A source may change a message after it has given it. The publisher refuses what is no message."""
+    if not isinstance(message, Message):
+        return message
+    return Message.trusted(
+        message.subject, message.payload, message.key, message.id, message.headers, message.event_time_us
+    )
+
+
 def blocking(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
@@ -153,7 +204,9 @@ class Publisher(Live):
         self.stream = publisher.stream
         self._outbox: deque[Message] = deque()
         self._lock = threading.Lock()
-        self._sending: Future[None] | None = None
+        self._sending: futures.Future[None] | None = None
+        # Why the outbox was dropped. The next `send` raises it, so that a program that never flushes does not go on.
+        self._dropped: Exception | None = None
         publisher.before_end = self._sent
 
     @property
@@ -164,8 +217,12 @@ class Publisher(Live):
         return self._publisher
 
     def _queue(self, message: Message) -> None:
+        self._publisher.check_open()
         # One wake-up of the other thread serves many messages.
         with self._lock:
+            dropped, self._dropped = self._dropped, None
+            if dropped:
+                raise dropped
             self._outbox.append(message)
             if self._sending is None:
                 self._sending = asyncio.run_coroutine_threadsafe(self._send(), _running_loop())
@@ -179,7 +236,15 @@ class Publisher(Live):
                     self._sending = None
                     return
                 message = self._outbox.popleft()
-            await self._publisher.push(message)
+            try:
+                await self._publisher.push(message)
+            except Exception as error:
+                self._publisher.note_failure(error)
+                if not isinstance(error, InvalidArgument):
+                    # It has ended, or cannot be opened.
+                    with self._lock:
+                        self._outbox.clear()
+                        self._dropped = error
 
     async def _sent(self) -> None:
         while (sending := self._sending) is not None:
@@ -201,10 +266,23 @@ class Publisher(Live):
     __exit__ = blocking(aio.Publisher.__aexit__)
     open = blocking(aio.Publisher.open)
     publish = blocking(aio.Publisher.publish)
-    publish_many = blocking(aio.Publisher.publish_many)
     send = queueing(Message)
     flush = blocking(aio.Publisher.flush)
-    close = blocking(aio.Publisher.close)
+
+    def close(self, *, timeout: Span | None = None) -> None:
+        if timeout is not None:
+            end = time.monotonic() + span_us(timeout, "timeout") / 1e6
+            if (sending := self._sending) is not None and futures.wait([sending], end - time.monotonic()).not_done:
+                self._publisher.note_failure(timed_out("the last messages were not stored in time"))
+            timeout = max(end - time.monotonic(), 0.0)
+        run((self._aio if timeout is None else self._publisher).close(timeout=timeout))
+
+    close.__doc__ = aio.Publisher.close.__doc__
+
+    def publish_many(self, messages: Messages) -> list[Ack]:
+        return _publish_many(self._aio.publish_many, messages)
+
+    publish_many.__doc__ = aio.Publisher.publish_many.__doc__
 
 
 class Reader(Live):
@@ -305,8 +383,11 @@ class Client(Live):
     close = blocking(aio.Client.close)
     info = blocking(aio.Client.info)
 
+    def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
+        return _publish_many(functools.partial(self._aio.publish_many, stream), messages)
+
+    publish_many.__doc__ = aio.Client.publish_many.__doc__
     publish = blocking(aio.Client.publish)
-    publish_many = blocking(aio.Client.publish_many)
     publish_atomic = blocking(aio.Client.publish_atomic)
     increment = blocking(aio.Client.increment)
     publisher = wrapping(aio.Client.publisher, Publisher)

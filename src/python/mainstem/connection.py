@@ -532,6 +532,13 @@ class Connection(Live):
         begun, backoff, tried, may_have = time.monotonic(), Backoff(), 0, False
         wall = time.time()
         first: MainstemError | None = None
+
+        def repeated(_: float = 0.0) -> None:
+            """Also for the attempts in a linked cluster: the age counts from the first one here."""
+            if again:
+                # One clock stands still while the machine sleeps, the other may be set.
+                again(max(time.monotonic() - begun, time.time() - wall))
+
         while True:
             address = self._choose(stream)
             tried += 1
@@ -547,7 +554,7 @@ class Connection(Live):
                     linked = self._toward(error, method.path)
                     if not linked:
                         raise
-                    there = linked.call(method, request, repeat=repeat, stream=stream, again=again, newer=newer)
+                    there = linked.call(method, request, repeat=repeat, stream=stream, again=repeated, newer=newer)
                     answer = await _followed(there)
             except MainstemError as error:
                 self.move_on(address, error)
@@ -562,9 +569,8 @@ class Connection(Live):
                     if time.monotonic() - begun + pause >= self.config.retry_for:
                         raise _after(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
-                if may_have and again:
-                    # One clock stands still while the machine sleeps, the other may be set.
-                    again(max(time.monotonic() - begun, time.time() - wall))
+                if may_have:
+                    repeated()
             else:
                 address.failed_at = -_AVOID_SECONDS
                 await self._learn(address)

@@ -9,7 +9,7 @@ import logging
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -110,7 +110,11 @@ class Publisher(Live):
         self._leaving: MainstemError | None = None
         # Until then, an attempt to open the first session that has failed may still arrive, and replace the session.
         self._late_opens = 0.0
-        self._failure: MainstemError | None = None
+        self._failure: Exception | None = None
+        # A new list for each failure.
+        self._last_failure: list[Exception] = []
+        # Since the last flush, something that `send` took was stored, or may have been.
+        self._has_effect = False
         self._end: MainstemError | None = None
         self._closing = False
         self._backoff = Backoff()
@@ -200,39 +204,62 @@ class Publisher(Live):
         """Publishes messages and returns their acks in the same order.
 
         All are sent, also if some are refused. Then the first error is raised; its `outcomes` has the ack or the
-        error of each message.
+        error of each message. If the publisher ends meanwhile, no more are taken from `messages`. An exception of
+        `messages` itself gets `outcomes`, too.
         """
-        loop, waiters = asyncio.get_running_loop(), []
-        source = messages if isinstance(messages, AsyncIterable) else _each(messages)
+        # First: a call that did not happen takes nothing from its source.
+        await self.open()
+        waiters: list[asyncio.Future[Ack]] = []
+        error: Exception | None = None
         try:
-            async for message in source:
-                if not isinstance(message, Message):
-                    raise TypeError(
-                        f"publish_many takes messages, not {type(message).__name__}: write Message(subject, …)"
-                    )
-                waiter: asyncio.Future[Ack] = loop.create_future()
-                await self.push(message, waiter)
-                waiters.append(waiter)
+            await self._push_all(messages, waiters)
+        except Exception as of_source:
+            error = of_source
         finally:
             outcomes = await asyncio.gather(*waiters, return_exceptions=True)
         acks = [outcome for outcome in outcomes if isinstance(outcome, Ack)]
-        if len(acks) < len(outcomes):
-            error = next(outcome for outcome in outcomes if isinstance(outcome, MainstemError))
-            error.outcomes = outcomes
-            raise error
-        return acks
+        failures = [outcome for outcome in outcomes if isinstance(outcome, MainstemError)]
+        error = error or next(iter(failures), None)
+        if error is None:
+            return acks
+        if isinstance(error, MainstemError):
+            # The same call again would store those twice, or miss what this one has taken from an iterator.
+            is_unknown = any(failure.retry is Retry.MAY_HAVE_HAPPENED for failure in failures)
+            is_used = bool(outcomes) and isinstance(messages, (Iterator, AsyncIterator))
+            error = _of_many(error, has_effect=bool(acks) or is_unknown or is_used)
+        vars(error)["outcomes"] = outcomes
+        raise error
+
+    async def _push_all(self, messages: Messages, waiters: list[asyncio.Future[Ack]]) -> None:
+        """Adds a waiter for each message that is taken."""
+        async for message in messages if isinstance(messages, AsyncIterable) else _each(messages):
+            if not isinstance(message, Message):
+                raise TypeError(f"publish_many takes messages, not {type(message).__name__}: write Message(subject, …)")
+            waiter: asyncio.Future[Ack] = asyncio.get_running_loop().create_future()
+            try:
+                await self.push(message, waiter)
+            except MainstemError as refusal:
+                waiter.set_exception(refusal)
+            waiters.append(waiter)
+            if (self._end or self._closing) and waiter.done() and waiter.exception():
+                return
 
     async def flush(self) -> None:
         """Waits until everything is answered.
 
-        Raises the first error of a message that `send` took since the last flush.
+        Raises the first error of a message that `send` took since the last flush. It says that nothing happened only
+        if none of those can have been stored.
         """
+        failure, before = self._failure, self._last_failure
         while self._task and not self._task.done() and not self._is_idle:
             self._answered.clear()
             await self._answered.wait()
-        failure, self._failure = self._failure, None
+        # Another call that has waited meanwhile may have taken the failure, and what is known of the others.
+        has_effect, self._has_effect = self._has_effect or self._failure is None, False
+        since = None if self._last_failure is before else self._last_failure[0]
+        failure, self._failure = failure or self._failure or since, None
         if failure:
-            raise failure
+            raise _of_many(failure, has_effect=has_effect) if isinstance(failure, MainstemError) else failure
 
     async def close(self, *, timeout: Span | None = None) -> None:
         """Flushes, and ends the publisher.
@@ -258,6 +285,9 @@ class Publisher(Live):
                 await within(_wait(self.before_end()), timeout)
             await self.close(timeout=max(end - time.monotonic(), 0.0))
         except (MainstemError, asyncio.TimeoutError) as error:
+            if isinstance(error, MainstemError):
+                # For a `flush` or `close` of the program that is yet to come.
+                self.note_failure(error)
             _log.warning(
                 "a publisher of %s was not closed, and its last messages may not be stored: %s",
                 self.stream,
@@ -274,6 +304,16 @@ class Publisher(Live):
             self._task.cancel()
 
     # ---- messages in
+
+    def check_open(self) -> None:
+        """Raises why it takes no more messages. Can be called in any thread."""
+        if self._end or self._closing:
+            raise self._end.copy() if self._end else closed("publisher")
+
+    def note_failure(self, error: Exception) -> None:
+        """A message that nobody waits for has failed. The next `flush` raises the first such error."""
+        self._failure = self._failure or error
+        self._last_failure = [error]
 
     async def push(
         self,
@@ -296,8 +336,7 @@ class Publisher(Live):
         while self._memory and self._memory + len(record) > self._memory_bytes and not self._end:
             self._room.clear()
             await self._room.wait()
-        if self._end or self._closing:
-            raise self._end or closed("publisher")
+        self.check_open()
         lane = self._lanes[self._map.shard_of(message)]
         if lane.is_empty:
             lane.progress_at = time.monotonic()
@@ -463,6 +502,7 @@ class Publisher(Live):
 
     async def _write(self, session: _PublishSession) -> None:
         while not session.is_over:
+            looked_at = time.monotonic()
             self._work.clear()
             while not session.is_over and not self._leaving and (frame := self._next_frame()):
                 await session.send(publish_pb2.PublishSessionRequest(batch=frame))
@@ -473,8 +513,9 @@ class Publisher(Live):
                 await session.send(publish_pb2.PublishSessionRequest(done=publish_pb2.PublishDone()))
                 await session.finish()
                 return
+            # Also those that have ended since the lanes were looked at: nothing else would wake this task.
             now = time.monotonic()
-            pauses = [lane.resume_at - now for lane in self._lanes if lane.resume_at > now]
+            pauses = [max(lane.resume_at - now, 0.0) for lane in self._lanes if lane.resume_at > looked_at]
             with contextlib.suppress(asyncio.TimeoutError):
                 await within(self._work.wait(), min(pauses, default=None))
 
@@ -591,9 +632,11 @@ class Publisher(Live):
             lane.settled_number = max(lane.settled_number, batch.number)
         lane.progress_at = time.monotonic()
         self._memory -= batch.size
+        if not isinstance(outcome, MainstemError) or outcome.retry is Retry.MAY_HAVE_HAPPENED:
+            self._has_effect = self._has_effect or None in batch.waiters
         if isinstance(outcome, MainstemError):
             if None in batch.waiters:
-                self._failure = self._failure or outcome
+                self.note_failure(outcome)
             for waiter in batch.waiters:
                 if waiter and not waiter.done():
                     waiter.set_exception(outcome.copy())
@@ -742,6 +785,12 @@ def expectation(subject: str, last: int | None, last_of_subject: int | None) -> 
 
 async def _wait(work: Awaitable[None]) -> None:
     await work
+
+
+def _of_many(error: MainstemError, *, has_effect: bool) -> MainstemError:
+    """The error of one message as that of a call for several."""
+    is_untrue = has_effect and error.retry is Retry.DID_NOT_HAPPEN
+    return error.copy(retry=Retry.MAY_HAVE_HAPPENED if is_untrue else None)
 
 
 async def _each(messages: Iterable[Message]) -> AsyncIterable[Message]:

@@ -7,6 +7,7 @@ import os
 import pickle
 import subprocess
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -82,6 +83,81 @@ def test_one_bad_message_does_not_keep_others_out(client: Client, stream: str) -
             publisher.flush()
         publisher.flush()
     assert len(list(client.read(stream))) == 6
+    # The client itself refuses this one.
+    with pytest.raises(mainstem.InvalidArgument) as error:
+        client.publish_many(stream, [good, Message(stream, b"x" * (4 << 20)), good])
+    assert [getattr(outcome, "sequence", None) for outcome in error.value.outcomes] == [7, None, 8]
+    with client.publisher(stream) as publisher:
+        publisher.send(stream, b"x" * (4 << 20))
+        publisher.send(stream, "good")
+        with pytest.raises(mainstem.InvalidArgument, match="4 MiB"):
+            publisher.flush()
+        assert publisher.publish(stream, "good").sequence == 10
+    with pytest.raises(mainstem.Closed):
+        publisher.send(stream)
+
+
+def test_the_source_of_many_messages_may_use_the_client(client: Client, stream: str) -> None:
+    client.create_stream(stream)
+    client.publish_many(stream, [Message(stream, str(n)) for n in range(3_000)])
+    acks = client.publish_many(stream, (Message(stream, message.payload) for message in client.read(stream)))
+    assert [ack.sequence for ack in acks] == list(range(3_001, 6_001))
+    with pytest.raises(ZeroDivisionError):
+        client.publish_many(stream, (Message(stream, str(1 // n)) for n in (1, 0)))
+    assert client.publish(stream).sequence == 6_002
+    source = (Message("none", str(n)) for n in range(5))
+    with pytest.raises(mainstem.NotFound):
+        client.publish_many("none", source)
+    with pytest.raises(mainstem.NotFound):
+        client.publisher("none").publish_many(source)
+    assert len(list(source)) == 5
+
+
+def test_an_error_of_the_source_tells_what_was_stored(client: Client, stream: str) -> None:
+    client.create_stream(stream)
+
+    def failing() -> Iterator[Message]:
+        yield Message(stream)
+        raise mainstem.Unavailable("the source is away", reason="NO_QUORUM", retry=mainstem.Retry.DID_NOT_HAPPEN)
+
+    with pytest.raises(mainstem.Unavailable) as error:
+        client.publish_many(stream, failing())
+    assert error.value.retry is mainstem.Retry.MAY_HAVE_HAPPENED
+    assert [getattr(outcome, "sequence", None) for outcome in error.value.outcomes] == [1]
+
+
+def test_a_source_may_change_a_message_that_it_has_given(client: Client, stream: str) -> None:
+    client.create_stream(stream)
+
+    def again_and_again() -> Iterator[Message]:
+        message = Message(stream)
+        for n in range(500):
+            message.payload = b"%d" % n
+            yield message
+
+    client.publish_many(stream, again_and_again())
+    assert [int(message.payload) for message in client.read(stream)] == list(range(500))
+
+
+def test_each_flush_that_waits_hears_of_a_failure(server: Server, stream: str) -> None:
+    async def main() -> None:
+        async with aio.Client(server.address) as client:
+            await client.create_stream(stream)
+            async with client.publisher(stream) as publisher:
+                await publisher.send("elsewhere")
+                flushed = await asyncio.gather(publisher.flush(), publisher.flush(), return_exceptions=True)
+                assert [type(outcome) for outcome in flushed] == [mainstem.InvalidArgument] * 2
+
+    asyncio.run(main())
+
+
+def test_send_tells_that_nothing_is_sent(client: Client) -> None:
+    publisher = client.publisher("none")
+    with pytest.raises(mainstem.NotFound):
+        for _ in range(10_000):
+            publisher.send("none")
+    with pytest.raises(mainstem.NotFound):
+        publisher.close()
 
 
 def test_a_full_stream_takes_what_fits(client: Client, stream: str) -> None:
@@ -90,6 +166,7 @@ def test_a_full_stream_takes_what_fits(client: Client, stream: str) -> None:
     with pytest.raises(mainstem.StreamFull) as error:
         client.publish_many(stream, [Message(stream, str(n)) for n in range(25)])
     assert [isinstance(outcome, mainstem.Ack) for outcome in error.value.outcomes] == [True] * 9 + [False] * 16
+    assert error.value.retry is not mainstem.Retry.DID_NOT_HAPPEN
     assert [m.payload for m in client.read(stream)][1:] == [str(n).encode() for n in range(9)]
 
 
