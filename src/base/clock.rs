@@ -93,6 +93,8 @@ struct Checked {
     doubt: Option<Doubt>,
     /// How the node's own time compares with the others'.
     judgement: Judgement,
+    /// The node has no peers, or one whose clock is confirmed has just agreed with the time that it stamps by.
+    is_vouched_for: bool,
     /// The number of standstills when a majority was last heard.
     heard_after: u64,
     /// When the node began to stamp by this time.
@@ -270,6 +272,7 @@ impl Clock {
                     offset_us: offset,
                     doubt,
                     judgement: Judgement::ALONE,
+                    is_vouched_for: true,
                     heard_after: 0,
                     began_us: start_us,
                     past: Past::default(),
@@ -351,7 +354,8 @@ impl Clock {
         }
         let checked = self.inner.checked.lock();
         // Its time goes on from its last timestamp, which it may have taken from a fast clock.
-        let wall = checked.doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
+        let doubt = checked.doubt.filter(|_| !checked.is_vouched_for);
+        let wall = doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
         let window = now.saturating_sub(judgement.spread_us());
         window.min(wall).min(checked.past.expiry_us(now, remembered_us))
     }
@@ -522,6 +526,8 @@ impl Clock {
         }
         checked.take(judgement, self.inner.source.monotonic_us());
         self.check_locked(&mut checked);
+        let agrees = |report: &Heard| report.time_us.abs_diff(checked.stamp_at(report.at_us)) < DISAGREEMENT_US_MAX;
+        checked.is_vouched_for = members <= 1 || reports.iter().any(|report| report.confirmed && agrees(report));
         drop(checked);
         let is_sure = match judgement.standing {
             Standing::Agrees | Standing::Off { .. } => true,

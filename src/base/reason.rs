@@ -152,7 +152,7 @@ reasons! {
     TOO_MANY_CONNECTIONS: ResourceExhausted, DidNotHappen, "the node has as many client connections as `limits.connections_max` allows: use another node, or fewer connections";
     TOO_MANY_MESSAGES: InvalidArgument, CannotWork, "over 1,000 messages in one unary publish";
     TOO_MANY_MESSAGE_IDS: InvalidArgument, CannotWork, "one batch carries more ids than the shard may remember: make smaller batches";
-    TOO_MANY_PRODUCERS: ResourceExhausted, DidNotHappen, "the shard remembers as many producers as it may, all of them used within five minutes: retry later, and close sessions in good order";
+    TOO_MANY_PRODUCERS: ResourceExhausted, DidNotHappen, "the shard remembers as many producers as it may, all of them used within five minutes or since its leader's clock is in doubt: retry later, and close sessions in good order";
     UNKNOWN_FRAME: InvalidArgument, CannotWork, "the server may be older than the client";
     UNKNOWN_PRODUCER: FailedPrecondition, MayHaveHappened, "the producer was forgotten, or its first batch never came: open a session without a producer id";
     VERSION_DOWN: FailedPrecondition, CannotWork, "the cluster version never goes down";

@@ -333,7 +333,7 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
         if !names.is_empty() {
             let (names, aside) = (names.join(", "), &joined.aside);
             output::status(format!(
-                "so are its consumers, {names}. Create them again in {stream}, from where `mainstem consumer ls {aside}` shows them, \
+                "so are its consumers, {names}. Create them again once {stream} has caught up, from where `mainstem consumer ls {aside}` shows them, \
                  but no later than the sequences above: from there on {stream} has other messages"
             ));
         }

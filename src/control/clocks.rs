@@ -129,7 +129,10 @@ impl Control {
             record.is_some_and(|record| record.state() == pb::NodeState::Removed)
         };
         let known = self.view.nodes().into_iter().map(|node| NodeId::new(node.node_id));
+        // Nobody can remove a node whose joining a rescue has forgotten.
+        let skipped = self.view.cluster().map_or(0, |cluster| cluster.skipped_node_ids());
         let remembered = peers.known().into_iter().map(|peer| peer.node);
+        let remembered = remembered.filter(|node| node.get() > skipped);
         let others = known.chain(remembered).filter(|node| *node != self.facts.node);
         others.filter(|node| !is_removed(node)).collect()
     }

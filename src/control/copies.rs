@@ -125,6 +125,9 @@ impl Control {
         theirs: &v1::StreamSpec,
         clusters: (&str, &str),
     ) -> Result<(), AdminError> {
+        if let Some(what) = stream.unconfirmed_mirror() {
+            return Err(AdminError::Refused(MetaRefusal::InFlight { what }));
+        }
         let spec = v1::StreamSpec {
             replicas: stream.spec.replicas,
             placement: stream.spec.placement.clone(),
@@ -132,7 +135,7 @@ impl Control {
             sources: sources_here(theirs, clusters),
             ..theirs.clone()
         };
-        if spec == stream.spec && stream.rescued_revision == 0 {
+        if spec == stream.spec {
             return Ok(());
         }
         let update = pb::UpdateStream {

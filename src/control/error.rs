@@ -11,6 +11,10 @@ pub enum AdminError {
     Invalid(String),
     #[error("there is no stream {name:?} in namespace {namespace:?}; `mainstem stream ls` shows those there are")]
     NotFound { namespace: String, name: String },
+    #[error(
+        "cluster {cluster:?} writes stream {name:?}, and its settings come from there; here replicas and placement can be changed"
+    )]
+    IsMirror { name: String, cluster: String },
     #[error("{0}")]
     Refused(MetaRefusal),
     #[error(transparent)]
@@ -36,6 +40,7 @@ impl AdminError {
         match self {
             AdminError::Invalid(_) => reason::BAD_SPEC,
             AdminError::NotFound { .. } => reason::STREAM_NOT_FOUND,
+            AdminError::IsMirror { .. } => reason::STREAM_IS_MIRROR,
             AdminError::Refused(refusal) => refusal.reason(),
             AdminError::Propose(e) => e.reason(),
             AdminError::NoQuorum(_) => reason::NO_QUORUM,
@@ -54,6 +59,14 @@ impl AdminError {
             return *retry;
         }
         self.reason().retry
+    }
+
+    /// The cluster to go to instead.
+    pub fn writer(&self) -> Option<&str> {
+        let AdminError::IsMirror { cluster, .. } = self else {
+            return None;
+        };
+        Some(cluster.as_str()).filter(|cluster| !cluster.is_empty())
     }
 
     /// The value found where one was expected.

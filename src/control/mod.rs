@@ -421,6 +421,13 @@ impl Control {
                 actual: current.revision,
             }));
         }
+        // The revision makes sure that no hand-over begins in between.
+        if let Some(copy) = current.written_elsewhere()
+            && !paths.iter().all(|path| path == "replicas" || path == "placement")
+        {
+            let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
+            return Err(AdminError::IsMirror { name, cluster });
+        }
         let spec = spec::apply_mask(&current.spec, requested, paths).map_err(|e| AdminError::Invalid(e.to_string()))?;
         self.supports(&spec)?;
         Ok(pb::UpdateStream {

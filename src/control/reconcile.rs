@@ -3,12 +3,15 @@
 //! looks at the changed streams and at those with steps pending, and from time to time at all of them. An interruption
 //! loses nothing: every step is idempotent, and is found again.
 
+mod create;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use self::create::{Terms, create};
 use super::Control;
 use super::meta::QUORUM_AGE;
 use super::view::{ShardPlace, StreamView};
@@ -31,6 +34,7 @@ struct Open {
     streams: BTreeSet<StreamId>,
     /// When all streams are looked at next.
     all_at: Instant,
+    terms: Terms,
 }
 
 impl Open {
@@ -64,6 +68,7 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut open = Open {
         streams: BTreeSet::new(),
         all_at: Instant::now(),
+        terms: Terms::default(),
     };
     loop {
         changes.borrow_and_update();
@@ -90,6 +95,7 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
 async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError> {
     let begun = Instant::now();
     let all = open.gather(control);
+    open.terms.begin_round(control, all);
     control.keep_meta().await;
     if control.peers.is_some() {
         clear_out(control).await;
@@ -107,7 +113,7 @@ async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError>
             continue;
         };
         let looked = match stream.state {
-            v1::StreamState::Creating => create(control, &stream).await.map(|created| {
+            v1::StreamState::Creating => create(control, &stream, &mut open.terms).await.map(|created| {
                 if created == Done::NotYet {
                     done = created;
                 }
@@ -161,69 +167,6 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
 
 fn revision_here(control: &Control, shard: ShardId) -> Option<Revision> {
     control.groups.directory().get(shard).map(|s| s.positions().revision)
-}
-
-async fn create(control: &Control, stream: &StreamView) -> Result<Done, ProposeError> {
-    let mut all_here = true;
-    let mut done = Done::Enough;
-    for place in &stream.shards {
-        if revision_here(control, place.shard).is_some() {
-            let led = control
-                .groups
-                .get(place.group)
-                .is_some_and(|group| is_ours(control, &group));
-            all_here &= led;
-            continue;
-        }
-        let Some(group) = control.groups.get(place.group) else {
-            // The group starts in this round or the next, here or on other nodes; the groups of the other shards may be
-            // here.
-            all_here = false;
-            continue;
-        };
-        if control.peers.is_none() {
-            group.wait_ready(super::start::START).await?;
-        } else if !group.leads_quorum(QUORUM_AGE) {
-            all_here = false;
-            if leads_since_now(&group) {
-                done = Done::NotYet;
-            }
-            continue;
-        }
-        // It may have been removed since this round began.
-        let now = control.view.stream_by_id(stream.id);
-        if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
-            return Ok(done);
-        }
-        let created = control
-            .propose_shard(
-                &group,
-                pb::group_command::Op::CreateShard(pb::CreateShard {
-                    shard_id: place.shard.get(),
-                    config: Some(config_of(stream, place)),
-                }),
-            )
-            .await;
-        match created {
-            // A leader accepts nothing either before a quorum has answered its first entry.
-            Err(ProposeError::NotLeader { .. }) if leads_since_now(&group) => {
-                all_here = false;
-                done = Done::NotYet;
-            }
-            created => drop(created?),
-        }
-    }
-    // Otherwise the meta group's leader collects the state of all shards.
-    if all_here {
-        control.activate(stream.id).await;
-    }
-    Ok(done)
-}
-
-/// Whether the replica here has just become the leader of its group.
-fn leads_since_now(group: &Group) -> bool {
-    let led = group.watch_leader().borrow().at.elapsed();
-    group.leads() && led < AT_LEAST_EVERY
 }
 
 async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
@@ -577,6 +520,7 @@ fn quarantine(control: &Control) {
     let unknown: BTreeSet<ShardId> = unknown
         .into_iter()
         .chain(forgotten.into_iter().map(|(shard, _)| shard))
+        .chain(control.shards_of_forgotten_replicas().unwrap_or_default())
         .collect();
     if unknown.is_empty() {
         control.alarms.clear(crate::base::alarms::AlarmKind::Quarantine);

@@ -48,6 +48,22 @@ impl Control {
             || self.forgotten_shards().map_or(true, has_one)
     }
 
+    /// The shards in replicas here that the catalog does not list, and that are kept because it may have forgotten them.
+    pub(super) fn shards_of_forgotten_replicas(&self) -> Result<Vec<ShardId>, StorageError> {
+        if self.view.cluster().is_none_or(|cluster| cluster.skipped.is_empty()) {
+            return Ok(Vec::new());
+        }
+        let mut kept = self.groups.left_here();
+        kept.retain(|(group, owner)| {
+            let place = self.view.group(*group);
+            let is_listed = |owner| place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == owner));
+            owner.is_some_and(|owner| !is_listed(owner) && self.is_forgotten_replica(*group, owner))
+        });
+        let all = self.groups.state().shards()?.into_iter();
+        let all = all.filter(|(_, group, _)| kept.iter().any(|(kept, _)| kept == group));
+        Ok(all.map(|(shard, _, _)| shard).collect())
+    }
+
     /// The shards of forgotten streams and moves on this node's disk, with their groups, whether or not these run.
     pub(super) fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
         let Some(cluster) = self.view.cluster().filter(|cluster| !cluster.skipped.is_empty()) else {

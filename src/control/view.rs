@@ -91,8 +91,11 @@ impl Inner {
 
     fn unindex_shards(&mut self, stream: &StreamView) {
         for place in &stream.shards {
-            self.owners.remove(&place.shard);
-            self.moves.remove(&place.shard);
+            // It may have been set aside, under another stream.
+            if self.owners.get(&place.shard).is_some_and(|(id, _)| *id == stream.id) {
+                self.owners.remove(&place.shard);
+                self.moves.remove(&place.shard);
+            }
         }
     }
 
@@ -454,10 +457,12 @@ impl MetaObserver for View {
                             };
                             self.touched.lock().insert(stream.id);
                             inner.stream_records.insert(stream.id, record.clone());
-                            inner.index_shards(record);
                             if let Some(old) = inner.streams.insert(stream.id, stream.clone()) {
                                 inner.unindex(&old);
+                                // A mirror that is created again has the same id, and other shards.
+                                inner.unindex_shards(&old);
                             }
+                            inner.index_shards(record);
                             inner.index(&stream);
                         }
                     },

@@ -67,6 +67,15 @@ pub(super) async fn follow(
 ) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, Refusal> {
     let broker = gateway.broker.clone();
     let stream = gateway.stream_here(&request.stream_id).await?;
+    if !request.gathers {
+        may_be_mirrored(&stream)?;
+    }
+    if !request.gathers && request.from <= 1 && stream.rescued_revision != 0 {
+        // A new mirror would get the catalog's limits, which may keep less than those of the shards.
+        let what = "a rescue may have forgotten settings of the stream: check its limits there, and confirm them with \
+                    `mainstem stream edit`";
+        return Err(Refusal::new(reason::MIRROR_FAILED, what));
+    }
     let access = broker.shard(&stream, request.shard)?;
     let access = broker.ready(&access, Consistency::Linearizable).await?;
     let from = Sequence::new(request.from.max(1));
@@ -88,7 +97,7 @@ pub(super) async fn follow(
         deleted_more: false,
         removal: stream.removal.clone(),
         // Something of what the other side has may have been deleted while it did not listen.
-        deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(part.at.floor),
+        deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
         draining: gateway.draining.clone(),
@@ -111,6 +120,18 @@ pub(super) async fn follow(
         Ok(next.map(|frame| (frame, feed)))
     });
     Ok(frames.boxed())
+}
+
+/// Clusters tell each other nothing about a detached stream: neither its settings nor who writes it.
+fn may_be_mirrored(stream: &StreamView) -> Result<(), Refusal> {
+    if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
+        return Ok(());
+    }
+    let what = format!(
+        "stream {:?} was detached, and has the id of its former origin: mirror a new stream that has it as a source",
+        stream.spec.name
+    );
+    Err(Refusal::new(reason::MIRROR_FAILED, what))
 }
 
 impl Feed {
@@ -161,7 +182,8 @@ impl Feed {
             return Ok(Vec::new());
         }
         if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
-            self.deleted_from = Some(at.floor);
+            // Not from the floor, which may be inside a batch.
+            self.deleted_from = Some(Sequence::FIRST);
         }
         let Some(from) = self.deleted_from.take() else {
             return Ok(Vec::new());
@@ -203,6 +225,11 @@ impl Feed {
             let has_trimmed = self.floor > floor;
             if self.removal.is_cancelled() {
                 return Err(ReadError::Removed.into());
+            }
+            if self.purges.is_some()
+                && let Some(stream) = self.broker.view().stream_of(self.access.place.shard)
+            {
+                may_be_mirrored(&stream)?;
             }
             if has_trimmed || !frame.batches.is_empty() || !frame.deleted.is_empty() || frame.ids.is_some() {
                 return Ok(Some(frame));

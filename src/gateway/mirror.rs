@@ -235,6 +235,16 @@ impl Gateway {
         Ok(answer.map_err(|status| status.message().to_owned())?.into_inner())
     }
 
+    /// Asks for a shard, and ends the call after the first answer.
+    async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, String> {
+        let mut frames = self.open_feed(cluster, request).await?;
+        let first = tokio::time::timeout(SILENCE, frames.message()).await;
+        first
+            .map_err(|_| format!("cluster {cluster:?} does not answer"))?
+            .map_err(|status| status.message().to_owned())?
+            .ok_or_else(|| "the other cluster has ended the call".to_owned())
+    }
+
     /// The sequence up to which a shard's copy is equal to the one in another cluster. `None`: they have nothing in common.
     pub(super) async fn common_with(
         &self,
@@ -243,12 +253,7 @@ impl Gateway {
         shard: u32,
         copy: (Sequence, &Epochs),
     ) -> Result<Option<Sequence>, String> {
-        let mut frames = self.open_feed(cluster, from_copy(stream, shard, copy)).await?;
-        let first = tokio::time::timeout(SILENCE, frames.message()).await;
-        let first = first
-            .map_err(|_| format!("cluster {cluster:?} does not answer"))?
-            .map_err(|status| status.message().to_owned())?
-            .ok_or("the other cluster has ended the call")?;
+        let first = self.first_frame(cluster, from_copy(stream, shard, copy)).await?;
         Ok(match first.diverged {
             Some(diverged) => diverged.common.map(Sequence::new),
             None => Some(copy.0),
@@ -279,11 +284,18 @@ impl Gateway {
             .common_with(&origin.cluster, origin.stream, origin.index, (tail, &epochs))
             .await?;
         let common = common.unwrap_or(Sequence::FIRST);
+        let empty = from_copy(origin.stream, origin.index, (Sequence::FIRST, &Epochs::default()));
+        let their_floor = Sequence::new(self.first_frame(&origin.cluster, empty).await?.floor);
         let mut parts = self.broker.parts(&access, shared.positions().tail);
         while shared.positions().tail < common {
             let mut part = parts.next().await.map_err(|error| error.to_string())?;
             // An epoch ends between two batches.
-            part.batches.retain(|batch| batch.base < common.get());
+            let is_common = |batch: &pb::MirroredBatch| batch.base < common.get();
+            // What was removed here may have been replaced by a message that the origin does not have.
+            let is_whole = |batch: &pb::MirroredBatch| batch.deleted.is_empty() && part.at.floor <= their_floor;
+            let usable = part.batches.iter().take_while(|it| is_common(it) && is_whole(it));
+            let (usable, all) = (usable.count(), part.batches.len());
+            part.batches.truncate(usable);
             if part.batches.is_empty() {
                 return Ok(());
             }
@@ -297,6 +309,9 @@ impl Gateway {
                 ..pb::FollowFrame::default()
             };
             self.store((group, shared), origin, frame).await?;
+            if usable < all {
+                break;
+            }
         }
         Ok(())
     }

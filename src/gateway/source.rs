@@ -4,6 +4,7 @@
 mod store;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -124,6 +125,22 @@ impl Feed {
 }
 
 impl Reading {
+    /// Logs that a shard of the source has removed messages before they were read; not those from before its first reading.
+    fn note_gap(&self, shard: u32, next: &[u64], gap: Range<u64>) {
+        let read = next.iter().copied().max().unwrap_or_default();
+        let has_begun = read > 0 || self.progress.lock().missing.contains_key(&shard);
+        if has_begun && gap.end > read {
+            tracing::warn!(
+                stream = self.stream.spec.name,
+                source = self.source.stream,
+                shard,
+                from = gap.start.max(read),
+                below = gap.end,
+                "a source has removed messages that may not have been gathered"
+            );
+        }
+    }
+
     fn note(&self, shard: u32, missing: u64, skipped: &[Skipped]) {
         let mut progress = self.progress.lock();
         progress.problem.clear();
@@ -266,8 +283,8 @@ impl Gateway {
             let frames = self.open_feed(&source.cluster, request).await?;
             return Ok(Feed::There(frames, link.ended.clone()));
         }
-        let stream = self.broker.stream(&reading.stream.spec.namespace, &source.stream);
-        let stream = stream.map_err(|error| error.to_string())?;
+        // Not by its name, which another stream may have by now.
+        let stream = self.stream_here(id).await.map_err(|refusal| refusal.message)?;
         let access = self.broker.shard(&stream, shard);
         let access = access.map_err(|error| error.to_string())?;
         let ready = self.broker.ready(&access, Consistency::Linearizable).await;
@@ -325,6 +342,12 @@ impl Gateway {
             }
             let end = part.epochs.end(epoch.mark);
             let is_of_epoch = |batch: &&pb::MirroredBatch| end.is_none_or(|end| batch.base < end);
+            let floor = part.floor.min(end.unwrap_or(u64::MAX));
+            let has_gap = floor > at;
+            if has_gap {
+                reading.note_gap(shard, &next, at..floor);
+                at = floor;
+            }
             let mut distributor = Distributor::new(stream, id.to_owned(), &transform, &next);
             for batch in part.batches.iter().take_while(is_of_epoch) {
                 distributor.add(batch, part.floor)?;
@@ -334,6 +357,7 @@ impl Gateway {
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
             let (upto, idle_max) = match end.filter(|_| is_over) {
                 Some(end) => (end, 0),
+                None if has_gap => (at, 0),
                 None => (at, IDLE_MAX),
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);

@@ -188,12 +188,21 @@ impl Gateway {
         // While it is handed over, it has the settings that were sent with that.
         let follows =
             own.role() == pb::CopyRole::Mirror && own.hand_over == 0 && own.cluster == cluster && theirs.exists;
-        if let Some(spec) = theirs.spec.as_ref().filter(|_| follows)
-            && let Err(error) = self
-                .control
-                .follow_spec(&stream, spec, (cluster, &self.cluster_name))
-                .await
-        {
+        let Some(spec) = theirs.spec.as_ref().filter(|_| follows) else {
+            return;
+        };
+        let clusters = (cluster, self.cluster_name.as_str());
+        let mut followed = self.control.follow_spec(&stream, spec, clusters).await;
+        if matches!(followed, Err(AdminError::Refused(_))) {
+            // Another stream here may have one of its subjects. A forced promotion would put old limits in force.
+            let subjects = stream.spec.subjects.clone();
+            let spec = v1::StreamSpec {
+                subjects,
+                ..spec.clone()
+            };
+            followed = self.control.follow_spec(&stream, &spec, clusters).await;
+        }
+        if let Err(error) = followed {
             tracing::debug!(stream = %stream.spec.name, %error, "the mirror does not get its origin's settings");
         }
     }
@@ -206,14 +215,19 @@ impl Gateway {
     ) -> pb::CompareCopiesResponse {
         let mut copies = Vec::new();
         let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
-        self.hear_all(caller, announced).await;
+        // A node that is cut off may have older settings than the mirror, and a promotion would put them in force.
+        let is_current = async {
+            let current = || tokio::time::timeout(MOMENT, self.control.catch_up());
+            !announced.is_empty() && matches!(current().await, Ok(Ok(())))
+        };
+        let (is_current, ()) = tokio::join!(is_current, self.hear_all(caller, announced));
         for theirs in announced {
             let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
                     // After a rescue, the mirror may have later settings.
-                    spec: (stream.rescued_revision == 0).then(|| stream.spec.clone()),
+                    spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
                     ..takeover::copy_state(&theirs.stream_id, stream.copy.as_ref())
                 },
                 None => pb::CopyState {
@@ -344,7 +358,6 @@ impl Gateway {
         let request = pb::FollowRequest {
             stream_id: stream_id.to_owned(),
             from: 1,
-            gathers: true,
             ..pb::FollowRequest::default()
         };
         self.open_feed(cluster, request).await.map(drop)

@@ -15,7 +15,7 @@ use crate::machine::port::MetaKind;
 use crate::model::node_name::{self, Known};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::Left;
-use crate::storage::{ClusterHints, Store, StoreOptions};
+use crate::storage::{ClusterHints, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
 /// Recover the cluster's catalog from a stopped node, when most of the catalog's voters are permanently lost
@@ -178,24 +178,29 @@ fn with_own(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
 
 fn carry_out(args: &RescueArgs, left: &Left, replica: ReplicaId) -> Result<(), String> {
     let store = open(&args.data_dir)?;
-    let made = note_of_rescue(&store, left)
+    let made = note_of_rescue(&store, left, replica)
         .and_then(|note| left.make_only_voter(&store, replica, note).map_err(|e| e.to_string()));
     store.close().map_err(|e| e.to_string())?;
     made
 }
 
 /// The command that tells the catalog of its loss. `None`: there may be nodes of cluster version 1, which do not know it.
-fn note_of_rescue(store: &Store, left: &Left) -> Result<Option<pb::GroupCommand>, String> {
+fn note_of_rescue(store: &Store, left: &Left, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
     let cluster = pb::ClusterRecord::decode(record).map_err(|e| format!("the catalog's record of the cluster: {e}"))?;
     let feature_level = cluster.cluster_version.max(left.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    // Removed streams get their week from this time, and the machine may have started with a clock that is far behind.
+    let last_ran = last_time_us(&store.options().dir).unwrap_or(0);
     let command = pb::MetaCommand {
         window_us: 0,
-        time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
+        time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX).max(last_ran),
         request_id: String::new(),
-        op: Some(pb::meta_command::Op::Rescued(pb::Rescued {})),
+        op: Some(pb::meta_command::Op::Rescued(pb::Rescued {
+            node_id: store.identity().node_id.get(),
+            replica_id: replica.get(),
+        })),
     };
     let op = Some(pb::group_command::Op::Meta(command));
     Ok((feature_level >= 2).then_some(pb::GroupCommand { feature_level, op }))

@@ -209,8 +209,7 @@ pub struct Group {
     pub(super) heard: Arc<Mutex<Option<Instant>>>,
     /// The last known time of a quorum's answer, and when that value was first seen.
     pub(super) quorum_seen: Arc<Mutex<Option<(RaftInstant, RaftInstant)>>>,
-    /// When the replica here was last ordered to hand over.
-    pub(super) ordered: Arc<Mutex<Option<Instant>>>,
+    pub(super) hand_over: Arc<Mutex<super::succession::HandOver>>,
     /// No replica of the group may start from log entries up to this one; 0: there is no such limit.
     floor: Arc<AtomicU64>,
     /// Cancels the waits of the state machine, which in turn signals when it has stopped writing.
@@ -304,7 +303,7 @@ impl Group {
             peers: options.peers.clone(),
             heard: Arc::default(),
             quorum_seen: Arc::default(),
-            ordered: Arc::default(),
+            hand_over: Arc::default(),
             floor: Arc::default(),
             stop,
             ended,
@@ -462,7 +461,9 @@ impl Group {
         // without writes gets no newer one, whose creation would purge the log. No effect on entries that are purged
         // already.
         let last = self.log.last().map_or(0, |last| last.index);
-        match self.hold.limit(durable.get()).filter(|upto| *upto <= last) {
+        let upto = self.hold.limit(durable.get()).filter(|upto| *upto <= last);
+        self.hold.note_purge(upto.unwrap_or(0), last);
+        match upto {
             Some(upto) => self.raft.trigger().purge_log(upto).await.map_err(stopped),
             None => Ok(()),
         }

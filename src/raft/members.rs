@@ -342,12 +342,12 @@ impl Group {
 
     /// Records that this replica was ordered to hand over.
     pub fn record_order(&self) {
-        *self.ordered.lock() = Some(Instant::now());
+        self.hand_over.lock().ordered = Some(Instant::now());
     }
 
     /// Whether the replica here was ordered to hand over within this time.
     pub fn was_ordered(&self, within: Duration) -> bool {
-        self.ordered.lock().is_some_and(|at| at.elapsed() <= within)
+        self.hand_over.lock().ordered.is_some_and(|at| at.elapsed() <= within)
     }
 
     /// The interval between two heartbeats.
@@ -519,10 +519,13 @@ impl Group {
             });
         }
         self.wait_caught_up(to, timeout).await?;
+        let metrics = self.metrics();
+        self.must_lead(&metrics)?;
         let stopped = |e: &dyn std::fmt::Display| ChangeError::Stopped {
             group: self.id,
             reason: e.to_string(),
         };
+        self.hand_over.lock().begin(metrics.vote);
         self.raft()
             .trigger()
             .transfer_leader(to.get())

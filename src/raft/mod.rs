@@ -10,6 +10,7 @@ mod founding;
 mod group;
 mod group_metrics;
 mod lag_history;
+mod laggards;
 mod load;
 mod log_store;
 mod members;

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::lag_history::{LagHistory, LogLag};
+use super::laggards::Laggards;
 use crate::model::ReplicaId;
 
 /// How much of its log a replica keeps for others that are behind. A replica that is further behind gets a snapshot.
@@ -126,6 +127,7 @@ struct Inner {
     standing: Option<(u64, BTreeMap<ReplicaId, Standing>)>,
     /// On a follower: the figures in the leader's last heartbeat.
     leader_news: Option<LeaderNews>,
+    laggards: Laggards,
 }
 
 /// The part of this replica's log that the other replicas still need.
@@ -181,6 +183,20 @@ impl PurgeHold {
         let pinned = inner.pins.iter().map(|(_, index, _)| *index).min();
         let upto = [inner.limit, pinned].into_iter().flatten().fold(durable, u64::min);
         (upto > 0).then_some(upto)
+    }
+
+    /// Notes that the log, which ends with `last`, is to be purged up to here.
+    pub(super) fn note_purge(&self, upto: u64, last: u64) {
+        let inner = &mut *self.0.lock();
+        let others = inner.standing.iter().flat_map(|(_, others)| others);
+        let behind = others.filter(|(_, other)| other.matched < upto);
+        let behind = behind.map(|(replica, other)| (*replica, last.saturating_sub(other.matched)));
+        inner.laggards.note(behind, Instant::now());
+    }
+
+    /// Whether the stream of entries to this replica has to end, so that the log can be purged. True once.
+    pub(super) fn take_given_up(&self, replica: ReplicaId) -> bool {
+        self.0.lock().laggards.take_given_up(replica)
     }
 
     /// Keeps every entry after `index` as long as the pin lives, and a little longer.

@@ -1,7 +1,7 @@
 //! The replicas that run on this node, and their common upkeep.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -415,8 +415,7 @@ impl Groups {
     }
 
     fn goes_on(&self, group: &Group) -> bool {
-        let is_stuck = self.is_stuck.load(Ordering::Relaxed);
-        self.options.peers.is_none() || (group.fault().is_none() && !is_stuck)
+        self.options.peers.is_none() || (group.fault().is_none() && !self.is_stuck())
     }
 
     /// Makes the readers of a group's shards check whether they can still read here.
@@ -465,6 +464,7 @@ impl Groups {
                 _ = count.tick() => {
                     let groups = self.all();
                     groups.iter().for_each(Group::update_standing);
+                    groups.iter().for_each(Group::end_failed_hand_over);
                     group_metrics.take(&groups, self.peers());
                 }
                 _ = sweep.tick() => {

@@ -52,18 +52,20 @@ impl Left {
         let Some(last) = log.last() else { return Ok(None) };
         let marker = store.state().applied(group).map_err(failed)?;
         let marker = marker.map(|(_, raw)| Marker::decode(&raw)).transpose()?;
-        let ahead = marker.as_ref().and_then(|marker| marker.applied);
-        let ahead = ahead.filter(|applied| applied.index > last.index);
+        let applied = marker.as_ref().and_then(|marker| marker.applied);
+        let ahead = applied.filter(|applied| applied.index > last.index);
         let mut members = marker
             .map(|marker| marker.membership.membership().clone())
             .unwrap_or_default();
         let mut version = 1;
         // As in every replica, the last membership in the log counts, committed or not.
         for entry in log.read_range(0, last.index + 1, usize::MAX)? {
+            // A snapshot may have been installed over the log, with later members.
+            let is_applied = applied.is_some_and(|applied| entry.log_id.index <= applied.index);
             match entry.payload {
-                EntryPayload::Membership(later) => members = later,
+                EntryPayload::Membership(later) if !is_applied => members = later,
                 EntryPayload::Normal(command) => version = version.max(version_of(&command)?),
-                EntryPayload::Blank => {}
+                EntryPayload::Membership(_) | EntryPayload::Blank => {}
             }
         }
         let meta = store.log().meta(group).map_err(failed)?;
@@ -84,7 +86,7 @@ impl Left {
         self.owner
     }
 
-    /// The end of its log. Of two replicas, the one with the later end lacks nothing that the other has; terms are
+    /// The end of its log. Of two replicas, Raft would elect the one with the later end; terms are
     /// compared first, then leaders, since a term can have two.
     pub fn end(&self) -> (Term, u64, LogIndex) {
         let leader = self.last.leader_id;

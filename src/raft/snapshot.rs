@@ -19,6 +19,8 @@ use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, St
 const CHUNKS_WAITING: usize = 4;
 /// Pieces queued between the view and the sender.
 const PIECES_WAITING: usize = 64;
+/// How often the free space is measured during a transfer.
+const ROOM_LOOK: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// A snapshot of a group.
 #[derive(Debug)]
@@ -81,6 +83,7 @@ pub(super) struct Pin {
     pub shards: ExportedShards,
     /// A sealed shard in the view that another group may adopt, if there is one.
     pub sealed: Option<ShardId>,
+    state: StateDb,
     orders: SyncSender<Order>,
     work: JoinHandle<Result<(), StorageError>>,
 }
@@ -121,6 +124,7 @@ impl Pin {
                 marker: Marker::decode(&raw)?,
                 shards,
                 sealed: sealed.into_iter().find(may_leave).map(|(shard, _)| shard),
+                state: state.clone(),
                 orders,
                 work,
             })),
@@ -136,6 +140,15 @@ impl Pin {
         Some(format!(
             "{shard} is on its way to another group; it is sent without it in a moment"
         ))
+    }
+
+    /// Returns when this node is about to run out of space: neither the log nor trimmed messages release any during a transfer. Publishes
+    /// are refused before that, which may let the transfer end.
+    pub async fn has_used_up_room(&self) {
+        let least = self.state.reserve().min(self.state.free().unwrap_or(0) / 2);
+        while self.state.free().unwrap_or(u64::MAX) >= least {
+            tokio::time::sleep(ROOM_LOOK).await;
+        }
     }
 
     /// Returns all pieces of the view, followed by `None`. If the queue ends without it, the view has

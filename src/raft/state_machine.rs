@@ -57,7 +57,7 @@ async fn flush(state: &StateDb) -> io::Result<()> {
 const BLOCKING_BYTES: usize = 64 << 10;
 
 fn write(state: &StateDb, batch: StateBatch) -> io::Result<()> {
-    if batch.bytes() < BLOCKING_BYTES || runs_in_place() {
+    if (batch.bytes() < BLOCKING_BYTES && !state.may_stall()) || runs_in_place() {
         state.write(batch)
     } else {
         tokio::task::block_in_place(|| state.write(batch))

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::Groups;
@@ -21,18 +21,31 @@ const LOOKS_MAX: u32 = 3_600;
 const LOOK: Duration = Duration::from_secs(1);
 const HAND_OVER: Duration = Duration::from_secs(2);
 
+impl Groups {
+    /// Whether this node's disk has accepted nothing for a while.
+    pub(super) fn is_stuck(&self) -> bool {
+        self.is_stuck.load(Ordering::Relaxed)
+    }
+}
+
 /// Checks every second until cancelled, or until the disk has been stuck for an hour.
 pub async fn leave_stuck_disk(groups: Arc<Groups>, token: CancellationToken) {
     let mut look = tokio::time::interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut looks = 0;
+    let (mut written, mut moved) = (None, Instant::now());
     loop {
         tokio::select! {
             () = token.cancelled() => return,
             _ = look.tick() => {}
         }
         let mut led = groups.all();
-        let is_stuck = led.iter().any(|group| group.log().unsynced_for() >= STUCK);
+        // `state/` may be on a disk of its own.
+        let before = std::mem::replace(&mut written, groups.state().writes_before_pending());
+        if written.is_none() || written != before {
+            moved = Instant::now();
+        }
+        let is_stuck = moved.elapsed() >= STUCK || led.iter().any(|group| group.log().unsynced_for() >= STUCK);
         // Twice in a row: a process that stood still has synced nothing either.
         looks = if is_stuck { looks + 1 } else { 0 };
         groups.is_stuck.store(looks >= 2, Ordering::Relaxed);

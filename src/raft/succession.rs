@@ -13,13 +13,15 @@
 //! votes are checked as always, and no read relies on a lease. Reads do rely on one thing: that no replica votes for
 //! another leader within [`RECENT`] of its last answer to this one. See docs/decisions/0045 and 0049.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use openraft::raft::TransferLeaderRequest;
+use futures_util::FutureExt as _;
+use openraft::raft::{TransferLeaderRequest, VoteRequest};
 
 use super::group::Group;
 use super::members::members_of;
 use super::transport::RECENT;
+use super::types::Vote;
 use crate::model::ReplicaId;
 
 /// The delay before the first candidate asks for votes, so that the others have noticed the end too: probing the
@@ -33,6 +35,46 @@ const TURN: Duration = Duration::from_millis(40);
 const ATTEMPTS: usize = 5;
 /// No replica has this id.
 const NO_REPLICA: u64 = 0;
+/// A leader that still leads so long after it has handed over does not hear of its successor.
+const HAND_OVER_MAX: Duration = Duration::from_secs(5);
+
+/// What is known of the hand-overs of a replica.
+#[derive(Debug, Default)]
+pub(super) struct HandOver {
+    /// When it was last ordered to hand over.
+    pub ordered: Option<Instant>,
+    /// The vote by which it led when it last began to, and when that was.
+    begun: Option<(Vote, Instant)>,
+}
+
+impl HandOver {
+    /// A repetition does not put its end off.
+    pub fn begin(&mut self, vote: Vote) {
+        let earlier = self.begun.filter(|(earlier, _)| *earlier == vote);
+        self.begun = earlier.or(Some((vote, Instant::now())));
+    }
+}
+
+impl Group {
+    /// Ends the term of a leader whose hand-over has led nowhere. openraft lets it neither go on nor ask for votes, and the other
+    /// replica's request may never arrive. A vote for nobody in the next term makes it a follower, and an ordinary election follows.
+    pub(super) fn end_failed_hand_over(&self) {
+        let Some((former, at)) = self.hand_over.lock().begun else {
+            return;
+        };
+        if self.metrics().vote != former {
+            self.hand_over.lock().begun.take_if(|(vote, _)| *vote == former);
+        } else if at.elapsed() >= HAND_OVER_MAX {
+            let request = VoteRequest {
+                vote: Vote::new(former.leader_id.term + 1, NO_REPLICA),
+                last_log_id: self.log().last(),
+                leadership_transfer: true,
+            };
+            // Its answer waits for the disk. If it is not even queued, the next check does that.
+            drop(self.raft().vote(request).now_or_never());
+        }
+    }
+}
 
 /// Elects a successor of the leader `dead`, whose process has ended.
 pub(super) async fn succeed(group: Group, dead: ReplicaId) {

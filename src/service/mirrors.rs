@@ -18,6 +18,8 @@ use crate::wire::{internal as pb, spec, v1};
 const PROMOTION: Duration = Duration::from_secs(30);
 /// How long it waits for a mirror that is not up to date.
 const UP_TO_DATE: Duration = Duration::from_secs(4);
+/// More epochs than a rescue can have forgotten.
+const EPOCHS_SKIPPED: u64 = 1_000;
 /// A mirror that is further behind is not handed a stream: nobody could write it until the mirror has caught up.
 const BEHIND_US_MAX: u64 = 5_000_000;
 
@@ -183,8 +185,17 @@ impl Service {
             takeover::ask(copy, mark).map_err(cannot)?;
             self.is_up_to_date(&stream).await?;
         }
+        // Other clusters may know epochs of this one that a rescue has forgotten.
+        let skipped = if stream.rescued_revision == 0 {
+            0
+        } else {
+            EPOCHS_SKIPPED
+        };
         let decide = |own: &pb::StreamCopy| match request.force {
-            true => takeover::force(own, mark).map(Some),
+            true => takeover::force(own, mark).map(|mut copy| {
+                copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
+                Some(copy)
+            }),
             false => takeover::ask(own, mark).map(Some),
         };
         let decided = self

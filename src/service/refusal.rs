@@ -158,6 +158,7 @@ impl From<AdminError> for Refusal {
         Self {
             retry: e.retry_class(),
             actual: e.actual(),
+            cluster: e.writer().map(Into::into),
             ..Self::new(e.reason(), e.to_string())
         }
     }

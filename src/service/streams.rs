@@ -83,9 +83,6 @@ impl Service {
     }
 }
 
-/// What a mirror does not take from its origin.
-const OWN_OF_MIRROR: &[&str] = &["replicas", "placement"];
-
 impl Service {
     /// A page of at most `size` of these streams, and no larger than any client accepts in one answer. If there are
     /// more than `size`, there is another page.
@@ -255,24 +252,6 @@ impl Service {
             .spec
             .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "an update needs a spec with the stream's name"))?;
         let paths = request.update_mask.map(|m| m.paths).unwrap_or_default();
-        let known = self
-            .broker
-            .view()
-            .stream(namespace_or_default(&spec.namespace), &spec.name);
-        if let Some(copy) = known.as_ref().and_then(|stream| stream.written_elsewhere())
-            && !paths.iter().all(|path| OWN_OF_MIRROR.contains(&path.as_str()))
-        {
-            let what = format!(
-                "cluster {:?} writes stream {:?}, and its settings come from there; here {} can be changed",
-                copy.cluster,
-                spec.name,
-                OWN_OF_MIRROR.join(" and ")
-            );
-            return Err(Refusal {
-                cluster: Some(copy.cluster.as_str().into()).filter(|_| !copy.cluster.is_empty()),
-                ..Refusal::new(reason::STREAM_IS_MIRROR, what)
-            });
-        }
         let stream = self
             .control
             .update_stream(

@@ -107,12 +107,16 @@ impl StateDb {
     /// The same for a state that replaces one that is here: also part of what publishes may not use. Otherwise a replica without room
     /// could never learn what was removed. Two such states may come at a time, and half of `min_free` stays for the log.
     pub fn room_to_catch_up(&self) -> std::io::Result<u64> {
-        let reserve = self.0.min_free_bytes / 2;
-        Ok(self.room()?.max(self.free()?.saturating_sub(reserve) / 2))
+        Ok(self.room()?.max(self.free()?.saturating_sub(self.reserve()) / 2))
+    }
+
+    /// The free bytes that snapshots leave to the log.
+    pub fn reserve(&self) -> u64 {
+        self.0.min_free_bytes / 2
     }
 
     /// Free bytes of the file system.
-    pub(super) fn free(&self) -> std::io::Result<u64> {
+    pub fn free(&self) -> std::io::Result<u64> {
         Ok(file_system_space(self.0.db.path())?.0)
     }
 }

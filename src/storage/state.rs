@@ -43,6 +43,9 @@ pub(super) struct StateInner {
     pub durable_applied: RwLock<BTreeMap<GroupId, LogIndex>>,
     /// Bytes written since the last flush began.
     pub dirty_bytes: AtomicUsize,
+    /// The writes that were begun, and those that have ended.
+    pub writes_begun: AtomicUsize,
+    pub writes_ended: AtomicUsize,
     /// A flush is requested when this many bytes are dirty.
     pub flush_at_bytes: usize,
     /// Below this much free space publishes are refused.
@@ -103,12 +106,12 @@ impl StateDb {
         let bytes = batch.bytes();
         let (writes, effects) = batch.into_parts();
         let drops_shard = effects.iter().any(|e| matches!(e, Effect::DropShard(_)));
+        inner.writes_begun.fetch_add(1, Ordering::Relaxed);
         let exclusive = drops_shard.then(|| inner.shard_gate.write());
         let shared = (!drops_shard).then(|| inner.shard_gate.read());
-        inner
-            .db
-            .write_opt(writes, &engine::unlogged())
-            .map_err(|e| inner.shared.poison("writing state/", e))?;
+        let written = inner.db.write_opt(writes, &engine::unlogged());
+        inner.writes_ended.fetch_add(1, Ordering::Relaxed);
+        written.map_err(|e| inner.shared.poison("writing state/", e))?;
         self.take_effect(effects);
         drop((exclusive, shared));
         metrics::counter!(names::STATE_WRITE_BYTES).increment(bytes as u64);
@@ -119,6 +122,17 @@ impl StateDb {
             inner.flush_wanted.notify_all();
         }
         Ok(())
+    }
+
+    /// Whether the second write buffer fills up while the first one is flushed. Once it is full, even the smallest write waits.
+    pub fn may_stall(&self) -> bool {
+        self.dirty_bytes() >= self.0.flush_at_bytes / 4 && self.0.flushing.is_locked()
+    }
+
+    /// If a write is under way: how many have ended. It stays the same while the disk hangs.
+    pub fn writes_before_pending(&self) -> Option<usize> {
+        let ended = self.0.writes_ended.load(Ordering::Relaxed);
+        (self.0.writes_begun.load(Ordering::Relaxed) != ended).then_some(ended)
     }
 
     fn take_effect(&self, effects: Vec<Effect>) {

@@ -88,6 +88,8 @@ pub(super) fn open(
         shard_gate: RwLock::new(()),
         removed: Mutex::default(),
         dropped: Mutex::default(),
+        writes_begun: AtomicUsize::new(0),
+        writes_ended: AtomicUsize::new(0),
         exports: AtomicUsize::new(0),
         receiving: Mutex::default(),
         _lock: lock.clone(),

@@ -6,6 +6,7 @@ use mainstem::client::proto::{Consistency, ReplicaState, get_request::By};
 use mainstem::client::{Client, ClientConfig, Start, proto};
 
 use super::ops::create_replicated;
+use crate::harness::net::Link;
 use crate::harness::{Cluster, Options, TIMEOUT, until};
 
 const MESSAGES: u64 = 400;
@@ -165,4 +166,34 @@ async fn a_local_read_tells_how_much_is_missing() {
         (fresh.missing_bytes, fresh.tail) == (0, MESSAGES + 1)
     })
     .await;
+}
+
+/// It keeps answering, so nothing times out.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_that_is_too_slow_does_not_keep_the_log_from_being_purged() {
+    let options = Options::plain()
+        .flag("--storage-flush-interval", "100ms")
+        .flag("--raft-log-keep", "128KiB");
+    let mut cluster = Cluster::networked(3, options).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    let slow = Link {
+        delay: Duration::from_secs(2),
+        ..Link::default()
+    };
+    cluster.link(leader, (leader + 1) % 3, slow);
+    let report = async || client.cluster_report(Some("s"), Vec::new()).await.unwrap();
+    let (begun, mut sent) = (std::time::Instant::now(), 0);
+    while !report().await.groups[0]
+        .replicas
+        .iter()
+        .any(|r| r.snapshot_bytes.is_some())
+    {
+        assert!(begun.elapsed() < TIMEOUT * 2, "it is still sent entries, after {sent}");
+        publish(&client, sent..sent + 100).await;
+        sent += 100;
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
 }

@@ -23,6 +23,7 @@ mod joining;
 mod kv;
 mod links;
 mod maintenance;
+mod mirror_edges;
 mod mirrors;
 mod old_views;
 mod ops;

@@ -30,7 +30,7 @@ impl Region {
     }
 
     /// Waits until the mirror has as many messages as that.
-    async fn has(&self, stream: &str, messages: u64) {
+    pub(super) async fn has(&self, stream: &str, messages: u64) {
         until("the mirror has everything", async || {
             let stream = self.client().get_stream(stream).await.unwrap();
             stream.shards.iter().map(|shard| shard.messages).sum::<u64>() == messages
@@ -39,7 +39,7 @@ impl Region {
     }
 
     /// The payloads of all messages, by shard and sequence.
-    async fn read(&self, stream: &str) -> Vec<(u32, u64, String)> {
+    pub(super) async fn read(&self, stream: &str) -> Vec<(u32, u64, String)> {
         let client = self.client();
         let mut reader = (client.reader(stream).from(Start::Beginning).stop_at_tail().open())
             .await
@@ -54,7 +54,7 @@ impl Region {
     }
 }
 
-async fn publish(client: &Client, stream: &str, payloads: impl Iterator<Item = String>) {
+pub(super) async fn publish(client: &Client, stream: &str, payloads: impl Iterator<Item = String>) {
     let publisher = client.publisher(stream).open().await.unwrap();
     let mut acks = Vec::new();
     for payload in payloads {
@@ -393,6 +393,35 @@ async fn a_message_replaces_the_same_ones_in_a_mirror() {
     put(&us, "all", Some(Rollup::All)).await;
     eu.has("stock", 1).await;
     assert_eq!(eu.read("stock").await, [(0, 43, "all".to_owned())]);
+}
+
+/// The value that replaced it is set aside, so the earlier one counts again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
+    let (eu, us) = two().await;
+    // The one leaves a hole, the other raises the floor.
+    let replaced = [("hole", "tea"), ("floor", "rice")];
+    for (stream, _) in replaced {
+        eu.says(&format!(
+            "stream create {stream} --subjects {stream}.* --max-per-subject 1"
+        ));
+        eu.says(&format!("pub {stream} common --subject {stream}.rice"));
+        eu.says(&format!("pub {stream} common --subject {stream}.tea"));
+        us.says(&format!("mirror create {stream} --from eu"));
+        us.has(stream, 2).await;
+    }
+    us.says("gateway pause eu");
+    for (stream, key) in replaced {
+        eu.says(&format!("pub {stream} lost --subject {stream}.{key}"));
+        us.says(&format!("mirror promote {stream} --force --yes"));
+    }
+    us.says("gateway resume eu");
+    for (stream, _) in replaced {
+        until("eu hears of it", async || eu.mirror(stream)["role"] == "taken over").await;
+        eu.says(&format!("mirror rejoin {stream} --yes"));
+        eu.has(stream, 2).await;
+        assert_eq!(eu.read(stream).await, us.read(stream).await);
+    }
 }
 
 /// A mirror that is far behind hears early that a message is gone, and late which one has replaced it. If it had to go on alone in

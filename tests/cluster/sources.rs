@@ -167,3 +167,24 @@ async fn gathering_goes_on_in_the_cluster_that_writes_the_stream() {
         assert_eq!(wait_for(there, "all", messages as usize).await, gathered);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_source_removes_before_it_is_read_is_logged_and_not_waited_for() {
+    let (mut eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
+    link(&eu, &us, "mirror").await;
+    us.client().create_stream(spec("orders")).await.unwrap();
+    publish(&us, "orders", 0, 10).await;
+    eu.says("stream create all --source us:orders");
+    wait_for(&eu, "all", 10).await;
+    eu.node.kill9().await;
+    publish(&us, "orders", 10, 10).await;
+    us.says("stream purge orders --yes");
+    eu.node.restart().await;
+    until("nothing is missing", async || {
+        eu.says("mirror status all").contains("nothing")
+    })
+    .await;
+    assert!(eu.node.has_logged(&["may not have been gathered", "11", "21"]));
+    publish(&us, "orders", 20, 1).await;
+    assert_eq!(wait_for(&eu, "all", 11).await.len(), 11);
+}

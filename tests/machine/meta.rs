@@ -260,7 +260,7 @@ proptest! {
                         other => prop_assert!(false, "{other:?}"),
                     }
                 }
-                Step::Activate(id) => drop(pair.apply("", Op::ActivateStream(pb::ActivateStream { stream_id: hex(id) }))),
+                Step::Activate(id) => drop(pair.apply("", Op::ActivateStream(pb::ActivateStream { shard_id: 0, stream_id: hex(id) }))),
                 Step::Update { name, subjects, off, request } => {
                     let current = pair.machine.stream_by_name("default", name).cloned();
                     let mut new = spec(name, &subjects);

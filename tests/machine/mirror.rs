@@ -306,6 +306,80 @@ fn a_promoted_mirror_repeats_no_answer_whose_time_is_over() {
 }
 
 #[test]
+fn a_former_writer_whose_clock_was_fast_remembers_ids_as_a_mirror() {
+    let mut former = Copy::new(config(false, None));
+    former.publish(8 * 3_600_000_000, Vec::new());
+    former.update(2, config(true, None));
+    let mut origin = Copy::new(config(false, None));
+    assert!(!is_known(&mut origin, 1_000, "x"));
+    former.mirror(&origin.part(Sequence::FIRST, usize::MAX));
+    former.update(3, config(false, None));
+    assert!(is_known(&mut former, 1_001, "x"));
+}
+
+/// A rescue has forgotten that eu handed the stream over.
+#[test]
+fn a_former_writer_never_writes_in_the_epoch_of_its_successor() {
+    let one = || vec![item(&[None], None)];
+    let (mut eu, mut us) = (Copy::new(config(false, None)), Copy::new(config(true, None)));
+    eu.publish(1, one());
+    us.mirror(&eu.part(Sequence::FIRST, usize::MAX));
+    eu.update(2, config(true, None));
+    let mut promoted = config(false, None);
+    promoted.epoch_mark = 3;
+    us.update(2, promoted);
+    us.publish(2, one());
+    eu.mirror(&us.part(Sequence::new(2), usize::MAX));
+    eu.update(3, config(false, None));
+    eu.publish(3, one());
+    us.publish(3, one());
+    let (eu, us) = (&eu.machine, &us.machine);
+    assert_eq!(
+        eu.epochs().common(eu.tail(), us.epochs(), us.tail()),
+        Some(Sequence::new(3))
+    );
+}
+
+#[test]
+fn a_mirror_that_gets_no_batch_goes_on_as_a_restarted_one() {
+    let mut mirror = Copy::new(config(true, None));
+    let emptied = |floor: u64| pb::Mirror {
+        clock_us: floor * 1_000,
+        floor,
+        is_empty: true,
+        ..pb::Mirror::default()
+    };
+    mirror.mirror(&emptied(5));
+    let mut restarted = Copy::new(config(true, None));
+    restarted.mirror(&emptied(5));
+    restarted.machine = restarted.store.load();
+    mirror.mirror(&emptied(9));
+    restarted.mirror(&emptied(9));
+    assert_eq!(mirror.machine.digest(), restarted.machine.digest());
+}
+
+/// The times of its messages stand still, and the origin goes on forgetting ids.
+#[test]
+fn a_mirror_of_a_shard_whose_clock_was_fast_remembers_no_more_ids_than_any_origin() {
+    let mut origin = Copy::unchecked(pb::ShardConfig {
+        duplicate_ids_max: 50_000,
+        ..config(false, None)
+    });
+    let mut mirror = Copy::unchecked(config(true, None));
+    origin.publish(8 * 3_600_000_000, Vec::new());
+    for round in 1..=22 {
+        let batch = |part: u64| {
+            let ids: Vec<_> = (0..100).map(|n| Some(format!("{round}-{part}-{n}"))).collect();
+            item(&ids, None)
+        };
+        origin.publish(round * 1_000, (0..500).map(batch).collect());
+        mirror.mirror(&origin.part(mirror.machine.tail(), usize::MAX));
+    }
+    assert_eq!(mirror.machine.tail().get(), 1_100_001);
+    assert_eq!(mirror.ids().len(), 1_000_000);
+}
+
+#[test]
 fn only_what_fits_is_mirrored() {
     let mut origin = Copy::new(config(false, None));
     for time in 1..=5 {

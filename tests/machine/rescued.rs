@@ -38,7 +38,7 @@ fn nothing_that_lost_entries_gave_is_given_again() {
     let replica = lost.group(group).replicas[0].replica_id;
     let revision = |catalog: &Catalog| catalog.machine.stream_by_name("default", "old").unwrap().revision;
 
-    catalog.done(Op::Rescued(pb::Rescued {}));
+    catalog.done(Op::Rescued(pb::Rescued::default()));
     let (_, new_shard, new_group) = catalog.stream("new", 3, true);
     let cluster = catalog.machine.cluster().unwrap().clone();
     let skipped = |shard, group| {
@@ -75,7 +75,7 @@ fn a_change_from_before_is_not_given_up_while_its_node_may_come_back() {
         ..pb::AbortChange::default()
     });
     catalog.copy().done(abort.clone());
-    catalog.done(Op::Rescued(pb::Rescued {}));
+    catalog.done(Op::Rescued(pb::Rescued::default()));
     assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
 }
 
@@ -99,7 +99,7 @@ fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
             ..pb::CreateStream::default()
         });
         catalog.request("r", create.clone());
-        catalog.done(Op::Rescued(pb::Rescued {}));
+        catalog.done(Op::Rescued(pb::Rescued::default()));
         assert!(catalog.machine.stream_by_name("default", "stale").is_none());
         assert!(catalog.machine.groups().all(|known| known.group_id != group));
         let cluster = catalog.machine.cluster().unwrap().clone();
@@ -112,6 +112,29 @@ fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
     }
 }
 
+/// The same for the mirror that was to take the place of a stream that is set aside. That one stays.
+#[test]
+fn the_new_shards_of_a_rejoin_are_forgotten_too() {
+    let mut catalog = Catalog::new(3);
+    catalog.raise(2);
+    let (stream_id, kept, _) = catalog.stream("old", 3, true);
+    let (_, theirs, _) = catalog.copy().stream("theirs", 3, true);
+    catalog.done(Op::SetAside(pb::SetAside {
+        stream_id,
+        base_revision: 1,
+        aside_id: format!("{:032x}", 77),
+        aside_name: "aside".into(),
+        copy: Some(pb::StreamCopy::default()),
+        ..pb::SetAside::default()
+    }));
+    catalog.done(Op::Rescued(pb::Rescued::default()));
+    assert!(catalog.machine.stream_by_name("default", "old").is_none());
+    let aside = catalog.machine.stream_by_name("default", "aside").unwrap();
+    assert_eq!(aside.shards[0].shard_id, kept);
+    let cluster = catalog.machine.cluster().unwrap();
+    assert!(cluster.is_skipped(theirs, |ids| ids.shard_id));
+}
+
 /// The catalog has forgotten the edit that raised the limit. Restoring the stream is no edit.
 #[test]
 fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
@@ -119,7 +142,7 @@ fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
     catalog.raise(2);
     catalog.stream("old", 3, true);
     catalog.done(remove(1));
-    catalog.done(Op::Rescued(pb::Rescued {}));
+    catalog.done(Op::Rescued(pb::Rescued::default()));
     catalog.done(undelete());
     let stream = catalog.machine.stream_by_name("default", "old").unwrap();
     let update = |revision, rescued_revision, max_messages| {
@@ -156,4 +179,21 @@ fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
     }));
     let stream = catalog.machine.stream_by_name("default", "old").unwrap();
     assert_eq!((stream.rescued_revision, stream.loosened_revision), (0, revision + 1));
+}
+
+#[test]
+fn the_replica_that_is_rescued_stays_that_of_its_node() {
+    let mut catalog = Catalog::new(3);
+    catalog.raise(2);
+    let (node_id, replica_id) = (2, catalog.node(2).meta_replica_id);
+    catalog.done(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
+        node_id,
+        replica_id,
+        ..pb::ReplaceMetaReplica::default()
+    }));
+    let assigned = catalog.node(2).meta_replica_id;
+    catalog.done(Op::Rescued(pb::Rescued { node_id, replica_id }));
+    assert_eq!(catalog.node(2).meta_replica_id, replica_id);
+    let meta = catalog.machine.cluster().unwrap().meta.clone().unwrap();
+    assert!(meta.voters.contains(&replica_id) && !meta.learners.contains(&assigned));
 }

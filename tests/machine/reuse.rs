@@ -159,7 +159,10 @@ impl World {
     }
 
     fn activate(&mut self, id: &str) -> MetaOutcome {
-        self.apply(Op::ActivateStream(pb::ActivateStream { stream_id: id.into() }))
+        self.apply(Op::ActivateStream(pb::ActivateStream {
+            shard_id: 0,
+            stream_id: id.into(),
+        }))
     }
 
     fn remove(&mut self, name: &str) -> MetaOutcome {

@@ -181,3 +181,28 @@ async fn one_broken_link_deposes_nobody() {
     lab.converge(GROUP).await;
     lab.end().await;
 }
+
+/// The other voter answers, but its own calls do not arrive.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_successor_cannot_reach_it_leads_again() {
+    let mut lab = Lab::new(2, Settings::default()).await;
+    lab.found(GROUP, 2).await;
+    lab.publish(GROUP, 0..5, 500).await;
+    let leader = lab.leader(GROUP).await;
+    let other = lab.node(1 - leader);
+    let deaf = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    other
+        .map
+        .set_node(lab.node(leader).id, deaf.local_addr().unwrap().to_string());
+    let (group, to) = (lab.node(leader).group(GROUP), other.group(GROUP).replica);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let term = group.status().term;
+    let failed = group.transfer_leader(to, Duration::from_secs(2)).await.unwrap_err();
+    assert!(failed.to_string().contains("does not take over"), "{failed}");
+    until("it is elected again", || {
+        group.status().is_leader && group.status().term > term
+    })
+    .await;
+    lab.publish(GROUP, 5..10, 500).await;
+    lab.end().await;
+}

@@ -266,3 +266,15 @@ fn nothing_expires_after_a_standstill_until_the_others_have_answered() {
     hear(&clock, clock.now_us());
     assert!(expires(&clock).is_some());
 }
+
+/// Otherwise the shards that it leads would remember every id, and refuse new ones in the end.
+#[test]
+fn a_node_whose_wall_clock_is_in_1970_forgets_ids_by_the_time_of_the_others() {
+    let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));
+    assert_eq!(resumed().window_of_us(1_000), START, "it has no peers");
+    for down_us in [5_000_000, 600_000_000] {
+        let clock = resumed().among_others();
+        hear(&clock, START + down_us);
+        assert!(clock.window_of_us(1_000) >= START);
+    }
+}

@@ -66,11 +66,14 @@ impl Connection {
         let Some(other) = self.toward(&error) else {
             return Err(error);
         };
+        // An attempt here may have been stored before the stream was handed over.
+        let may_have = error.retry == RetryClass::MayHaveHappened;
+        let after_all = |error| repeat.after_all(error, may_have);
         let answer = other.call_here(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if answer.as_ref().is_err_and(has_moved) {
             // It was handed over meanwhile, most likely to this cluster.
-            return self.call_here(stream, repeat, &mut f).await;
+            return self.call_here(stream, repeat, &mut f).await.map_err(after_all);
         }
         if let Some(stream) = stream.filter(|_| answer.is_ok()) {
             let mut elsewhere = self.elsewhere.lock();
@@ -79,7 +82,7 @@ impl Connection {
             }
             elsewhere.insert(stream.to_owned(), other);
         }
-        answer
+        answer.map_err(after_all)
     }
 
     fn forget_elsewhere(&self, stream: Option<&str>) -> Option<Arc<Connection>> {

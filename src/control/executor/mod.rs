@@ -26,10 +26,10 @@ pub(super) use pong::Gone;
 use super::Control;
 use super::meta::QUORUM_AGE;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
-use super::view::ShardPlace;
+use super::view::{ShardPlace, StreamView};
 use crate::machine::MetaOutcome;
 use crate::machine::placement::{is_lost, voters_of};
-use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, StreamId, TimeUs};
+use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId, TimeUs};
 use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
@@ -290,7 +290,7 @@ impl Control {
                 left.all(|p| may_leave && self.is_lost(p.group, &observed.unrecoverable))
             };
             if stream.state == v1::StreamState::Creating && all(&observed.shards_here) {
-                self.activate(stream.id).await;
+                self.activate(&stream).await;
             } else if stream.state == v1::StreamState::Removed && stream.doomed && gone() {
                 let op = pb::meta_command::Op::ForgetStream(pb::ForgetStream {
                     stream_id: stream.id.to_string(),
@@ -303,7 +303,8 @@ impl Control {
     }
 
     /// True: the catalog has activated it.
-    pub(super) async fn activate(&self, stream: StreamId) -> bool {
+    pub(super) async fn activate(&self, seen: &StreamView) -> bool {
+        let stream = seen.id;
         // The catalog would refuse it again and again.
         if let Some(wait) = self.view.activation_waits_for(stream) {
             tracing::debug!(%stream, wait, "not active yet");
@@ -311,6 +312,7 @@ impl Control {
         }
         let op = pb::meta_command::Op::ActivateStream(pb::ActivateStream {
             stream_id: stream.to_string(),
+            shard_id: seen.shards.first().map_or(0, |place| place.shard.get()),
         });
         self.try_propose("activating a stream", op).await
     }

@@ -301,9 +301,6 @@ impl pb::peer_server::Peer for NoPeer {
     }
 }
 
-/// By each rescue.
-const NODE_IDS_SKIPPED: u64 = 10_000;
-
 pub(super) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -371,9 +368,7 @@ impl Control {
                 }));
             }
             let highest = nodes.iter().map(|node| node.node_id).max().unwrap_or(0);
-            // The entries that a rescue has lost may have given the next ids.
-            let rescues = self.view.cluster().map_or(0, |cluster| cluster.skipped.len() as u64);
-            let highest = highest.max(rescues * NODE_IDS_SKIPPED);
+            let highest = highest.max(self.view.cluster().map_or(0, |cluster| cluster.skipped_node_ids()));
             join.node_id = own.map_or(highest + 1, |node| node.node_id);
             let op = pb::meta_command::Op::JoinNode(join.clone());
             let outcome = self.propose_meta(String::new(), op).await?;

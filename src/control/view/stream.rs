@@ -117,6 +117,18 @@ impl StreamView {
         self.copy.as_ref().filter(|copy| !takes_messages(Some(copy)))
     }
 
+    /// Why a mirror takes neither messages nor settings from its origin. A rescue may have forgotten that it became a stream of its
+    /// own, whose messages it would delete then.
+    pub fn unconfirmed_mirror(&self) -> Option<String> {
+        let (name, replicas) = (&self.spec.name, self.spec.replicas);
+        (self.rescued_revision != 0).then(|| {
+            format!(
+                "after a rescue a mirror waits: if it was detached or promoted before, do that again (promote with force); otherwise \
+                 let it go on with `mainstem stream edit {name} --replicas {replicas}`"
+            )
+        })
+    }
+
     /// Whether every shard is known to act as `copy` says.
     pub fn is_copy_settled(&self) -> bool {
         self.shards.iter().all(|place| place.updated >= self.copy_revision)

@@ -114,11 +114,12 @@ impl Gateway {
             changes.borrow_and_update();
             let stream = view.stream_by_id(origin.stream);
             let stream = stream.filter(|stream| Origin::of(stream, origin.index).as_ref() == Some(origin));
-            let wanted = stream
-                .ok_or_else(|| format!("it does not follow cluster {:?} any more", origin.cluster))?
-                .revision;
-            if positions.borrow_and_update().revision == wanted {
-                return Ok(wanted);
+            let stream = stream.ok_or_else(|| format!("it does not follow cluster {:?} any more", origin.cluster))?;
+            if let Some(why) = stream.unconfirmed_mirror() {
+                return Err(why);
+            }
+            if positions.borrow_and_update().revision == stream.revision {
+                return Ok(stream.revision);
             }
             let changed = tokio::select! {
                 changed = changes.changed() => changed,

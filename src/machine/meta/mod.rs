@@ -248,7 +248,7 @@ impl MetaMachine {
             Op::PinRemote(pin) => self.pin_remote(sink, pin),
             Op::SetCopy(set) => self.set_copy(sink, set),
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
-            Op::Rescued(_) => self.rescued(sink, time_us),
+            Op::Rescued(rescued) => self.rescued(sink, time_us, rescued),
         };
         outcome.unwrap_or_else(MetaOutcome::Refused)
     }

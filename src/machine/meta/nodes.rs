@@ -41,7 +41,7 @@ impl MetaMachine {
         self.nodes.get(&id)
     }
 
-    fn put_node(&mut self, sink: &mut dyn ShardSink, node: pb::NodeRecord) -> Arc<pb::NodeRecord> {
+    pub(super) fn put_node(&mut self, sink: &mut dyn ShardSink, node: pb::NodeRecord) -> Arc<pb::NodeRecord> {
         use prost::Message;
         sink.put_meta(MetaKind::Node, &node.node_id.to_be_bytes(), &node.encode_to_vec());
         let node = Arc::new(node);
@@ -219,7 +219,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    fn present_node(&self, node_id: u64) -> Result<pb::NodeRecord, MetaRefusal> {
+    pub(super) fn present_node(&self, node_id: u64) -> Result<pb::NodeRecord, MetaRefusal> {
         match self.nodes.get(&NodeId::new(node_id)) {
             None => Err(MetaRefusal::NodeNotFound { node_id }),
             Some(node) if node.state() == NodeState::Removed => Err(MetaRefusal::NodeRemoved {

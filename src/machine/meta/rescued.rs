@@ -11,6 +11,8 @@ use crate::wire::v1::StreamState;
 
 /// More ids and revisions than the lost entries can have given.
 const SKIPPED: u64 = 1_000_000_000;
+/// The same for the ids of nodes.
+const NODE_IDS_SKIPPED: u64 = 10_000;
 /// Removed streams can be restored for at least this long after a rescue: a week.
 const GRACE_US: u64 = 7 * 24 * 3_600 * 1_000_000;
 
@@ -19,6 +21,11 @@ impl pb::ClusterRecord {
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
+    }
+
+    /// Up to here, ids of nodes may have been given by entries that a rescue has lost.
+    pub fn skipped_node_ids(&self) -> u64 {
+        self.skipped.len() as u64 * NODE_IDS_SKIPPED
     }
 
     /// Whether a replica got its id before the last rescue.
@@ -60,7 +67,12 @@ impl MetaMachine {
         };
         let mut streams: Vec<_> = self.streams.values().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
-        let is_new = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Creating && stream.revision == 1;
+        let is_new = |stream: &&Arc<pb::StreamRecord>| {
+            // It takes the place of a stream that was set aside, and was never active.
+            let replaces = stream.copy.as_ref().is_some_and(|copy| !copy.aside_id.is_empty());
+            let replaces = replaces && stream.publish_revision == 0;
+            stream.state() == StreamState::Creating && (stream.revision == 1 || replaces)
+        };
         let unconfirmed: Vec<_> = streams.iter().rev().take_while(is_new).collect();
         let before: Vec<GroupId> = self.groups.keys().copied().collect();
         for stream in &unconfirmed {
@@ -84,8 +96,30 @@ impl MetaMachine {
         first
     }
 
-    pub(super) fn rescued(&mut self, sink: &mut dyn ShardSink, time_us: u64) -> Result<MetaOutcome, MetaRefusal> {
+    /// Gives the replica that is the only voter now to its node. The catalog may have that one's predecessor, or its successor.
+    fn keep_rescuer(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, by: &pb::Rescued) {
+        let node = self.present_node(by.node_id).ok();
+        let node = node.filter(|node| node.meta_replica_id != by.replica_id);
+        let (Some(mut node), Some(meta)) = (node, &mut cluster.meta) else {
+            return;
+        };
+        let assigned = std::mem::replace(&mut node.meta_replica_id, by.replica_id);
+        meta.learners.retain(|id| *id != assigned);
+        meta.voters.retain(|id| *id != assigned);
+        meta.voters.push(by.replica_id);
+        meta.voters.sort_unstable();
+        meta.epoch += 1;
+        self.put_node(sink, node);
+    }
+
+    pub(super) fn rescued(
+        &mut self,
+        sink: &mut dyn ShardSink,
+        time_us: u64,
+        by: &pb::Rescued,
+    ) -> Result<MetaOutcome, MetaRefusal> {
         let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
+        self.keep_rescuer(sink, &mut cluster, by);
         let skipped = self.forget_unconfirmed(sink, &mut cluster);
         cluster.skipped.push(skipped);
         cluster.next_group_id += SKIPPED;

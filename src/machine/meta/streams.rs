@@ -106,6 +106,10 @@ impl MetaMachine {
             StreamState::Creating => {}
             StreamState::Removed | StreamState::Unspecified => return Err(wrong_state(&stream)),
         }
+        let is_seen = |place: &pb::ShardPlacement| place.shard_id == activate.shard_id;
+        if activate.shard_id != 0 && !stream.shards.first().is_some_and(is_seen) {
+            return Err(wrong_state(&stream));
+        }
         self.check_activation(&stream)?;
         let stream = self.put_stream(
             sink,

@@ -4,8 +4,10 @@
 use crate::model::Sequence;
 use crate::wire::internal::v1::EpochStart;
 
-/// How many epochs a shard remembers. Copies that share none of them count as having nothing in common.
-const EPOCHS_MAX: usize = 32;
+/// How many epochs a shard remembers although their messages are gone. Copies that share none count as having nothing in common.
+const EPOCHS_KEPT: usize = 32;
+/// How many it remembers in any case. All are written with every entry.
+const EPOCHS_MAX: usize = 1_024;
 
 /// The epochs of a shard's messages, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -57,8 +59,8 @@ impl Epochs {
             .map_or(Sequence::FIRST, |epoch| Sequence::new(epoch.start))
     }
 
-    /// Begins an epoch at the tail.
-    pub(super) fn begin(&mut self, mark: u64, tail: Sequence) {
+    /// Begins an epoch at the tail. A new copy begins at the floor, and must find the epoch of what is before that.
+    pub(super) fn begin(&mut self, mark: u64, floor: Sequence, tail: Sequence) {
         if self.0.is_empty() {
             self.0.push(FIRST);
         }
@@ -66,7 +68,9 @@ impl Epochs {
             mark,
             start: tail.get(),
         });
-        let excess = self.0.len().saturating_sub(EPOCHS_MAX);
+        let unneeded = self.0[1..].partition_point(|next| next.start < floor.get());
+        let beyond = |count: usize| self.0.len().saturating_sub(count);
+        let excess = beyond(EPOCHS_KEPT).min(unneeded).max(beyond(EPOCHS_MAX));
         self.0.drain(..excess);
     }
 
@@ -130,7 +134,9 @@ mod tests {
 
     fn epochs(starts: &[(u64, u64)]) -> Epochs {
         let mut all = Epochs::default();
-        starts.iter().for_each(|(mark, start)| all.begin(*mark, q(*start)));
+        starts
+            .iter()
+            .for_each(|(mark, start)| all.begin(*mark, q(*start), q(*start)));
         all
     }
 
@@ -163,9 +169,20 @@ mod tests {
     fn copies_that_share_no_remembered_epoch_have_nothing_in_common() {
         let many: Vec<_> = (1..=40).map(|mark| (mark, mark * 10)).collect();
         let many = epochs(&many);
-        assert_eq!(many.stored().len(), EPOCHS_MAX);
+        assert_eq!(many.stored().len(), EPOCHS_KEPT);
         assert_eq!(epochs(&[]).common(q(5), &many, q(1_000)), None);
         assert_eq!(epochs(&[(20, 200)]).common(q(205), &many, q(1_000)), Some(q(205)));
         assert_eq!(many.newest(), 40);
+    }
+
+    #[test]
+    fn a_new_copy_can_follow_after_many_promotions() {
+        for floor in [1, 20, 25] {
+            let mut many = Epochs::default();
+            (1..=100).for_each(|mark| many.begin(mark, q(floor), q(floor.max(mark * 10))));
+            for tail in [q(floor), q(floor + 1)] {
+                assert!(many.below(tail).is_part_of(tail, &many), "from {floor} to {tail}");
+            }
+        }
     }
 }

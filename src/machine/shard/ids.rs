@@ -264,6 +264,17 @@ impl IdWindow {
         }
     }
 
+    /// Forgets the oldest blocks, as long as this many ids are left.
+    pub fn forget_beyond(&mut self, count: usize) {
+        let mut left: usize = self.blocks.iter().map(|block| block.entries.len()).sum();
+        while let Some(oldest) = self.blocks.front().map(|block| block.entries.len())
+            && left - oldest >= count
+        {
+            left -= oldest;
+            self.forget_front();
+        }
+    }
+
     /// Treats ids that were remembered after this time as remembered then. Passes each changed block to `rewrite`.
     pub fn date_back(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
         let from = self.blocks.partition_point(|block| block.time <= time);

@@ -3,6 +3,8 @@
 
 use std::cell::RefCell;
 
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
 use super::ShardMachine;
 use super::epochs::Epochs;
 use super::known::Known;
@@ -11,6 +13,7 @@ use super::subjects::Subjects;
 use super::trim::{Rule, Work};
 use crate::machine::outcome::{MirrorOutcome, MirrorRefusal};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::model::limits::DUPLICATE_IDS_MAX;
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -51,14 +54,21 @@ impl ShardMachine {
 
     /// Whether it is written here in the place of another cluster, and has no message of its own yet.
     pub(super) fn has_just_taken_over(&self) -> bool {
-        self.config.epoch_mark != 0 && self.epochs.below(self.tail).newest() != self.config.epoch_mark
+        self.epochs.newest() != 0 && self.epochs.newest_start() >= self.tail
     }
 
     /// Begins the epoch that the settings name, if this cluster has just started to write the stream.
-    pub(super) fn begin_epoch(&mut self) {
-        let mark = self.config.epoch_mark;
-        if !self.config.follows && mark != 0 && self.epochs.newest() != mark {
-            self.epochs.begin(mark, self.tail);
+    pub(super) fn begin_epoch(&mut self, did_follow: bool) {
+        let (mark, newest) = (self.config.epoch_mark, self.epochs.newest());
+        if self.config.follows || newest == mark {
+            return;
+        }
+        if mark != 0 && self.epochs.end(mark).is_none() {
+            self.epochs.begin(mark, self.floor, self.tail);
+        } else if did_follow {
+            // A rescue has forgotten the hand-over that ended it. What is written now must not pass for the other cluster's.
+            let own = xxh3_64_with_seed(&newest.to_le_bytes(), self.revision.get()).max(1);
+            self.epochs.begin(own, self.floor, self.tail);
         }
     }
 
@@ -78,7 +88,14 @@ impl ShardMachine {
         // What comes is not compared with what subjects have.
         self.newest.clear();
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
-        (self.window, self.stamped) = (self.clock, self.clock);
+        // In the shard's record, 0 stands for the same as `clock`.
+        let earliest = self.clock.min(TimeUs::new(1));
+        (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
+        // Not by the shard's own time, which a fast clock may have set ahead while it was written here.
+        if let Some(last) = mirror.batches.last() {
+            let time = TimeUs::new(mirror.clock_us.max(last.append_time_us));
+            self.advance_window(sink, level, time, time);
+        }
         self.ids.forget(self.window, self.config.duplicate_window_us);
         let known = self.follow_ids(sink, mirror.ids.as_ref());
         let mut work = Work::of(level, &self.config);
@@ -329,7 +346,13 @@ impl ShardMachine {
         let is_due = |oldest: Option<TimeUs>, time_us: u64| {
             oldest.is_some_and(|oldest| oldest.plus_us(time_us + time_us / SLACK) <= clock)
         };
-        if is_due(self.ids.oldest(), self.config.duplicate_window_us) {
+        // The times of the messages stand still after a fast clock. No origin remembers more than this.
+        let max = DUPLICATE_IDS_MAX as usize;
+        let is_full = self.ids.len() > max + max / SLACK as usize;
+        if is_full {
+            self.ids.forget_beyond(max);
+        }
+        if is_full || is_due(self.ids.oldest(), self.config.duplicate_window_us) {
             self.forget_ids(sink);
         }
         if is_due(self.producers.oldest(), self.config.producer_idle_us) {

@@ -438,7 +438,7 @@ impl ShardMachine {
         self.newest.clear();
         let did_follow = std::mem::replace(&mut self.config, config).follows;
         self.go_to_first();
-        self.begin_epoch();
+        self.begin_epoch(did_follow);
         if did_follow && !self.config.follows {
             self.begin_deliveries();
         }

@@ -72,6 +72,8 @@ pub(super) struct Room {
     pub max: u32,
     /// After this idle time a producer is forgotten even if no room is needed.
     pub idle_us: u64,
+    /// The time by which producers that are not closed are idle: that of the slowest clock. It may stand still for hours.
+    pub slowest: TimeUs,
 }
 
 /// The result of checking a batch's producer stamp.
@@ -293,7 +295,7 @@ impl Producers {
         let is_over =
             |&(time, _): &(TimeUs, u64)| time.plus_us(CLOSED_US.min(room.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now;
         let closed = self.closed.first().copied().filter(is_over);
-        let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(room.idle_us / PRODUCER_IDLE_PARTS) <= now;
+        let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(room.idle_us / PRODUCER_IDLE_PARTS) <= room.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);
         let Some(last_used) = closed.or_else(idle).filter(|_| room.level >= 2) else {
             return false;

@@ -241,6 +241,7 @@ impl ShardMachine {
             level: entry.level,
             max: self.config.producers_max,
             idle_us: self.config.producer_idle_us,
+            slowest: self.window,
         };
         match self.producers.check(stamp, digest, self.stamped, room) {
             Check::Next => {

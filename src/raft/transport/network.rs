@@ -266,8 +266,15 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                     }
                     Err(e) => Err(e),
                 };
+                let (hold, to) = (self.hold.clone(), self.to);
+                let unless_given_up = move |answer| match answer {
+                    Ok(Ok(_)) if hold.take_given_up(to) => Err(unreachable("it falls too far behind for the log")),
+                    answer => answer,
+                };
                 Some(match opened {
-                    Ok(stream) => append(stream, self.is_reconnected, first, input).left_stream(),
+                    Ok(stream) => append(stream, self.is_reconnected, first, input)
+                        .map(unless_given_up)
+                        .left_stream(),
                     Err(e) => futures_util::stream::iter([Err(e)]).right_stream(),
                 })
             };

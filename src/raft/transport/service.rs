@@ -223,13 +223,14 @@ impl Services {
         let known = PeerMethod::try_from(method).ok();
         let service = self.0.read().get(&method).cloned();
         let (Some(method), Some(service)) = (known, service) else {
-            let refusal = CallFailure {
-                message: match known {
-                    Some(_) => "it is starting or stopping".into(),
-                    None => format!("this version knows no calls of method {method}"),
-                },
-                retry: RetryClass::CannotWork,
+            let (message, retry) = match known {
+                Some(_) => ("it is starting or stopping".into(), RetryClass::DidNotHappen),
+                None => (
+                    format!("this version knows no calls of method {method}"),
+                    RetryClass::CannotWork,
+                ),
             };
+            let refusal = CallFailure { message, retry };
             return std::future::ready(answer_of(Err(refusal))).boxed();
         };
         let work = service.call(from, method, payload);

@@ -14,6 +14,8 @@ use crate::model::{GroupId, ReplicaId};
 const RATE_OVER: Duration = Duration::from_secs(10);
 /// A group that had no room here may be tried again after this time: it may be smaller by then.
 const REFUSED: Duration = Duration::from_secs(3_600);
+/// The pause after a comparison that ended in such a refusal, as a multiple of the time that it took.
+const COMPARISON_REST: u32 = 4;
 /// The most samples for that.
 const SAMPLES_MAX: usize = 20;
 
@@ -198,7 +200,7 @@ impl Pacer {
 /// The running transfers, and the rate limits they share.
 pub(super) struct Transfers {
     running: Mutex<BTreeMap<u64, Arc<Running>>>,
-    /// Groups whose state was refused for lack of space, with the space that they needed, and when.
+    /// Groups whose state was refused for lack of space, with the space that they needed, and from when on they are compared again.
     refused: Mutex<BTreeMap<GroupId, (u64, Instant)>>,
     next: AtomicU64,
     pub sent: Pacer,
@@ -242,18 +244,33 @@ impl Transfers {
     pub fn admit(&self, group: GroupId, bytes: u64, room: u64) -> Result<(), String> {
         let mut refused = self.refused.lock();
         let room = room.saturating_sub(self.promised(Some(group)));
+        let is_it = |r: &&Arc<Running>| r.way == SnapshotWay::Received && r.group == group;
         if bytes <= room {
-            let is_it = |r: &&Arc<Running>| r.way == SnapshotWay::Received && r.group == group;
             for received in self.running.lock().values().filter(is_it) {
                 received.is_admitted.store(true, Ordering::Relaxed);
             }
             refused.remove(&group);
             return Ok(());
         }
-        refused.insert(group, (bytes, Instant::now()));
+        let took = self.running.lock().values().find(is_it).map(|r| r.begun.elapsed());
+        refused.insert(
+            group,
+            (bytes, Instant::now() + took.unwrap_or_default() * COMPARISON_REST),
+        );
         Err(format!(
             "no space for it: {bytes} bytes are to come, and there is room for {room}"
         ))
+    }
+
+    /// Refuses a group without room during the pause after any such refusal: no trimmed space is released on this node while a state is
+    /// compared.
+    pub fn may_compare(&self, group: GroupId) -> Result<(), String> {
+        let (refused, now) = (self.refused.lock(), Instant::now());
+        let is_paused = refused.values().any(|(_, again)| *again > now);
+        match refused.get(&group).filter(|_| is_paused) {
+            Some((bytes, _)) => Err(format!("no space for it: {bytes} bytes are to come")),
+            None => Ok(()),
+        }
     }
 
     /// The groups for which there is still no room.

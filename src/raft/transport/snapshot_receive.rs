@@ -2,7 +2,7 @@
 //! then the replica takes them over in a quick switch. Data that was received earlier, or is in the replica's own
 //! state, is not transferred again.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use super::snapshot_send::{ALIVE_EVERY, ROUNDS_MAX};
 use crate::base::blocking::{run_blocking, settled};
 use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId, Sequence, ShardId};
+use crate::raft::Groups;
 use crate::raft::codec::{log_id_from_pb, stored_membership_from_pb, vote_from_pb, vote_to_pb};
 use crate::raft::snapshot::GroupSnapshot;
 use crate::storage::{
@@ -43,7 +44,29 @@ const SYNC_LOOK: Duration = Duration::from_millis(2);
 const STRETCHES_IN_FRAME: usize = 1_024;
 
 type Frames = Streaming<pb::SnapshotFrame>;
-type Answers = mpsc::Sender<Result<pb::SnapshotFrame, Status>>;
+
+/// The way back to the sender.
+struct Answers {
+    frames: mpsc::Sender<Result<pb::SnapshotFrame, Status>>,
+    groups: Arc<Groups>,
+    /// The group that is offered, and the term in which its sender leads.
+    offered: OnceLock<(GroupId, u64)>,
+}
+
+impl Answers {
+    /// Fails if the group has a later term. A former leader whose disk hangs goes on sending keep-alive messages, and its successor's
+    /// offers would be refused.
+    fn check_sender(&self) -> Result<(), String> {
+        let is_over = |(group, term): &(GroupId, u64)| {
+            let here = self.groups.get(*group);
+            here.is_some_and(|here| here.status().term.get() > *term)
+        };
+        match self.offered.get().is_some_and(is_over) {
+            true => Err("its sender does not lead any more".into()),
+            false => Ok(()),
+        }
+    }
+}
 
 impl PeerServer {
     /// Receives a snapshot in its own task; returns the answers to the sender.
@@ -54,6 +77,11 @@ impl PeerServer {
     ) -> impl Stream<Item = Result<pb::SnapshotFrame, Status>> + Send + 'static {
         let (answers, frames) = mpsc::channel(ANSWERS_WAITING);
         let inner = self.0.clone();
+        let answers = Answers {
+            frames: answers,
+            groups: inner.groups.clone(),
+            offered: OnceLock::new(),
+        };
         self.0.peers.tasks.spawn("receive-snapshot", async move {
             let _permit = permit;
             let token = inner.peers.tasks.token();
@@ -109,6 +137,7 @@ impl ServerInner {
         }
         let _receiving = Receiving { server: self, group };
         let vote = offer.vote.as_ref().map(vote_from_pb).ok_or("an offer without a vote")?;
+        answers.offered.get_or_init(|| (group, vote.leader_id.term));
         let meta = SnapshotMeta {
             last_log_id: Some(
                 offer
@@ -128,6 +157,7 @@ impl ServerInner {
             (ShardId::new(shard.shard_id), floors)
         });
         let (shards, state) = (shards.collect(), self.groups.state().clone());
+        self.peers.transfers.may_compare(group)?;
         let listed = self
             .peers
             .transfers
@@ -263,7 +293,7 @@ impl ServerInner {
                         break None;
                     }
                 }
-                Some(Kind::Alive(_)) => {}
+                Some(Kind::Alive(_)) => answers.check_sender()?,
                 Some(Kind::End(end)) if end.chunks == *number - first => break Some(end.records),
                 Some(Kind::End(_)) => return Err("chunks are missing".into()),
                 Some(_) => return Err("expected a chunk".into()),
@@ -328,10 +358,13 @@ async fn compare_pieces(
         loop {
             let message = match next(stall, inbound).await? {
                 Some(Kind::Pieces(message)) => message,
-                Some(Kind::Alive(_)) => continue,
+                Some(Kind::Alive(_)) => pb::SnapshotPieces::default(),
                 Some(_) => return Err("expected pieces".to_string()),
                 None => return Err("the connection ended".into()),
             };
+            if message.pieces.is_empty() {
+                answers.check_sender()?;
+            }
             for piece in &message.pieces {
                 let (from, digest) = (ExportPosition::decode(&piece.from), Digest::from_bytes(&piece.digest));
                 let (Some(from), Some(digest)) = (from, digest) else {
@@ -395,8 +428,10 @@ async fn alive<T>(answers: &Answers, work: impl Future<Output = Result<T, String
     loop {
         match tokio::time::timeout(ALIVE_EVERY, &mut work).await {
             Ok(done) => return done,
+            // The sender gives up then: it keeps its log, and the space of trimmed messages, for as long as it waits.
+            Err(_) if answers.groups.is_stuck() => {}
             // The queue is full: the sender has not read the last ones yet.
-            Err(_) => drop(answers.try_send(Ok(pb::SnapshotFrame {
+            Err(_) => drop(answers.frames.try_send(Ok(pb::SnapshotFrame {
                 kind: Some(Kind::Alive(pb::SnapshotAlive {})),
             }))),
         }
@@ -429,6 +464,7 @@ async fn step(inbound: &mut Frames) -> Option<pb::Handshake> {
 async fn answer(answers: &Answers, kind: Kind) -> Result<(), String> {
     let frame = pb::SnapshotFrame { kind: Some(kind) };
     answers
+        .frames
         .send(Ok(frame))
         .await
         .map_err(|_| "the connection ended".to_string())

@@ -26,6 +26,8 @@ use pb::snapshot_frame::Kind;
 
 /// How long to wait for a session to the receiver's node that is being opened.
 const SESSION: Duration = Duration::from_millis(100);
+/// The pause after a transfer that was given up for lack of space, in which what it held is released.
+const RELEASE: Duration = Duration::from_secs(40);
 /// The most frames queued for the connection.
 const FRAMES_WAITING: usize = 2;
 /// The most pieces described in one frame.
@@ -95,7 +97,7 @@ impl PeerConnection {
         if pin.marker.applied != Some(last) {
             return Err(format!("the state is not at {last} yet"));
         }
-        let _held = self.hold.pin(last.index);
+        let held = self.hold.pin(last.index);
         let shards = pin.shards.iter().map(|(shard, floors)| pb::SnapshotShard {
             shard_id: shard.get(),
             batch_floor: floors.batches.get(),
@@ -112,7 +114,16 @@ impl PeerConnection {
         };
         let peers = self.peers()?;
         let listed = peers.0.transfers.begin(SnapshotWay::Sent, self.group, self.to, bytes);
-        let done = self.deliver(peers, &pin, last, offer, &listed.running).await;
+        let done = tokio::select! {
+            biased;
+            done = self.deliver(peers, &pin, last, offer, &listed.running) => Some(done),
+            () = pin.has_used_up_room() => None,
+        };
+        let Some(done) = done else {
+            drop((pin, held, listed));
+            tokio::time::sleep(RELEASE).await;
+            return Err("this node's disk filled up meanwhile; it is sent again".into());
+        };
         let done = match done {
             Ok(done) => done,
             Err(Failed::Peer(text)) => return Err(text),

@@ -89,6 +89,8 @@ pub(super) struct Claimer {
     pub standing: Option<pb::Standing>,
     /// What the leader said last.
     pub said: pb::RelayConsumed,
+    /// The consumer's revision at the last claim: what is said of those messages does not count after a reset.
+    claimed_in: u64,
     /// Calls since then that did not reach it.
     pub unheard: u32,
 }
@@ -136,6 +138,7 @@ impl Claimer {
             allowed: None,
             standing: None,
             said: pb::RelayConsumed::default(),
+            claimed_in: 0,
             unheard: 0,
         })
     }
@@ -158,6 +161,8 @@ impl Claimer {
         claim: Option<pb::Claim>,
         wait: Duration,
     ) -> Result<(), TakeError> {
+        // A wait claims nothing.
+        let claims = claim.as_ref().is_some_and(|claim| claim.max > 0);
         let consume = pb::RelayConsume {
             unspent: self.allowed.take().unwrap_or_default(),
             standing: self.standing.clone(),
@@ -172,6 +177,7 @@ impl Claimer {
         match answered {
             Answered::Consumed(said) => {
                 self.allowed = said.bytes.map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.claimed_in = if claims { said.revision } else { self.claimed_in };
                 self.said = said;
                 Ok(())
             }
@@ -287,7 +293,7 @@ impl Claimer {
             of_calls: self.session == 0,
             // These are for whoever has the messages, also after a reset.
             revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
-                true => self.said.revision,
+                true => self.claimed_in,
                 false => 0,
             },
             ..pb::Settled::default()

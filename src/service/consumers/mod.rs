@@ -11,11 +11,13 @@ mod release;
 mod removal;
 mod sent;
 mod session;
+mod start;
 
 use std::sync::Arc;
 
 use futures_util::future::join_all;
 
+use self::start::{check_arrived, check_start};
 use super::read::begin;
 use super::{Refusal, Service};
 use crate::base::reason;
@@ -231,7 +233,8 @@ impl Service {
             true => Some(new),
             false => start.or(spec.start.clone()),
         };
-        let starts = begin(self, stream, shards, start, Consistency::Linearizable).await?;
+        let starts = begin(self, stream, shards, start.clone(), Consistency::Linearizable).await?;
+        check_arrived(stream, shards, start, &starts)?;
         // Whether a shard has too many subjects must be known before the first one decides. Later they only get fewer.
         for (access, start) in shards.iter().zip(&starts).skip(1).filter(|_| spec.last_per_subject) {
             self.last_messages(access, spec, start.get()).await?;
@@ -311,27 +314,33 @@ impl Service {
         self.needs_version_2("a consumer")?;
         let spec = request.spec.unwrap_or_default();
         let spec = consumer_spec::normalise(&spec).map_err(|e| Refusal::new(reason::BAD_CONSUMER, e.to_string()))?;
-        let (stream, mut shards, _) = self
+        let (stream, mut shards, found) = self
             .look_first((&spec.namespace, &spec.stream), named(&spec.name))
             .await?;
         check_start(&stream, &spec, None)?;
-        let starts = self.starts_of(&stream, &mut shards, &spec, None).await?;
+        // Where it would begin now does not matter for one that exists.
+        let mut found = found.into_iter().next().and_then(|found| found.consumer);
         let mut tries = 0..TRIES;
         let (consumer, existed) = loop {
-            let consumer = pb::ConsumerRecord {
-                starts: starts.clone(),
-                id: rand::random_range(1..=u64::MAX),
-                revision: 1,
-                reset_revision: 0,
-                reset_start: None,
-                created_starts: Vec::new(),
-                spec: Some(spec.clone()),
-                created_us: self.broker.clock().now_us(),
-            };
-            let known = match self.set_consumer(&shards, &consumer).await? {
-                None => break (consumer, false),
-                Some(Conflict::Exists(known)) => known,
-                Some(conflict) => return Err(refused(conflict)),
+            let known = match found.take() {
+                Some(known) => known,
+                None => {
+                    let consumer = pb::ConsumerRecord {
+                        starts: self.starts_of(&stream, &mut shards, &spec, None).await?,
+                        id: rand::random_range(1..=u64::MAX),
+                        revision: 1,
+                        reset_revision: 0,
+                        reset_start: None,
+                        created_starts: Vec::new(),
+                        spec: Some(spec.clone()),
+                        created_us: self.broker.clock().now_us(),
+                    };
+                    match self.set_consumer(&shards, &consumer).await? {
+                        None => break (consumer, false),
+                        Some(Conflict::Exists(known)) => known,
+                        Some(conflict) => return Err(refused(conflict)),
+                    }
+                }
             };
             let there = known.spec.clone().unwrap_or_default();
             if let Some(difference) = consumer_spec::difference(&there, &spec) {
@@ -509,26 +518,6 @@ impl Service {
         self.remove_consumer(&known.shards, known.consumer.id).await?;
         Ok(v1::DeleteConsumerResponse {})
     }
-}
-
-/// In a work queue, nobody would get what a consumer begins after, and it would stay. `start`: instead of the one in the settings.
-fn check_start(stream: &StreamView, spec: &v1::ConsumerSpec, start: Option<&v1::StartPosition>) -> Result<(), Refusal> {
-    use v1::start_position::At;
-    if spec.last_per_subject && !stream.partitioning.keeps_subject_together() {
-        let what = "last_per_subject: the stream is partitioned by key, so a subject has no single last message";
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
-    }
-    if spec.last_per_subject && start.is_some() {
-        let what = "start: the consumer begins with the last message of each subject; leave it out";
-        return Err(Refusal::new(reason::BAD_CONSUMER, what));
-    }
-    let at = start.or(spec.start.as_ref()).and_then(|start| start.at.as_ref());
-    let is_beginning = !spec.last_per_subject && matches!(at, None | Some(At::Beginning(_)));
-    if is_beginning || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
-        return Ok(());
-    }
-    let what = "start: consumers of a work queue begin at the beginning, or messages would stay that nobody gets";
-    Err(Refusal::new(reason::BAD_CONSUMER, what))
 }
 
 fn shard_of(access: &ShardAccess, figures: Option<pb::ConsumerFigures>) -> v1::ConsumerShard {

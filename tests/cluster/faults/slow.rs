@@ -80,3 +80,22 @@ async fn a_disk_that_hangs_costs_its_node_the_lead() {
     let page = only.fetch("s", Start::Sequence(sent + 2), Vec::new(), 1).await.unwrap();
     assert_eq!(page.messages.len(), 1);
 }
+
+/// Its log is synced as always, but it applies nothing once its write buffers are full.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hanging_disk_of_the_state_alone_costs_its_node_the_lead() {
+    let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
+    let mut cluster = Cluster::start(3, options).await;
+    let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
+    create_replicated(&client).await;
+    cluster.wait().settled().await;
+    let leader = cluster.wait().leader("s").await;
+    cluster[leader].faults("sync-delay-us 600000000 /state/");
+    let publisher = client.publisher("s").open().await.unwrap();
+    for sequence in 1..=40 {
+        let payload: Vec<u8> = (0..1 << 16).flat_map(|_| rand::random::<[u8; 8]>()).collect();
+        let ack = publisher.publish(&Message::new("s", payload)).await.unwrap().await;
+        assert_eq!(ack.expect("it waits, and is stored").sequence, Some(sequence));
+    }
+    assert!(cluster[leader].has_logged(&["the disk has synced nothing"]));
+}

@@ -27,6 +27,12 @@ pub static WRITTEN_BYTES: AtomicU64 = AtomicU64::new(0);
 pub static SYNCS: AtomicU64 = AtomicU64::new(0);
 pub static DIR_SYNCS: AtomicU64 = AtomicU64::new(0);
 
+/// Only syncs of files whose path contains this are delayed.
+pub fn sync_delay_path() -> MutexGuard<'static, String> {
+    static PATH: Mutex<String> = Mutex::new(String::new());
+    PATH.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 pub fn on(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Relaxed)
 }

@@ -25,7 +25,8 @@ pub fn run(line: &str) -> Result<String, String> {
             config::POWER_AT.store(config::STEPS.load(Relaxed) + steps.max(1), Relaxed);
             ok()
         }
-        ["sync-delay-us", us] => {
+        ["sync-delay-us", us, rest @ ..] => {
+            *config::sync_delay_path() = rest.first().unwrap_or(&"").to_string();
             config::SYNC_DELAY_US.store(arg(Some(us), 0)?, Relaxed);
             ok()
         }

@@ -20,7 +20,7 @@
 //! |---|---|
 //! | `power-fail [SEED]` | now: unsynced writes are lost in part, torn, or kept; unsynced names are taken back; the process dies as by SIGKILL. No answer |
 //! | `power-fail-after STEPS [SEED]` | the same at the n-th step (write, begin or end of a sync, name) from now |
-//! | `sync-delay-us US` | each sync takes this much longer |
+//! | `sync-delay-us US [PATH]` | each sync takes this much longer; or only those of files whose path contains that |
 //! | `fail-sync [NTH [TIMES [ERRNO [PATH]]]]`, `fail-write …` | the n-th sync (write) from now, and as many after it as said, fail with EIO or ENOSPC, of files whose path contains PATH; `off`. With `MAINSTEM_FAULTS_POWER`, a failed sync does what it does on Linux: what was written is read for as long as the power is on, by later processes as well, but it is not stored, and no later sync stores it unless it is written again |
 //! | `space BYTES`, `space unlimited` | only so many more bytes fit on the disk; statvfs says so; removals give bytes back |
 //! | `clock-offset-us US` | the wall clock (only) is off by this much |

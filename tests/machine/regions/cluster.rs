@@ -107,6 +107,7 @@ impl Cluster {
             self.shards.push(Shard::new(copy, place.index as usize));
         }
         self.propose(Op::ActivateStream(pb::ActivateStream {
+            shard_id: 0,
             stream_id: stream.stream_id.clone(),
         }));
     }

@@ -127,6 +127,7 @@ impl Catalog {
         };
         let stream_id = stream.stream_id.clone();
         self.done(Op::ActivateStream(pb::ActivateStream {
+            shard_id: 0,
             stream_id: stream_id.clone(),
         }));
         let (group, shard) = (stream.shards[0].group_id, stream.shards[0].shard_id);

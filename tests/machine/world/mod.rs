@@ -147,7 +147,7 @@ impl World {
         }));
         if let MetaOutcome::StreamCreated(stream) = &outcome {
             let stream_id = stream.stream_id.clone();
-            self.must(Op::ActivateStream(pb::ActivateStream { stream_id }));
+            self.must(Op::ActivateStream(pb::ActivateStream { shard_id: 0, stream_id }));
         }
         outcome
     }

@@ -7,9 +7,14 @@ use libc::{c_int, c_uint, off_t, timespec};
 use crate::fds::{self, Kind};
 use crate::{config, paths, real, world};
 
-fn delay() {
+fn is_delayed(fd: c_int) -> bool {
+    let part = config::sync_delay_path().clone();
+    part.is_empty() || paths::of_fd(fd).is_some_and(|path| path.to_string_lossy().contains(&part))
+}
+
+fn delay(fd: c_int) {
     let us = config::SYNC_DELAY_US.load(Relaxed);
-    if us > 0 {
+    if us > 0 && is_delayed(fd) {
         let time = timespec {
             tv_sec: (us / 1_000_000) as i64,
             tv_nsec: (us % 1_000_000 * 1000) as i64,
@@ -23,7 +28,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
     let kind = fds::get(fd);
     if kind.is_none() {
         if paths::watched().is_none() {
-            delay();
+            delay(fd);
         }
         return sync();
     }
@@ -50,7 +55,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
         }
         world.step();
     }
-    delay();
+    delay(fd);
     let failure = config::FAIL_SYNCS.hit(|| paths::of_fd(fd));
     let r = match failure {
         Some(_) => -1,

@@ -1,0 +1,112 @@
+//! Creates the shards of new and restored streams.
+
+use std::collections::BTreeMap;
+
+use super::{AT_LEAST_EVERY, Done, config_of, is_ours, revision_here};
+use crate::control::Control;
+use crate::control::meta::QUORUM_AGE;
+use crate::control::start::START;
+use crate::control::view::StreamView;
+use crate::model::{GroupId, Term};
+use crate::raft::{Group, ProposeError};
+use crate::wire::{internal as pb, v1};
+
+/// For each group: the last term in which the view was brought up to date. An earlier leader may have removed a shard by a later view,
+/// and a removal leaves no trace.
+#[derive(Default)]
+pub(super) struct Terms {
+    terms: BTreeMap<GroupId, Term>,
+    /// The catalog has not answered in this round.
+    is_catalog_away: bool,
+}
+
+impl Terms {
+    pub(super) fn begin_round(&mut self, control: &Control, is_full: bool) {
+        self.is_catalog_away = false;
+        if is_full {
+            self.terms.retain(|group, _| control.groups.get(*group).is_some());
+        }
+    }
+
+    /// Whether the view is no older than that of any earlier leader of the group.
+    async fn is_view_current(&mut self, control: &Control, group: &Group) -> bool {
+        let term = group.status().term;
+        if control.peers.is_none() || self.terms.get(&group.id) == Some(&term) {
+            return true;
+        }
+        self.is_catalog_away = self.is_catalog_away || control.barrier().await.is_err();
+        if self.is_catalog_away {
+            return false;
+        }
+        self.terms.insert(group.id, term);
+        group.status().term == term
+    }
+}
+
+/// Creates those shards of a stream whose groups are led here.
+pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut Terms) -> Result<Done, ProposeError> {
+    let mut all_here = true;
+    let mut done = Done::Enough;
+    for place in &stream.shards {
+        if revision_here(control, place.shard).is_some() {
+            let led = control
+                .groups
+                .get(place.group)
+                .is_some_and(|group| is_ours(control, &group));
+            all_here &= led;
+            continue;
+        }
+        let Some(group) = control.groups.get(place.group) else {
+            // The group starts in this round or the next, here or on other nodes; the groups of the other shards may be
+            // here.
+            all_here = false;
+            continue;
+        };
+        if control.peers.is_none() {
+            group.wait_ready(START).await?;
+        } else if !group.leads_quorum(QUORUM_AGE) {
+            all_here = false;
+            if leads_since_now(&group) {
+                done = Done::NotYet;
+            }
+            continue;
+        }
+        if !terms.is_view_current(control, &group).await {
+            all_here = false;
+            continue;
+        }
+        // It may have been removed since this round began, and a mirror with its id been created.
+        let now = control.view.stream_of(place.shard).filter(|now| now.id == stream.id);
+        if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
+            return Ok(done);
+        }
+        let created = control
+            .propose_shard(
+                &group,
+                pb::group_command::Op::CreateShard(pb::CreateShard {
+                    shard_id: place.shard.get(),
+                    config: Some(config_of(stream, place)),
+                }),
+            )
+            .await;
+        match created {
+            // A leader accepts nothing either before a quorum has answered its first entry.
+            Err(ProposeError::NotLeader { .. }) if leads_since_now(&group) => {
+                all_here = false;
+                done = Done::NotYet;
+            }
+            created => drop(created?),
+        }
+    }
+    // Otherwise the meta group's leader collects the state of all shards.
+    if all_here {
+        control.activate(stream).await;
+    }
+    Ok(done)
+}
+
+/// Whether the replica here has just become the leader of its group.
+fn leads_since_now(group: &Group) -> bool {
+    let led = group.watch_leader().borrow().at.elapsed();
+    group.leads() && led < AT_LEAST_EVERY
+}

@@ -1,0 +1,64 @@
+//! Replicas that still answer, but are further behind than the log is kept. openraft purges nothing while one of them is sent entries
+//! that are to go, so one that does not catch up has to be given up: it gets a snapshot then.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::model::ReplicaId;
+
+/// For so long a replica has to gain nothing. After a large snapshot it is far behind, and must be left to catch up.
+const GAIN_WITHIN: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, Copy)]
+struct Laggard {
+    /// The entries that it lacked at the beginning of the present period.
+    lacked: u64,
+    since: Instant,
+    is_given_up: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Laggards(BTreeMap<ReplicaId, Laggard>);
+
+impl Laggards {
+    /// Takes the replicas that lack entries which are to be purged, each with how many entries it lacks in all.
+    pub fn note(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
+        let next = behind.map(|(replica, lacks)| {
+            let anew = |is_given_up| Laggard {
+                lacked: lacks,
+                since: now,
+                is_given_up,
+            };
+            let laggard = match self.0.get(&replica) {
+                None => anew(false),
+                Some(known) if now.duration_since(known.since) < GAIN_WITHIN => *known,
+                Some(known) => anew(lacks >= known.lacked),
+            };
+            (replica, laggard)
+        });
+        self.0 = next.collect();
+    }
+
+    /// Whether no more entries are to be sent to this replica. True once.
+    pub fn take_given_up(&mut self, replica: ReplicaId) -> bool {
+        let laggard = self.0.get_mut(&replica);
+        laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_given_up))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_replica_that_does_not_gain_is_given_up() {
+        let (gaining, losing, begun) = (ReplicaId::new(1), ReplicaId::new(2), Instant::now());
+        let mut laggards = Laggards::default();
+        for second in 0..100 {
+            let behind = [(gaining, 9_000 - second), (losing, 100 + second)];
+            laggards.note(behind.into_iter(), begun + Duration::from_secs(second));
+            assert!(!laggards.take_given_up(gaining));
+            assert_eq!(laggards.take_given_up(losing), second > 0 && second % 15 == 0);
+        }
+    }
+}
