@@ -173,27 +173,24 @@ async fn a_local_read_tells_how_much_is_missing() {
 async fn a_replica_that_is_too_slow_does_not_keep_the_log_from_being_purged() {
     let options = Options::plain()
         .flag("--storage-flush-interval", "100ms")
-        .flag("--raft-log-keep", "128KiB");
+        .flag("--raft-log-keep", "0");
     let mut cluster = Cluster::networked(3, options).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     create_replicated(&client).await;
     cluster.wait().settled().await;
     let leader = cluster.wait().leader("s").await;
-    let slow = Link {
-        delay: Duration::from_secs(2),
-        ..Link::default()
-    };
-    cluster.link(leader, (leader + 1) % 3, slow);
-    let report = async || client.cluster_report(Some("s"), Vec::new()).await.unwrap();
-    let (begun, mut sent) = (std::time::Instant::now(), 0);
-    while !report().await.groups[0]
-        .replicas
-        .iter()
-        .any(|r| r.snapshot_bytes.is_some())
-    {
-        assert!(begun.elapsed() < TIMEOUT * 2, "it is still sent entries, after {sent}");
-        publish(&client, sent..sent + 100).await;
-        sent += 100;
-        tokio::time::sleep(Duration::from_millis(300)).await;
+    let snapshots = || cluster[leader].log().matches("sending a snapshot").count();
+    let (begun, before, mut sent) = (std::time::Instant::now(), snapshots(), 0);
+    while snapshots() == before {
+        assert!(begun.elapsed() < TIMEOUT * 3, "it is still sent entries, after {sent}");
+        // Ever slower, so that it gains nothing.
+        let slow = Link {
+            delay: (Duration::from_millis(500) + begun.elapsed() / 15).min(Duration::from_secs(3)),
+            ..Link::default()
+        };
+        cluster.link(leader, (leader + 1) % 3, slow);
+        publish(&client, sent..sent + 1).await;
+        sent += 1;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

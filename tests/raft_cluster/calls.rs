@@ -95,11 +95,12 @@ async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
         (refused.message.as_str(), refused.retry, refused.refused),
         ("as it wishes", RetryClass::CannotWork, true)
     );
-    let unknown = peers
+    // As at a node that is starting or stopping.
+    let unserved = peers
         .call(SECOND, PeerMethod::Lookup, "x".into(), TIMEOUT)
         .await
         .unwrap_err();
-    assert_eq!((unknown.retry, unknown.refused), (RetryClass::CannotWork, true));
+    assert_eq!((unserved.retry, unserved.refused), (RetryClass::DidNotHappen, true));
     // A node may call itself.
     let own = Echo::new(Semaphore::MAX_PERMITS);
     peers.serve_calls([PeerMethod::Publish], own);

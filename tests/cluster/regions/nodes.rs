@@ -1,10 +1,13 @@
 //! Regions of three nodes that are linked by one address each.
 
+use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
 
-use super::{Mirrored, ORDERS, create, create_mirror, describe, follows, links, two_shards, until_it_says, wait_for};
+use super::{
+    Mirrored, ORDERS, create, create_mirror, describe, ends_equal, follows, links, two_shards, until_it_says, wait_for,
+};
 use crate::harness::net::own_address;
-use crate::harness::{Cluster, Node, Options, seed};
+use crate::harness::{Cluster, Node, Options, cli, seed};
 use crate::mirrors::ALL;
 
 /// A region with a gateway listener on each node, and the address of the first one's.
@@ -100,4 +103,49 @@ async fn a_node_that_starts_again_finds_a_region_without_the_node_that_was_named
     is_linked(&us, &eu).await;
     follows(&us[0], &eu[1], ORDERS).await;
     load.check(&us[0], &eu[1]).await;
+}
+
+/// The rescue may have forgotten that it was detached, so nothing is added to it or removed from it unasked.
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_rescue_a_mirror_goes_on_when_it_is_confirmed() {
+    let ((eu, eu_address), (mut us, us_address)) = tokio::join!(region("eu", 1), region("us", 3));
+    for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
+        let line = format!("gateway add {name} --url {address} --allow {ALL}");
+        until_it_says(&here[0], &line, "it may do here").await;
+    }
+    eu[0].says("stream create orders");
+    eu[0].says("pub orders first");
+    create_mirror(&us[0], ORDERS, "eu").await;
+    ends_equal(&us[0], &eu[0], ORDERS).await;
+    us.wait().settled().await;
+    let client = Client::new(ClientConfig::new(us.addresses())).unwrap();
+    let holder = describe(&us[0], ORDERS).await.shards[0].leader_node;
+    let nodes = client.nodes(false).await.unwrap();
+    let holder = nodes.iter().find(|node| Some(node.node_id) == holder).unwrap();
+    let left = (0..3)
+        .find(|at| us[*at].client_addr() == holder.client_address)
+        .unwrap();
+    let gone: Vec<usize> = (0..3).filter(|at| *at != left).collect();
+    for at in 0..3 {
+        us.kill(at).await;
+    }
+    gone.iter().for_each(|at| us[*at].retire());
+    let others = nodes.iter().filter(|node| node.node_id != holder.node_id);
+    let ids: Vec<String> = others.map(|node| node.node_id.to_string()).collect();
+    let line = format!(
+        "rescue --data-dir {} --gone {} --yes",
+        us[left].data().display(),
+        ids.join(",")
+    );
+    let rescued = cli("-", us[left].place(), &line).output().unwrap();
+    assert!(rescued.status.success(), "{rescued:?}");
+    us[left].launch();
+    us[left].ready().await;
+
+    eu[0].says("pub orders second");
+    until_it_says(&us[left], "mirror status orders", "stream edit orders --replicas 1").await;
+    assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 1);
+    us[left].says("stream edit orders --replicas 1");
+    ends_equal(&us[left], &eu[0], ORDERS).await;
+    assert_eq!(describe(&us[left], ORDERS).await.shards[0].messages, 2);
 }
