@@ -465,7 +465,7 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
     }
 }
 
-fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -> bool {
+pub(super) fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -> bool {
     let place = control.view.group(group);
     place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == replica))
 }

@@ -1,6 +1,7 @@
 //! Data on this node that the catalog has forgotten in a rescue. That the catalog does not list it is no reason to delete it.
 
 use super::Control;
+use super::reconcile::is_member;
 use super::view::ShardOnItsWay;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ReplicaId, ShardId};
@@ -55,9 +56,7 @@ impl Control {
         }
         let mut kept = self.groups.left_here();
         kept.retain(|(group, owner)| {
-            let place = self.view.group(*group);
-            let is_listed = |owner| place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == owner));
-            owner.is_some_and(|owner| !is_listed(owner) && self.is_forgotten_replica(*group, owner))
+            owner.is_some_and(|owner| !is_member(self, *group, owner) && self.is_forgotten_replica(*group, owner))
         });
         let all = self.groups.state().shards()?.into_iter();
         let all = all.filter(|(_, group, _)| kept.iter().any(|(kept, _)| kept == group));

@@ -559,7 +559,7 @@ class Connection(Live):
             except MainstemError as error:
                 self.move_on(address, error)
                 if not may_repeat(error, repeat):
-                    raise _after(error, repeat, may_have) from None
+                    raise after_all(error, repeat, may_have) from None
                 may_have = may_have or error.retry is Retry.MAY_HAVE_HAPPENED
                 # What one server has answered explains more than the silence of the next.
                 if first is None or first.reason in _SILENCE:
@@ -567,7 +567,7 @@ class Connection(Live):
                 if is_last:
                     pause = backoff.next()
                     if time.monotonic() - begun + pause >= self.config.retry_for:
-                        raise _after(first, repeat, may_have) from None
+                        raise after_all(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
                 if may_have:
                     repeated()
@@ -683,7 +683,7 @@ async def _why(channel: grpc.aio.Channel) -> str:
     return "it has just begun to"
 
 
-def _after(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemError:
+def after_all(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemError:
     """The error of a call of which an earlier attempt may have happened, whatever the last one says."""
     denies = error.retry is Retry.DID_NOT_HAPPEN or (repeat is Repeat.BY_ID and error.retry is Retry.CANNOT_WORK)
     return error.copy(retry=Retry.MAY_HAVE_HAPPENED) if may_have and denies else error

@@ -23,7 +23,19 @@ from mainstem.batch import (
     encode_batch,
     encode_record,
 )
-from mainstem.connection import EXIT_SECONDS, Backoff, Connection, Live, Session, away, keep, may_repeat, within
+from mainstem.connection import (
+    EXIT_SECONDS,
+    Backoff,
+    Connection,
+    Live,
+    Repeat,
+    Session,
+    after_all,
+    away,
+    keep,
+    may_repeat,
+    within,
+)
 from mainstem.errors import Closed, MainstemError, Retry, closed, error_of, invalid, lost, timed_out
 from mainstem.lanes import Batch, Lane, forgotten, resume
 from mainstem.messages import Ack, Bytes, Headers, Message, Rollup, Span, span_us
@@ -111,8 +123,9 @@ class Publisher(Live):
         # Until then, an attempt to open the first session that has failed may still arrive, and replace the session.
         self._late_opens = 0.0
         self._failure: Exception | None = None
-        # A new list for each failure.
-        self._last_failure: list[Exception] = []
+        # How many failures there were, and the last one.
+        self._failures = 0
+        self._last_failure: Exception | None = None
         # Since the last flush, something that `send` took was stored, or may have been.
         self._has_effect = False
         self._end: MainstemError | None = None
@@ -226,7 +239,7 @@ class Publisher(Live):
             # The same call again would store those twice, or miss what this one has taken from an iterator.
             is_unknown = any(failure.retry is Retry.MAY_HAVE_HAPPENED for failure in failures)
             is_used = bool(outcomes) and isinstance(messages, (Iterator, AsyncIterator))
-            error = _of_many(error, has_effect=bool(acks) or is_unknown or is_used)
+            error = after_all(error.copy(), Repeat.SAFE, bool(acks) or is_unknown or is_used)
         vars(error)["outcomes"] = outcomes
         raise error
 
@@ -250,16 +263,18 @@ class Publisher(Live):
         Raises the first error of a message that `send` took since the last flush. It says that nothing happened only
         if none of those can have been stored.
         """
-        failure, before = self._failure, self._last_failure
+        failure, before = self._failure, self._failures
         while self._task and not self._task.done() and not self._is_idle:
             self._answered.clear()
             await self._answered.wait()
         # Another call that has waited meanwhile may have taken the failure, and what is known of the others.
         has_effect, self._has_effect = self._has_effect or self._failure is None, False
-        since = None if self._last_failure is before else self._last_failure[0]
+        since = self._last_failure if self._failures > before else None
         failure, self._failure = failure or self._failure or since, None
+        if isinstance(failure, MainstemError):
+            raise after_all(failure.copy(), Repeat.SAFE, has_effect)
         if failure:
-            raise _of_many(failure, has_effect=has_effect) if isinstance(failure, MainstemError) else failure
+            raise failure
 
     async def close(self, *, timeout: Span | None = None) -> None:
         """Flushes, and ends the publisher.
@@ -313,7 +328,8 @@ class Publisher(Live):
     def note_failure(self, error: Exception) -> None:
         """A message that nobody waits for has failed. The next `flush` raises the first such error."""
         self._failure = self._failure or error
-        self._last_failure = [error]
+        self._failures += 1
+        self._last_failure = error
 
     async def push(
         self,
@@ -785,12 +801,6 @@ def expectation(subject: str, last: int | None, last_of_subject: int | None) -> 
 
 async def _wait(work: Awaitable[None]) -> None:
     await work
-
-
-def _of_many(error: MainstemError, *, has_effect: bool) -> MainstemError:
-    """The error of one message as that of a call for several."""
-    is_untrue = has_effect and error.retry is Retry.DID_NOT_HAPPEN
-    return error.copy(retry=Retry.MAY_HAVE_HAPPENED if is_untrue else None)
 
 
 async def _each(messages: Iterable[Message]) -> AsyncIterable[Message]:
