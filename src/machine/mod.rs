@@ -25,13 +25,13 @@ use port::ViewError;
 
 /// The newest feature level that this binary supports. Each entry carries the level at which it was written, and is
 /// applied by the rules of that level, which never change afterwards. The contents of the levels: docs/decisions/0037.
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 
 /// The newest cluster version that this binary supports.
-pub const CLUSTER_VERSION: u32 = 2;
+pub const CLUSTER_VERSION: u32 = 3;
 
 /// Cluster versions, each with the feature level that may be written from then on, because every node supports it.
-const LEVELS: &[(u32, u32)] = &[(1, 1), (CLUSTER_VERSION, FEATURE_LEVEL)];
+const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (CLUSTER_VERSION, FEATURE_LEVEL)];
 
 /// The newest feature level that may be written while this cluster version is in force.
 pub fn feature_level_of(cluster_version: u32) -> u32 {

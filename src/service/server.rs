@@ -3,7 +3,7 @@
 use super::{Refusal, Service};
 use crate::base::reason;
 use crate::model::limits::LIMITS;
-use crate::wire::{LINKED_CLUSTERS, VERSION_2, v1};
+use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
 
 impl Service {
     /// Refuses a request of which some node would ignore a part.
@@ -53,4 +53,5 @@ const FEATURES: &[&str] = &[
     "consumers",
     LINKED_CLUSTERS,
     VERSION_2,
+    VERSION_3,
 ];

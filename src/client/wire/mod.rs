@@ -5,7 +5,7 @@ mod convert_partition;
 mod newer;
 
 pub use code::code_name;
-pub use newer::{VERSION_2, newer_settings};
+pub use newer::{VERSION_2, VERSION_3, newer_settings};
 
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 pub mod v1 {

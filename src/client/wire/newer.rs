@@ -5,6 +5,9 @@ use super::v1::{RetentionPolicy, StreamSpec};
 /// The feature of servers that know what came with cluster version 2. They refuse it for as long as that version is not in force.
 pub const VERSION_2: &str = "cluster-version-2";
 
+/// The feature reported by servers that support the requests added in cluster version 3.
+pub const VERSION_3: &str = "cluster-version-3";
+
 /// The settings of a spec that nodes of cluster version 1 do not know.
 pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
     let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
