@@ -134,8 +134,7 @@ pub fn millis(duration: Duration) -> f64 {
 /// Where the binaries of this build are.
 pub fn binaries_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    // The benchmark is in examples/ there.
-    Ok(exe.ancestors().nth(2).context("a directory of binaries")?.to_path_buf())
+    Ok(exe.parent().context("a directory of binaries")?.to_path_buf())
 }
 
 /// Median time of fdatasync after appending 4 KiB to a file.

@@ -71,7 +71,7 @@ struct Args {
     sync_latency_of: Option<PathBuf>,
 }
 
-/// The program: examples/mainstem-bench.rs calls it, so that `cargo install` finds one program in this repository, the server's.
+/// Runs the benchmark's command line.
 pub fn main() -> ExitCode {
     match run(Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
