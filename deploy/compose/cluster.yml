@@ -1,6 +1,7 @@
 # Three nodes on one machine, to try a cluster in containers. Build the image first: deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
+#   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
 #   docker compose -f deploy/compose/cluster.yml up -d
 #   docker compose -f deploy/compose/cluster.yml exec n1 mainstem cluster health --exit-when-healthy --nodes 3
 #   export MAINSTEM_SERVER=127.0.0.1:7411,127.0.0.1:7421,127.0.0.1:7431

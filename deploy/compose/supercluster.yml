@@ -2,6 +2,7 @@
 # deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
+#   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
 #   docker compose -f deploy/compose/supercluster.yml up -d
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem cluster health --exit-when-healthy --nodes 3
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem gateway ls
