@@ -3,6 +3,11 @@
 # missing is installed; anywhere else the command to type is printed.
 set -euo pipefail
 
+if [[ "$(uname -s)" != Linux ]]; then
+    echo "the Mainstem server and command line support Linux only; on $(uname -s), use a container (deploy/Dockerfile)" >&2
+    exit 1
+fi
+
 need_rust=1.90
 packages=()
 command -v g++ >/dev/null || packages+=(g++)

@@ -106,6 +106,14 @@ impl Node {
             data = %config.node.data_dir.display(),
             "starting"
         );
+        if !cfg!(any(
+            target_feature = "sse4.2",
+            all(target_feature = "crc", target_feature = "aes")
+        )) {
+            tracing::warn!(
+                "this binary was built without hardware CRC32C, so writes are slower; build it with `make install`"
+            );
+        }
         let recorder = Recorder::install();
         let clock = node_clock(&config);
         let alarms = Alarms::new(clock.clone());
