@@ -1,5 +1,5 @@
-# Tests and checks use the dev profile, which compiles a change in about a minute; the program that people run, the benchmark
-# and the torture runs use --release. What is built is kept outside of the tree.
+# The demos, tests and checks share the dev profile. `make install`, the benchmark and the torture runs use --release.
+# Build output is kept outside the tree.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -18,58 +18,76 @@ export CXX := ccache g++
 endif
 endif
 
-# RocksDB is compiled beforehand where deploy/rocksdb.sh can do it, 5 minutes of two cores; by its crate, 25 minutes, elsewhere
-# or with ROCKSDB=crate. The directory's name changes with whatever the library is made from.
-ifndef ROCKSDB
-ifeq ($(shell uname -sm),Linux x86_64)
-ROCKSDB := $(CARGO_TARGET_DIR)/rocksdb-$(shell { grep -A1 -E '"(librocksdb|zstd|lz4)-sys"' Cargo.lock; cat deploy/rocksdb.sh; } | cksum | cut -d' ' -f1)
+# RocksDB comes from one of three places:
+# - ROCKSDB_PREFIX=dir: an installed shared library, in dir/lib and dir/include.
+# - deploy/rocksdb.sh, the default on x86-64. The directory's name changes with the inputs of that build.
+# - ROCKSDB=crate: the much slower build of the librocksdb-sys crate, the default elsewhere.
+ifdef ROCKSDB_PREFIX
+export ROCKSDB_LIB_DIR := $(abspath $(ROCKSDB_PREFIX))/lib
+unexport ROCKSDB_STATIC
+ROCKSDB_ENV := export ROCKSDB_LIB_DIR="$(ROCKSDB_LIB_DIR)"; unset ROCKSDB_STATIC
+ROCKSDB_STEP := deploy/rocksdb-installed.sh "$(abspath $(ROCKSDB_PREFIX))"
 else
-ROCKSDB := crate
-endif
+ifeq ($(shell uname -sm),Linux x86_64)
+ROCKSDB ?= $(CARGO_TARGET_DIR)/rocksdb-$(shell { grep -A1 -E '"(librocksdb|zstd|lz4)-sys"' Cargo.lock; cat deploy/rocksdb.sh; } | cksum | cut -d' ' -f1)
+else
+ROCKSDB ?= crate
 endif
 ifneq ($(ROCKSDB),crate)
 export ROCKSDB_LIB_DIR := $(ROCKSDB)
 export ROCKSDB_STATIC := 1
+ROCKSDB_ENV := export ROCKSDB_LIB_DIR="$(ROCKSDB_LIB_DIR)" ROCKSDB_STATIC=1
+ROCKSDB_STEP := deploy/rocksdb.sh "$(ROCKSDB_LIB_DIR)"
+endif
 endif
 
 MAINSTEM := $(CARGO_TARGET_DIR)/release/mainstem
+MAINSTEM_DEV := $(CARGO_TARGET_DIR)/debug/mainstem
 PREFIX ?= $(HOME)/.local
 ROUNDS ?= 100
 SCHEDULES ?= 200
 SEEDS ?= 500
 FIGURE ?=
 
-.PHONY: help deps env build install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
+.PHONY: help deps env build build-dev install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
 
 help: ## These lines
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
 deps: ## Check what is needed, install what is missing (as root on Debian), else say what to install
 	@deploy/deps.sh
-	@[[ "$(ROCKSDB)" == crate ]] || deploy/rocksdb.sh "$(ROCKSDB)"
+	@$(ROCKSDB_STEP)
 
 env: ## What `cargo` needs to build the same by hand: eval "$$(make env)"
 	@echo 'export CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" CC="$(CC)" CXX="$(CXX)"'
-	@[[ "$(ROCKSDB)" == crate ]] || echo 'export ROCKSDB_LIB_DIR="$(ROCKSDB)" ROCKSDB_STATIC=1'
+	@echo '$(ROCKSDB_ENV)'
 
-# Always the whole workspace: a part of it would have other features of its dependencies, and RocksDB another build.
-build: deps ## The server and command line, and the preload library of the tests
-	cargo build --release --locked --workspace
+# Every cargo command selects the whole workspace, so that dependencies get the same features and are compiled only once.
+# `--bin` then restricts the build to what that binary needs.
+build: deps ## Build the optimised binary (server and command line)
+	cargo build --release --locked --workspace --bin mainstem
 
-install: build ## Copy the program to ~/.local/bin, or to that of another PREFIX
+# `--examples` enables the features of dev-dependencies, so that `make test` reuses this build.
+build-dev: deps ## Build the unoptimised binary that the demos and tests use
+	cargo build --locked --workspace --bin mainstem --examples
+
+install: build ## Install the optimised binary in ~/.local/bin, or under another PREFIX
 	@mkdir -p "$(PREFIX)/bin"
-	@install -m 755 "$(MAINSTEM)" "$(PREFIX)/bin/mainstem"
+	@strip --strip-debug -o "$(MAINSTEM).stripped" "$(MAINSTEM)"
+	@install -m 755 "$(MAINSTEM).stripped" "$(PREFIX)/bin/mainstem"
 	@echo "installed $(PREFIX)/bin/mainstem"
 	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "that is not in your PATH yet: export PATH=\"$(PREFIX)/bin:\$$PATH\""
 
-demo: $(if $(PROGRAM),,build) ## The main job on a real file, with a kill -9 on the way; of another program with PROGRAM=file
-	@deploy/demo.sh "$(or $(PROGRAM),$(MAINSTEM))"
-	@[[ -n "$(PROGRAM)" ]] || echo '  `make install` puts it into $(PREFIX)/bin, so that `mainstem` is enough'
+DEV_NOTICE := @[[ -n "$(PROGRAM)" ]] || echo '  This demo used the unoptimised test build. `make install` puts a much faster one into $(PREFIX)/bin.'
 
-demo-regions: $(if $(PROGRAM),,build) ## Two regions: a mirror, a lost region, and the stream given back; of another program with PROGRAM=file
-	@deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM))"
+demo: $(if $(PROGRAM),,build-dev) ## Publish a file to three nodes and kill the leader; PROGRAM=file uses another binary
+	@deploy/demo.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
+	$(DEV_NOTICE)
 
-# Always the whole workspace: a part of it would have other features of its dependencies, which would be compiled again.
+demo-regions: $(if $(PROGRAM),,build-dev) ## Mirror a stream, lose a region and fail back; PROGRAM=file uses another binary
+	@deploy/demo-regions.sh "$(or $(PROGRAM),$(MAINSTEM_DEV))"
+	$(DEV_NOTICE)
+
 CARGO_TEST := env -u MAKEFLAGS -u MFLAGS cargo test --locked --workspace --no-fail-fast
 TEST_PROGRAMS := $(patsubst tests/%/main.rs,%,$(wildcard tests/*/main.rs)) $(basename $(notdir $(wildcard tests/faults/tests/*.rs)))
 # These only compute, and depend on no clock: they get the processor time that the others leave, and report at their end.
@@ -94,15 +112,14 @@ test-waiting:
 test-python: ## Only the Python client, against the program that `make test` has built
 	MAINSTEM_PROGRAM="$(CARGO_TARGET_DIR)/debug/mainstem" src/python/check.sh
 
-# The program that was released, built from git beside today's; its data and its nodes must work with every later one.
-RELEASED := 3a0114e
-RELEASED_PROGRAM := $(CARGO_TARGET_DIR)/released-$(RELEASED)/mainstem
+# Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
+RELEASED ?= 3a0114e 3f70641
 
-$(RELEASED_PROGRAM): | deps
-	deploy/released.sh "$(RELEASED)" "$@"
+$(CARGO_TARGET_DIR)/released-%/mainstem: | deps
+	deploy/released.sh "$*" "$@"
 
-test-upgrade: $(RELEASED_PROGRAM) ## A cluster of the released program is upgraded node by node, under load
-	MAINSTEM_RELEASED="$(RELEASED_PROGRAM)" cargo test --locked --workspace --test cluster -- upgrade:: --ignored --nocapture
+test-upgrade: $(RELEASED:%=$(CARGO_TARGET_DIR)/released-%/mainstem) ## Upgrade a cluster of each release node by node, under load
+	for binary in $^; do MAINSTEM_RELEASED="$$binary" $(CARGO_TEST) --test cluster -- upgrade:: --ignored --nocapture; done
 
 check: deps ## Formatting, lints, rules of the house, documentation; changes nothing
 	cargo fmt --all --check
@@ -119,9 +136,9 @@ fix: ## Format, and apply what clippy can
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
 
-bench: build ## All figures, or one: make bench FIGURE=name
-	cargo build --release --locked --workspace --example mainstem-bench
-	"$(CARGO_TARGET_DIR)/release/examples/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)")
+bench: deps ## Run all benchmarks, or one: make bench FIGURE=name
+	cargo build --release --locked --workspace
+	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)")
 
 torture: build ## Crash rounds, fault schedules of clusters, simulated clusters: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test node -- torture:: --nocapture --test-threads=1

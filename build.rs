@@ -1,7 +1,14 @@
 //! Compiles the messages between nodes with protox, so that no protoc needs to be installed. Those of the public protocol are
 //! compiled with the client.
 
+#[path = "deploy/rpath.rs"]
+mod rpath;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
+    if std::env::var("CARGO_CFG_TARGET_OS")? != "linux" {
+        return Err("the Mainstem server and command line support Linux only".into());
+    }
+    rpath::main();
     println!("cargo:rerun-if-changed=proto");
     let mut files = Vec::new();
     for entry in std::fs::read_dir("proto/mainstem/internal/v1")? {

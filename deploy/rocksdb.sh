@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# Compiles RocksDB as its crate would, into DIR/librocksdb.a, but with many source files at a time: a header is then read a few
-# times and not 340 times, which makes 5 minutes of 25 (two cores). The sources are those that Cargo.lock names. What is there
-# already is left alone.
+# Compiles the RocksDB version in Cargo.lock into DIR/librocksdb.a, unless that file exists. This is a unity build: headers are parsed
+# a few times instead of 340 times, which is about five times as fast as the librocksdb-sys crate's own build.
 #
-#   deploy/rocksdb.sh DIR      then: ROCKSDB_LIB_DIR=DIR ROCKSDB_STATIC=1 cargo build …   (`make` does all this)
+#   deploy/rocksdb.sh DIR      then: ROCKSDB_LIB_DIR=DIR ROCKSDB_STATIC=1 cargo build …   (`make` does both)
 set -euo pipefail
 
 dir=${1:?a directory is needed}
@@ -34,21 +33,34 @@ work=$(mktemp -d "$dir.XXXXXX")
 trap 'rm -rf -- "$work"' EXIT
 
 # As in the crate's build.rs for Linux on x86-64 with the features lz4 and zstd, and .cargo/config.toml.
-flags=(-std=c++20 -O3 -fPIC -ffunction-sections -fdata-sections -march=x86-64-v2 -mpclmul -w -include cstdint
+flags=(-std=c++20 -fPIC -ffunction-sections -fdata-sections -march=x86-64-v2 -mpclmul -w -include cstdint
     -I"$crate" -I"$crate/rocksdb" -I"$crate/rocksdb/include" -I"$zstd/zstd/lib" -I"$lz4/liblz4/lib"
     -DNDEBUG=1 -DLZ4=1 -DZSTD=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX
     -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
     -DROCKSDB_RANGESYNC_PRESENT)
-pieces=8
 { sed 's/[[:space:]]//g; /build_version.cc/d; /./s|^|rocksdb/|' "$crate/rocksdb_lib_sources.txt"; echo build_version.cc; } |
     sed '/./!d; s|.*|#include "&"|' >"$work/all"
-split --number="l/$pieces" --numeric-suffixes --additional-suffix=.cc "$work/all" "$work/piece"
 
-echo "compiling RocksDB, once for this machine: about 5 minutes of two cores"
-printf '%s\0' "$work"/piece*.cc |
-    xargs -0 -P "$(nproc)" -I{} "${ROCKSDB_CXX:-g++}" "${flags[@]}" -c {} -o {}.o
-ar crs "$work/librocksdb.a" "$work"/piece*.o
-rm -f "$work"/piece* "$work/all"
+# Mainstem runs this code only when it opens a database, or never. It is needed for linking, but not worth optimising.
+cold='rocksdb/(utilities|tools|test_util|trace_replay|table/(adaptive|cuckoo|plain))/'
+cold+='|rocksdb/options/(configurable|customizable|options_helper|options_parser)'
+cold+='|rocksdb/env/(env_chroot|env_encryption|file_system_tracer|fs_on_demand|fs_remap|mock_env)'
+cold+='|rocksdb/db/(experimental|forward_iterator|repair|compaction/compaction_service_job)'
+cold+='|rocksdb/db/db_impl/(compacted_db_impl|db_impl_(follower|readonly|secondary))'
+grep -Ev "$cold" "$work/all" >"$work/hot"
+grep -E "$cold" "$work/all" >"$work/cold"
+split --number=l/6 --numeric-suffixes --additional-suffix=.cc "$work/hot" "$work/hot"
+split --number=l/3 --numeric-suffixes --additional-suffix=.cc "$work/cold" "$work/cold"
+
+echo "compiling RocksDB, once for this machine: about 4 minutes on two cores"
+{
+    for unit in "$work"/hot*.cc; do printf '%s\0' -O2 "$unit" -o "$unit.o"; done
+    for unit in "$work"/cold*.cc; do printf '%s\0' -O0 "$unit" -o "$unit.o"; done
+} | xargs -0 -n 4 -P "$(nproc)" "${ROCKSDB_CXX:-g++}" "${flags[@]}" -c
+# The linker keeps the first copy of each inline function, so the optimised objects come first.
+ld -r -o "$work/rocksdb.o" "$work"/hot*.o "$work"/cold*.o
+ar crs "$work/librocksdb.a" "$work/rocksdb.o"
+rm -f "$work"/hot* "$work"/cold* "$work/all" "$work/rocksdb.o"
 chmod 755 "$work"
 rm -rf -- "$dir"
 mv -- "$work" "$dir"
