@@ -23,8 +23,11 @@ if ! "$venv/bin/python" -c 'import grpc_tools' 2>/dev/null; then
 fi
 
 generated=$(mktemp -d)
-"$venv/bin/python" -m grpc_tools.protoc -I ../../proto -I proto --python_out="$generated" --pyi_out="$generated" \
-  mainstem/v1/{types,publish,read,admin,consumer}.proto mainstem/wire/status.proto
+# All public files and their service stubs: this package owns `mainstem.v1`, so it hides any that a program generates.
+"$venv/bin/python" -m grpc_tools.protoc -I ../../proto --python_out="$generated" --pyi_out="$generated" \
+  --grpc_python_out="$generated" ../../proto/mainstem/v1/*.proto
+"$venv/bin/python" -m grpc_tools.protoc -I proto --python_out="$generated" --pyi_out="$generated" \
+  mainstem/wire/status.proto
 for package in v1 wire; do
   rm -rf "${out:?}/$package"
   mv "$generated/mainstem/$package" "$out/$package"

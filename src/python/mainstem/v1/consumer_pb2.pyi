@@ -120,7 +120,7 @@ class Consumer(_message.Message):
     def __init__(self, spec: _Optional[_Union[ConsumerSpec, _Mapping]] = ..., id: _Optional[int] = ..., revision: _Optional[int] = ..., created_us: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ConsumerShard, _Mapping]]] = ..., reset_revision: _Optional[int] = ...) -> None: ...
 
 class ConsumerShard(_message.Message):
-    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times")
+    __slots__ = ("index", "next", "ack_floor", "pending", "delivered", "acknowledged", "dead_letters", "tail", "sessions", "silent", "holder", "ack_times", "backlog", "backlog_is_upper_bound", "skipped")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     ACK_FLOOR_FIELD_NUMBER: _ClassVar[int]
@@ -133,6 +133,9 @@ class ConsumerShard(_message.Message):
     SILENT_FIELD_NUMBER: _ClassVar[int]
     HOLDER_FIELD_NUMBER: _ClassVar[int]
     ACK_TIMES_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_IS_UPPER_BOUND_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
     index: int
     next: int
     ack_floor: int
@@ -145,7 +148,10 @@ class ConsumerShard(_message.Message):
     silent: bool
     holder: str
     ack_times: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ...) -> None: ...
+    backlog: int
+    backlog_is_upper_bound: bool
+    skipped: int
+    def __init__(self, index: _Optional[int] = ..., next: _Optional[int] = ..., ack_floor: _Optional[int] = ..., pending: _Optional[int] = ..., delivered: _Optional[int] = ..., acknowledged: _Optional[int] = ..., dead_letters: _Optional[int] = ..., tail: _Optional[int] = ..., sessions: _Optional[int] = ..., silent: bool = ..., holder: _Optional[str] = ..., ack_times: _Optional[_Iterable[int]] = ..., backlog: _Optional[int] = ..., backlog_is_upper_bound: bool = ..., skipped: _Optional[int] = ...) -> None: ...
 
 class CreateConsumerRequest(_message.Message):
     __slots__ = ("spec",)
@@ -336,14 +342,16 @@ class Ack(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., sequence: _Optional[int] = ..., count: _Optional[int] = ..., kind: _Optional[_Union[AckKind, str]] = ..., delay_us: _Optional[int] = ..., session: _Optional[int] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Delivery(_message.Message):
-    __slots__ = ("message", "attempt", "reason")
+    __slots__ = ("message", "attempt", "reason", "retry_delay_us")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_US_FIELD_NUMBER: _ClassVar[int]
     message: _types_pb2.StoredMessage
     attempt: int
     reason: str
-    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+    retry_delay_us: int
+    def __init__(self, message: _Optional[_Union[_types_pb2.StoredMessage, _Mapping]] = ..., attempt: _Optional[int] = ..., reason: _Optional[str] = ..., retry_delay_us: _Optional[int] = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
     __slots__ = ("namespace", "stream", "consumer", "acks", "max_messages", "max_bytes", "wait_us")
@@ -438,20 +446,28 @@ class ConsumeOpened(_message.Message):
     def __init__(self, stream_id: _Optional[str] = ..., consumer: _Optional[_Union[Consumer, _Mapping]] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ConsumeBatch(_message.Message):
-    __slots__ = ("batch", "attempt", "age_us")
+    __slots__ = ("batch", "attempt", "age_us", "retry_delay_us", "keys")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     AGE_US_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_US_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     batch: _read_pb2.ReadBatch
     attempt: int
     age_us: int
-    def __init__(self, batch: _Optional[_Union[_read_pb2.ReadBatch, _Mapping]] = ..., attempt: _Optional[int] = ..., age_us: _Optional[int] = ...) -> None: ...
+    retry_delay_us: int
+    keys: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, batch: _Optional[_Union[_read_pb2.ReadBatch, _Mapping]] = ..., attempt: _Optional[int] = ..., age_us: _Optional[int] = ..., retry_delay_us: _Optional[int] = ..., keys: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ConsumeAcked(_message.Message):
-    __slots__ = ("through",)
+    __slots__ = ("through", "shard", "shard_through")
     THROUGH_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    SHARD_THROUGH_FIELD_NUMBER: _ClassVar[int]
     through: int
-    def __init__(self, through: _Optional[int] = ...) -> None: ...
+    shard: int
+    shard_through: int
+    def __init__(self, through: _Optional[int] = ..., shard: _Optional[int] = ..., shard_through: _Optional[int] = ...) -> None: ...
 
 class ConsumeHeartbeat(_message.Message):
     __slots__ = ("time_us",)

@@ -235,7 +235,7 @@ class ReadSessionRequest(_message.Message):
     def __init__(self, open: _Optional[_Union[ReadOpen, _Mapping]] = ..., credit: _Optional[_Union[ReadCredit, _Mapping]] = ...) -> None: ...
 
 class ReadOpen(_message.Message):
-    __slots__ = ("namespace", "stream", "shards", "start", "filters", "credit", "stop_at_tail", "consistency")
+    __slots__ = ("namespace", "stream", "shards", "start", "filters", "credit", "stop_at_tail", "consistency", "watch", "keep_open")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -244,6 +244,8 @@ class ReadOpen(_message.Message):
     CREDIT_FIELD_NUMBER: _ClassVar[int]
     STOP_AT_TAIL_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    KEEP_OPEN_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     stream: str
     shards: _containers.RepeatedScalarFieldContainer[int]
@@ -252,7 +254,17 @@ class ReadOpen(_message.Message):
     credit: ReadCredit
     stop_at_tail: bool
     consistency: _types_pb2.Consistency
-    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., filters: _Optional[_Iterable[str]] = ..., credit: _Optional[_Union[ReadCredit, _Mapping]] = ..., stop_at_tail: bool = ..., consistency: _Optional[_Union[_types_pb2.Consistency, str]] = ...) -> None: ...
+    watch: ReadWatch
+    keep_open: bool
+    def __init__(self, namespace: _Optional[str] = ..., stream: _Optional[str] = ..., shards: _Optional[_Iterable[int]] = ..., start: _Optional[_Union[StartPosition, _Mapping]] = ..., filters: _Optional[_Iterable[str]] = ..., credit: _Optional[_Union[ReadCredit, _Mapping]] = ..., stop_at_tail: bool = ..., consistency: _Optional[_Union[_types_pb2.Consistency, str]] = ..., watch: _Optional[_Union[ReadWatch, _Mapping]] = ..., keep_open: bool = ...) -> None: ...
+
+class ReadWatch(_message.Message):
+    __slots__ = ("snapshot_end", "history")
+    SNAPSHOT_END_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
+    snapshot_end: _containers.RepeatedCompositeFieldContainer[ShardPosition]
+    history: bool
+    def __init__(self, snapshot_end: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ..., history: bool = ...) -> None: ...
 
 class ReadCredit(_message.Message):
     __slots__ = ("messages", "bytes")
@@ -281,16 +293,18 @@ class ReadSessionResponse(_message.Message):
     def __init__(self, opened: _Optional[_Union[ReadOpened, _Mapping]] = ..., batch: _Optional[_Union[ReadBatch, _Mapping]] = ..., caught_up: _Optional[_Union[CaughtUp, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., truncated: _Optional[_Union[Truncated, _Mapping]] = ..., go_away: _Optional[_Union[ReadGoAway, _Mapping]] = ..., nodes: _Optional[_Union[_types_pb2.ServerNodes, _Mapping]] = ...) -> None: ...
 
 class ReadOpened(_message.Message):
-    __slots__ = ("stream_id", "epoch", "positions", "cursor")
+    __slots__ = ("stream_id", "epoch", "positions", "cursor", "snapshot_end")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_END_FIELD_NUMBER: _ClassVar[int]
     stream_id: str
     epoch: int
     positions: _containers.RepeatedCompositeFieldContainer[ShardPosition]
     cursor: bytes
-    def __init__(self, stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., positions: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+    snapshot_end: _containers.RepeatedCompositeFieldContainer[ShardPosition]
+    def __init__(self, stream_id: _Optional[str] = ..., epoch: _Optional[int] = ..., positions: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ..., cursor: _Optional[bytes] = ..., snapshot_end: _Optional[_Iterable[_Union[ShardPosition, _Mapping]]] = ...) -> None: ...
 
 class ShardPosition(_message.Message):
     __slots__ = ("shard", "sequence")
