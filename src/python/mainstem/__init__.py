@@ -4,14 +4,18 @@
 """
 
 from mainstem import aio
-from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, SubjectInfo
-from mainstem.blocking import Client, Consumer, Delivery, Publisher, Reader
+from mainstem.admin import ConsumerInfo, ServerInfo, ShardInfo, Source, StreamInfo, StreamLimits, SubjectInfo
+from mainstem.blocking import Bucket, Client, Consumer, Delivery, Lock, Publisher, Reader, Subscription, Watch
+from mainstem.bucket import Entry
+from mainstem.config import ConnectionState
+from mainstem.consumer import DeadLetter
 from mainstem.errors import (
     AlreadyExists,
     Closed,
     ConsumerNotFound,
     ExpectationFailed,
     InvalidArgument,
+    LockLost,
     MainstemError,
     MessageNotFound,
     NotFound,
@@ -24,19 +28,26 @@ from mainstem.errors import (
     Unavailable,
     Unsupported,
 )
-from mainstem.messages import Ack, Message, Start, StoredMessage
+from mainstem.messages import Ack, HeaderList, Message, Start, StoredMessage
 
 __all__ = [
     "Ack",
     "AlreadyExists",
+    "Bucket",
     "Client",
     "Closed",
+    "ConnectionState",
     "Consumer",
     "ConsumerInfo",
     "ConsumerNotFound",
+    "DeadLetter",
     "Delivery",
+    "Entry",
     "ExpectationFailed",
+    "HeaderList",
     "InvalidArgument",
+    "Lock",
+    "LockLost",
     "MainstemError",
     "Message",
     "MessageNotFound",
@@ -52,11 +63,14 @@ __all__ = [
     "StoredMessage",
     "StreamFull",
     "StreamInfo",
+    "StreamLimits",
     "StreamNotFound",
     "SubjectInfo",
+    "Subscription",
     "TimedOut",
     "Truncated",
     "Unavailable",
     "Unsupported",
+    "Watch",
     "aio",
 ]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Literal, TypedDict
 
-from mainstem.errors import invalid
+from mainstem.errors import InvalidArgument, invalid
 from mainstem.messages import Span, Start, StartAt, microseconds_of, span_us, time_of
 from mainstem.reader import filters_of
 from mainstem.v1 import consumer_pb2 as consumer
@@ -131,17 +132,33 @@ _DISCARD = {
 }
 
 
+@contextlib.contextmanager
+def _naming(setting: str, value: object) -> Iterator[None]:
+    """Adds the name of the setting to protobuf's errors."""
+    try:
+        yield
+    except InvalidArgument:
+        raise
+    except ValueError as error:
+        hint = ": use None for no limit" if setting in (*_LIMITS, "max_deliver") else ""
+        raise invalid(f"{setting}={value!r} is out of range{hint}") from error
+    except TypeError as error:
+        raise TypeError(f"{setting}={value!r} has the wrong type: {error}") from error
+
+
 def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple[types.StreamSpec, list[str]]:
     """A spec with these settings, and the paths of its fields that they name."""
     spec, paths = types.StreamSpec(namespace=namespace, name=name), []
     for setting, value in settings.items():
         path = setting
         if setting in _PLAIN:
-            setattr(spec, setting, value)
+            with _naming(setting, value):
+                setattr(spec, setting, value)
         elif setting in _LIMITS:
             path = f"limits.{setting}"
             if value is not None:
-                setattr(spec.limits, setting, value)
+                with _naming(setting, value):
+                    setattr(spec.limits, setting, value)
         elif setting == "subjects":
             spec.subjects[:] = filters_of(value)
         elif setting == "max_age":
@@ -218,6 +235,18 @@ class ShardInfo:
 
 
 @dataclass(frozen=True)
+class StreamLimits:
+    """The limits of a stream, named as in `create_stream`. None: no limit."""
+
+    max_age: timedelta | None
+    max_bytes: int | None
+    max_messages: int | None
+    max_message_bytes: int | None
+    max_per_subject: int | None
+    discard: Literal["old", "new", "new-per-subject"]
+
+
+@dataclass(frozen=True)
 class StreamInfo:
     """A stream as the cluster knows it."""
 
@@ -245,6 +274,31 @@ class StreamInfo:
     @property
     def sources(self) -> tuple[Source, ...]:
         return tuple(Source(s.stream, s.filter, s.subject, s.cluster) for s in self.proto.spec.sources)
+
+    @property
+    def limits(self) -> StreamLimits:
+        spec = self.proto.spec
+        limits = spec.limits
+        discard: Literal["old", "new", "new-per-subject"] = "old"
+        if limits.discard == types.DISCARD_POLICY_NEW:
+            discard = "new-per-subject" if spec.discard_new_per_subject else "new"
+        return StreamLimits(
+            max_age=timedelta(microseconds=limits.max_age_us) if limits.HasField("max_age_us") else None,
+            max_bytes=limits.max_bytes if limits.HasField("max_bytes") else None,
+            max_messages=limits.max_messages if limits.HasField("max_messages") else None,
+            max_message_bytes=limits.max_message_bytes if limits.HasField("max_message_bytes") else None,
+            max_per_subject=spec.max_per_subject or None,
+            discard=discard,
+        )
+
+    @property
+    def retention(self) -> str:
+        """`limits`, `interest` or `work-queue`."""
+        return next((name for name, value in _RETENTION.items() if value == self.proto.spec.retention), "limits")
+
+    @property
+    def duplicate_window(self) -> timedelta:
+        return timedelta(microseconds=self.proto.spec.duplicate_window_us)
 
     @property
     def sealed(self) -> bool:
@@ -275,9 +329,9 @@ class ConsumerSettings(TypedDict, total=False):
     ack_wait: Span
     """A message that is not acknowledged for so long comes again. Default: 30 seconds."""
     backoff: Iterable[Span]
-    """The same for each delivery of a message, the last one for all further ones."""
-    max_deliver: int
-    """So often a message comes, and then is a dead letter. Default: without a limit."""
+    """The ack wait and the default `nak` delay of each attempt. The last value applies to all further attempts."""
+    max_deliver: int | None
+    """A message becomes a dead letter after this many failed deliveries. Default: no limit."""
     max_ack_pending: int
     """With so many messages of a shard unacknowledged, no new ones come."""
     bytes_per_second: int
@@ -331,7 +385,8 @@ def consumer_spec(
     for setting, value in settings.items():
         path = setting
         if setting in _PLAIN_OF_CONSUMER:
-            setattr(spec, setting, value)
+            with _naming(setting, value):
+                setattr(spec, setting, 0 if value is None and setting == "max_deliver" else value)
         elif setting == "start":
             spec.start.CopyFrom(Start.of(value).at)
         elif setting == "filters":
@@ -377,10 +432,26 @@ class ConsumerInfo:
     pending: int
     """Messages delivered, and not acknowledged."""
     behind: int
-    """Messages that may still have to be delivered, filters aside."""
+    """Undelivered messages of the stream, ignoring the filters. See `backlog`."""
     dead_letters: int
     proto: consumer.Consumer = field(repr=False)
     """Everything that the server tells."""
+
+    @property
+    def backlog(self) -> int | None:
+        """Undelivered messages that match the filters. None: a shard's leader is unreachable, or the server is old."""
+        shards = self.proto.shards
+        return sum(shard.backlog for shard in shards) if all(shard.HasField("backlog") for shard in shards) else None
+
+    @property
+    def backlog_is_upper_bound(self) -> bool:
+        """The server stopped counting early, so `backlog` includes messages that may not match."""
+        return any(shard.backlog_is_upper_bound for shard in self.proto.shards)
+
+    @property
+    def skipped(self) -> int:
+        """Messages that a limit or a purge deleted before they were acknowledged. With filters, an upper bound."""
+        return sum(shard.skipped for shard in self.proto.shards)
 
     @classmethod
     def of(cls, found: consumer.Consumer) -> ConsumerInfo:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -14,9 +14,14 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from mainstem import rpc
 from mainstem.admin import ConsumerInfo, ServerInfo, StreamInfo, SubjectInfo, consumer_spec, stream_spec
 from mainstem.batch import Compression
-from mainstem.connection import CLOSE_SECONDS, DEFAULT_SERVER, Config, Connection, Live, Repeat
+from mainstem.bucket import STREAM_PREFIX, Bucket, Watch, stream_of, stream_settings
+from mainstem.combiner import Combiner, acks_of, call_publish
+from mainstem.config import DEFAULT_SERVER, Config, ConnectionState
+from mainstem.connection import Connection, Repeat
 from mainstem.consumer import Consumer, DeadLetter, Delivery
-from mainstem.errors import MessageNotFound, error_of
+from mainstem.errors import MessageNotFound, error_of, invalid
+from mainstem.feed import ConsumerOptions
+from mainstem.lock import Lock
 from mainstem.messages import (
     Ack,
     Bytes,
@@ -27,11 +32,14 @@ from mainstem.messages import (
     Start,
     StartAt,
     StoredMessage,
+    check_schedule,
     microseconds_of,
     span_us,
 )
-from mainstem.publisher import Messages, Publisher, expectation
+from mainstem.publisher import Messages, Publisher, expectation, with_timeout
 from mainstem.reader import Reader, filters_of
+from mainstem.subscription import Subscription
+from mainstem.tasks import CLOSE_SECONDS, Live
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import consumer_pb2 as wire
 from mainstem.v1 import publish_pb2, read_pb2
@@ -40,10 +48,22 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from mainstem.admin import ConsumerSettings, NewConsumerSettings, NewStreamSettings, StreamSettings
-    from mainstem.connection import ClientSettings
+    from mainstem.bucket import BucketSettings
+    from mainstem.config import ClientSettings
     from mainstem.messages import Schedule
 
-__all__ = ["Client", "Consumer", "Delivery", "Publisher", "Reader"]
+__all__ = [
+    "Bucket",
+    "Client",
+    "Consumer",
+    "DeadLetter",
+    "Delivery",
+    "Lock",
+    "Publisher",
+    "Reader",
+    "Subscription",
+    "Watch",
+]
 
 
 class Client(Live):
@@ -60,6 +80,12 @@ class Client(Live):
         config = Config.of(servers, **settings)
         self._connection = Connection(config)
         self._namespace = config.namespace
+        self._combiner = Combiner(self._connection)
+
+    @property
+    def state(self) -> ConnectionState:
+        """Whether the client is connected to a node. See also the setting `on_state_change`."""
+        return self._connection.state
 
     async def __aenter__(self) -> Client:
         return self
@@ -102,31 +128,25 @@ class Client(Live):
         stream: str = "",
         expect_last_sequence: int | None = None,
         expect_last_subject_sequence: int | None = None,
+        expect_subject: str | None = None,
+        timeout: Span | None = None,
         **schedule: Unpack[Schedule],
     ) -> Ack:
-        """Publishes a message, and returns when it is on the disks of a quorum.
+        """Publishes a message, and returns when a quorum has fsynced it. Concurrent calls share requests.
 
-        Without a `stream`, the one that takes the subject gets it. With an `id`, the call is repeated by itself while
-        its outcome is unknown. `expect_last_sequence`: store the message only if this is the last sequence of its
-        shard; `expect_last_subject_sequence`: of its subject (0: there is none).
+        Without a `stream`, the stream that has the subject stores it. With an `id`, the call is retried while its
+        outcome is unknown. `timeout` bounds the whole call, including retries.
+
+        The message is stored only if `expect_last_sequence` is the last sequence of its shard, and
+        `expect_last_subject_sequence` that of its subject (0: none). `expect_subject` applies the latter to another
+        subject or to a pattern such as `order.17.*`.
         """
+        check_schedule(schedule, "publish")
         message = Message(
             subject, payload, key=key, id=id, headers=headers, event_time=event_time, ttl=ttl, rollup=rollup, **schedule
         )
-        expect = expectation(subject, expect_last_sequence, expect_last_subject_sequence)
-        request = publish_pb2.PublishRequest(
-            namespace=self._namespace, stream=stream, messages=[message.to_proto()], expect=expect
-        )
-
-        def again(seconds: float) -> None:
-            request.first_sent_us_ago = int(seconds * 1e6)
-
-        repeat = Repeat.BY_ID if id is not None and expect is None else Repeat.UNSAFE
-        answer = await self._connection.call(rpc.PUBLISH, request, repeat=repeat, stream=stream, again=again)
-        if answer.HasField("leader"):
-            self._connection.follow(stream, answer.leader)
-        ack = answer.acks[0]
-        return Ack(answer.stream_id, ack.shard, ack.sequence or None, ack.duplicate, ack.append_time_us)
+        expect = expectation(subject, expect_last_sequence, expect_last_subject_sequence, expect_subject)
+        return await with_timeout(self._combiner.publish(stream, message, expect), timeout)
 
     async def publish_atomic(
         self,
@@ -143,7 +163,7 @@ class Client(Live):
         that the call is repeated while its outcome is unknown.
         """
         batch = uuid.uuid4().hex
-        request = publish_pb2.PublishRequest(namespace=self._namespace, stream=stream, atomic=True)
+        request = publish_pb2.PublishRequest(stream=stream, atomic=True)
         for number, message in enumerate(messages):
             proto = message.to_proto()
             if message.id is None:
@@ -153,19 +173,7 @@ class Client(Live):
             request.expect.last_sequence = expect_last_sequence
         for subject, sequence in (expect or {}).items():
             request.expect.subjects.add(subject=subject, last_sequence=sequence)
-
-        def again(seconds: float) -> None:
-            request.first_sent_us_ago = int(seconds * 1e6)
-
-        answer = await self._connection.call(
-            rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again, newer="an atomic publish"
-        )
-        if answer.HasField("leader"):
-            self._connection.follow(stream, answer.leader)
-        return [
-            Ack(answer.stream_id, ack.shard, ack.sequence or None, ack.duplicate, ack.append_time_us)
-            for ack in answer.acks
-        ]
+        return acks_of(await call_publish(self._connection, request, newer="an atomic publish"))
 
     async def increment(self, stream: str, subject: str, by: int = 1) -> int:
         """Adds to the counter of a subject, once, and returns its new total.
@@ -174,15 +182,8 @@ class Client(Live):
         the total.
         """
         message = Message(subject, id=uuid.uuid4().hex, headers={"Mainstem-Increment": str(by)})
-        request = publish_pb2.PublishRequest(namespace=self._namespace, stream=stream, messages=[message.to_proto()])
-
-        def again(seconds: float) -> None:
-            request.first_sent_us_ago = int(seconds * 1e6)
-
-        answer = await self._connection.call(
-            rpc.PUBLISH, request, repeat=Repeat.BY_ID, stream=stream, again=again, newer="a counter"
-        )
-        return answer.acks[0].total
+        request = publish_pb2.PublishRequest(stream=stream, messages=[message.to_proto()])
+        return (await call_publish(self._connection, request, newer="a counter")).acks[0].total
 
     async def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
         """Publishes messages in batches, each stored once, and returns their acks in the same order.
@@ -255,7 +256,7 @@ class Client(Live):
         )
 
     async def get_last(self, stream: str, subject: str) -> StoredMessage | None:
-        """The last message with this subject; None: there is none."""
+        """The last message with this subject or pattern, or None. All matches of a pattern must be in one shard."""
         request = read_pb2.GetRequest(last_by_subject=read_pb2.GetLastBySubject(subject=subject))
         try:
             return await self._get(stream, request)
@@ -380,15 +381,19 @@ class Client(Live):
         self,
         stream: str,
         *,
-        filter: str = "",
+        filter: str | None = None,
         before_sequence: int | None = None,
         keep: int | None = None,
-        shards: Iterable[int] = (),
+        shards: Iterable[int] | None = None,
     ) -> int:
-        """Removes messages, and returns how many.
+        """Deletes messages, and returns how many.
 
-        Without `before_sequence` or `keep` (the last so many of each shard): all, or all that match the `filter`.
+        Without `before_sequence` or `keep` (the last N of each shard), it deletes all messages that match the `filter`.
+        An empty `filter` or list of `shards` is an error: omit the argument to select everything.
         """
+        shards = None if shards is None else list(shards)
+        if filter == "" or shards == []:
+            raise invalid(f"{'filter' if filter == '' else 'shards'} is empty: omit it to purge without that condition")
         request = admin.PurgeStreamRequest(
             namespace=self._namespace,
             name=stream,
@@ -410,6 +415,25 @@ class Client(Live):
         answer = await self._connection.call(rpc.PURGE_STREAM, request, newer="removing a single message")
         return answer.purged_messages > 0
 
+    # ---- buckets
+
+    def bucket(self, name: str) -> Bucket:
+        """A key-value bucket, which must exist when it is used."""
+        return Bucket(self, self._connection, name)
+
+    async def create_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
+        """Creates a bucket and returns it. Creating an identical one again succeeds."""
+        await self.create_stream(stream_of(name), **stream_settings(name, settings))
+        return self.bucket(name)
+
+    async def buckets(self) -> list[str]:
+        """The names of all buckets."""
+        return [stream.name.removeprefix(STREAM_PREFIX) for stream in await self.streams(STREAM_PREFIX)]
+
+    async def delete_bucket(self, name: str) -> None:
+        """Deletes a bucket with all its values."""
+        await self.delete_stream(stream_of(name))
+
     # ---- consumers
 
     def consumer(
@@ -423,30 +447,37 @@ class Client(Live):
         min_behind: int = 0,
         min_ack_pending: int = 0,
         client_name: str | None = None,
+        batch_acks: bool = False,
     ) -> Consumer[Delivery]:
         """The messages of a consumer.
 
-        `prefetch`: how many may be on their way to this client, before it handles them.
+        `batch_acks`: `ack()` of a fetched message returns at once, as it does in a session. The acks are sent together
+        in the background, and `flush` and `close` wait for them.
 
-        `priority`: clients with a lower number come first. This one gets messages only while none of those takes any.
+        The following apply to sessions, and not to `fetch`:
 
-        `min_behind`, `min_ack_pending`: this client helps out. It gets messages of a shard only while there are at
-        least so many that no client has got yet, or while at least so many are not acknowledged.
+        `prefetch`: how many messages may be buffered in this client or in flight to it.
 
-        `client_name`: the name that operators see. Default: the program, and the number of its process.
+        `priority`: this client receives messages only while no client with a lower number accepts any.
 
-        These four are for sessions: `fetch` goes without them.
+        `min_behind`, `min_ack_pending`: this client receives messages of a shard only while at least this many are
+        undelivered, or unacknowledged.
+
+        `client_name`: the name that operators see. Default: the program's name and process id.
         """
         program = os.path.basename(sys.argv[0] if sys.argv else "")[:20]
-        opening = wire.ConsumeOpen(
+        options = ConsumerOptions(
+            stream=stream,
+            name=name,
+            prefetch=prefetch,
+            retry_for=retry_for,
+            batch_acks=batch_acks,
             priority=priority,
             min_behind=min_behind,
             min_ack_pending=min_ack_pending,
-            client=f"{program}:{os.getpid()}" if client_name is None else client_name,
+            client_name=f"{program}:{os.getpid()}" if client_name is None else client_name,
         )
-        return Consumer(
-            self._connection, stream, name, Delivery, prefetch=prefetch, retry_for=retry_for, opening=opening
-        )
+        return Consumer(self._connection, options, Delivery)
 
     async def create_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
         """Creates a consumer. Creating the identical one again succeeds."""
@@ -520,13 +551,14 @@ class Client(Live):
             request.after.CopyFrom(page.next)
 
     async def settle_dead_letters(
-        self, stream: str, name: str, letters: Sequence[StoredMessage] | None = None, *, drop: bool = False
+        self, stream: str, name: str, letters: Iterable[StoredMessage] | None = None, *, drop: bool = False
     ) -> int:
         """Delivers dead letters again, or forgets them with `drop`.
 
         Without `letters`: all. Returns how many there were.
         """
-        if letters is not None and not letters:
+        letters = None if letters is None else list(letters)
+        if letters == []:
             return 0
         request = wire.SettleDeadLettersRequest(
             namespace=self._namespace,

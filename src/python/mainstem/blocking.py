@@ -1,100 +1,50 @@
-"""The blocking client: the asyncio one on a thread of its own, which all blocking clients of a process share."""
+"""The blocking client. It wraps the asyncio client, which runs on a background thread."""
 
 from __future__ import annotations
 
 import asyncio
-import atexit
-import contextlib
 import functools
+import inspect
 import itertools
-import multiprocessing.util
-import os
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent import futures
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from mainstem import aio, consumer
-from mainstem.connection import DEFAULT_SERVER, EXIT_SECONDS, Live, close_all
+from mainstem import aio, consumer, reader
+from mainstem.bridge import CallbackThreads, blocking, closing, run, run_close, running_loop, wrapping
+from mainstem.bucket import Entry
+from mainstem.config import DEFAULT_SERVER, ConnectionState
 from mainstem.errors import InvalidArgument, MainstemError, closed, timed_out
-from mainstem.messages import Ack, Message, Span, StoredMessage, span_us
+from mainstem.messages import Ack, Message, Span, StoredMessage, check_schedule, seconds_of, span_us
 from mainstem.publisher import Messages
+from mainstem.subscription import ErrorHandler
+from mainstem.tasks import Live, Mutex, holds_mutex
 from mainstem.v1.consumer_pb2 import ACK_KIND_DONE
 
 if TYPE_CHECKING:
     from typing import Concatenate
 
-    from typing_extensions import ParamSpec, Unpack
+    from typing_extensions import ParamSpec, Self, Unpack
 
-    from mainstem.connection import ClientSettings
+    from mainstem.bucket import BucketSettings
+    from mainstem.config import ClientSettings
 
     P = ParamSpec("P")
 
 T = TypeVar("T")
-W = TypeVar("W")
 
 _OUTBOX_MESSAGES = 1_000
-
-_lock = threading.Lock()
-_loop: asyncio.AbstractEventLoop | None = None
-
-
-def _forget_loop() -> None:
-    global _loop, _lock
-    _loop, _lock = None, threading.Lock()
-
-
-# A child process has none of its parent's threads.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_loop)
-
-
-def _running_loop() -> asyncio.AbstractEventLoop:
-    global _loop
-    with _lock:
-        if _loop is None:
-            _loop = asyncio.new_event_loop()
-            threading.Thread(target=_loop.run_forever, name="mainstem", daemon=True).start()
-            if multiprocessing.parent_process():
-                # Such a process may end without `atexit`.
-                multiprocessing.util.Finalize(None, _stop, exitpriority=0)
-        return _loop
-
-
-@atexit.register
-def _stop() -> None:
-    """Ends what the program has left open."""
-
-    async def end() -> None:
-        await close_all(EXIT_SECONDS)
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks, timeout=1)
-
-    if _loop is not None:
-        with contextlib.suppress(Exception):
-            asyncio.run_coroutine_threadsafe(end(), _loop).result(EXIT_SECONDS + 3)
-
-
-def run(work: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine on the thread of the clients, and waits for its result."""
-    future = asyncio.run_coroutine_threadsafe(work, _running_loop())
-    try:
-        return future.result()
-    except BaseException:
-        future.cancel()
-        raise
+_MESSAGE_FIELDS = frozenset(inspect.signature(Message).parameters)
 
 
 def _publish_many(publish: Callable[[Messages], Coroutine[Any, Any, list[Ack]]], messages: Messages) -> list[Ack]:
     """Reads a lazy source in the caller's thread: it may wait, also for a blocking client."""
     if isinstance(messages, (Sequence, AsyncIterable)):
         return run(publish(messages))
-    loop, room, taken = _running_loop(), threading.Semaphore(0), 0
+    loop, room, taken = running_loop(), threading.Semaphore(0), 0
     # A message, the end of the source, or its exception.
     outbox: asyncio.Queue[list[Message] | Exception] = asyncio.Queue()
 
@@ -137,32 +87,12 @@ def _copy(message: Message) -> Message:
     )
 
 
-def blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Any, P], T]:
-    """The same method for a blocking class, whose `_aio` is what it stands for."""
-
-    def wait(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(method(self._aio, *args, **kwargs))
-
-    functools.update_wrapper(wait, method)
-    return wait
-
-
-def wrapping(method: Callable[Concatenate[Any, P], T], kind: Callable[[T], W]) -> Callable[Concatenate[Any, P], W]:
-    """The same method for a blocking class, with a result that blocks, too."""
-
-    def make(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> W:
-        return kind(method(self._aio, *args, **kwargs))
-
-    functools.update_wrapper(make, method)
-    return make
-
-
 def queueing(make: Callable[P, Message]) -> Callable[Concatenate[Any, P], None]:
     """A method that gives a message to the publisher without waiting for its ack."""
 
     def send(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        if kwargs:
+            check_schedule({name: None for name in kwargs if name not in _MESSAGE_FIELDS}, "send")
         self._queue(make(*args, **kwargs))
 
     send.__doc__ = aio.Publisher.send.__doc__
@@ -170,7 +100,7 @@ def queueing(make: Callable[P, Message]) -> Callable[Concatenate[Any, P], None]:
 
 
 class Delivery(consumer.Delivered):
-    """A message of a consumer. Each is acknowledged, or comes again."""
+    """A message of a consumer. It is redelivered unless it is acknowledged."""
 
     __slots__ = ()
 
@@ -180,11 +110,10 @@ class Delivery(consumer.Delivered):
 
     def ack(self, *, confirm: bool = False) -> None:
         feed = self._tie.feed
-        if confirm or not feed.has_session:
+        if confirm or not feed.acks_in_background:
             run(consumer.ack(self, confirm=confirm))
         else:
-            earlier = feed.settle(self, ACK_KIND_DONE)
-            _running_loop().call_soon_threadsafe(feed.say, self, ACK_KIND_DONE, 0, earlier)
+            running_loop().call_soon_threadsafe(feed.queue, feed.settle(self, ACK_KIND_DONE))
 
     ack.__doc__ = consumer.ack.__doc__
     nak = blocking(consumer.nak)
@@ -203,7 +132,8 @@ class Publisher(Live):
         self._publisher = publisher
         self.stream = publisher.stream
         self._outbox: deque[Message] = deque()
-        self._lock = threading.Lock()
+        self._lock = Mutex()
+        self._is_started = False
         self._sending: futures.Future[None] | None = None
         # Why the outbox was dropped. The next `send` raises it, so that a program that never flushes does not go on.
         self._dropped: Exception | None = None
@@ -218,6 +148,10 @@ class Publisher(Live):
 
     def _queue(self, message: Message) -> None:
         self._publisher.check_open()
+        if not self._is_started:
+            # Python 3.12.0 to 3.12.2 crash if gRPC first starts in `atexit`, where an unclosed publisher is flushed.
+            run(self._publisher._connection.start())
+            self._is_started = True
         # One wake-up of the other thread serves many messages.
         with self._lock:
             dropped, self._dropped = self._dropped, None
@@ -225,7 +159,7 @@ class Publisher(Live):
                 raise dropped
             self._outbox.append(message)
             if self._sending is None:
-                self._sending = asyncio.run_coroutine_threadsafe(self._send(), _running_loop())
+                self._sending = asyncio.run_coroutine_threadsafe(self._send(), running_loop())
         if len(self._outbox) > _OUTBOX_MESSAGES:
             _ = self._aio
 
@@ -270,6 +204,10 @@ class Publisher(Live):
     flush = blocking(aio.Publisher.flush)
 
     def close(self, *, timeout: Span | None = None) -> None:
+        if holds_mutex():
+            # A signal handler has interrupted `send`, so the event loop cannot proceed until the handler returns.
+            asyncio.run_coroutine_threadsafe(self._close_later(timeout), running_loop())
+            return
         if timeout is not None:
             end = time.monotonic() + span_us(timeout, "timeout") / 1e6
             if (sending := self._sending) is not None and futures.wait([sending], end - time.monotonic()).not_done:
@@ -279,54 +217,121 @@ class Publisher(Live):
 
     close.__doc__ = aio.Publisher.close.__doc__
 
+    async def _close_later(self, timeout: Span | None) -> None:
+        await self._sent()
+        try:
+            await self._publisher.close(timeout=timeout)
+        except MainstemError as error:
+            self._publisher.note_failure(error)
+
     def publish_many(self, messages: Messages) -> list[Ack]:
         return _publish_many(self._aio.publish_many, messages)
 
     publish_many.__doc__ = aio.Publisher.publish_many.__doc__
 
 
-class Reader(Live):
-    """Iterates over the messages of a stream, in the order of each shard. Made by `Client.read`."""
+class Subscription(Live):
+    """Handlers running on background threads. Created by `subscribe`; it owns the consumer, reader or watch.
 
-    def __init__(self, reader: aio.Reader) -> None:
-        self._aio = reader
-        self.stream = reader.stream
+    Exceptions of the handler and recoverable errors go to `on_error`, or else to the log, and the subscription
+    continues. Other errors end it, and `wait` raises them.
+    """
+
+    def __init__(self, subscription: aio.Subscription) -> None:
+        self._aio = subscription
+
+    def __enter__(self) -> Subscription:
+        return self
+
+    def stop(self) -> None:
+        """Starts no more handlers. Can be called from any thread, a handler or a signal handler."""
+        self._aio.stop()
+
+    __exit__ = blocking(aio.Subscription.__aexit__)
+    wait = blocking(aio.Subscription.wait)
+    close = closing(aio.Subscription.close)
+
+
+class _Sequential(Live, Generic[T]):
+    def __init__(self, inner: reader.Sequential[T]) -> None:
+        self._aio = inner
+        self.stream = inner.stream
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether everything that was stored when reading began has been returned."""
+        return self._aio.caught_up
+
+    def __enter__(self) -> Self:
+        self.open()
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self.close()
+
+    def open(self) -> None:
+        """Connects. The first read does the same."""
+        run(self._aio.open())
+
+    def close(self) -> None:
+        run_close(self._aio.close())
+
+    def stop(self) -> None:
+        """Ends iteration. Can be called from any thread or a signal handler."""
+        self._aio.stop()
+
+    def __iter__(self) -> Self:
+        self._aio._begin_loop()
+        return self
+
+    def __next__(self) -> T:
+        while (item := self._aio.take()) is None:
+            if not run(self._aio._fill_in_loop()):
+                raise StopIteration
+        return item
+
+    def next(self, timeout: Span | None = None) -> T | None:
+        """Waits for the next item. Returns None after the `timeout`, at the end, or after `stop`."""
+        item = self._aio.take()
+        if item is None and run(self._aio.fill(seconds_of(timeout, "timeout"))):
+            return self._aio.take()
+        return item
+
+    def until_caught_up(self) -> Iterator[T]:
+        """Iterates until `caught_up`. Iterating over the object itself then continues with new items."""
+        while not self.caught_up and run(self._aio.fill(until_caught_up=True)):
+            yield from iter(self._aio.take, None)
+
+    def subscribe(self, handler: Callable[[T], object], *, on_error: ErrorHandler | None = None) -> Subscription:
+        """Calls `handler` for each item on a background thread."""
+        threads = CallbackThreads(1)
+        return Subscription(run(self._aio.subscribe(threads.wrap(handler), on_error=threads.wrap(on_error))))
+
+
+class Reader(_Sequential[StoredMessage]):
+    """Iterates over the messages of a stream, in order within each shard. Created by `Client.read`.
+
+    If messages were deleted before the reader reached them, it raises `Truncated` once. The next call continues after
+    the gap.
+    """
+
+    _aio: aio.Reader
 
     @property
     def cursor(self) -> bytes:
-        """Where to go on after the last message that was returned: give it to `Start.cursor`.
-
-        Empty: nothing was read yet.
-        """
+        """The position after the last returned message, for `Start.cursor`. Empty before the reader has connected."""
         return self._aio.cursor
 
-    def __enter__(self) -> Reader:
-        run(self._aio.__aenter__())
-        return self
 
-    __exit__ = blocking(aio.Reader.__aexit__)
-    close = blocking(aio.Reader.close)
-
-    def __iter__(self) -> Reader:
-        return self
-
-    def __next__(self) -> StoredMessage:
-        """The next message.
-
-        Messages that were removed before this reader came to them raise one `Truncated`; the next call goes on behind
-        them.
-        """
-        while (message := self._aio.take()) is None:
-            if not run(self._aio.fill()):
-                raise StopIteration
-        return message
+class Watch(_Sequential[Entry]):
+    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`."""
 
 
 class Consumer(Live):
-    """The messages of a consumer. Made by `Client.consumer`.
+    """The messages of a consumer. Created by `Client.consumer`.
 
-    Iterating keeps a session open, in which messages come as they are stored. `fetch` asks for some of them, without a
-    session.
+    Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
+    a batch without a session.
     """
 
     def __init__(self, inner: aio.Consumer[Any]) -> None:
@@ -340,27 +345,85 @@ class Consumer(Live):
     __exit__ = blocking(aio.Consumer.__aexit__)
 
     def __iter__(self) -> Consumer:
+        aiter(self._aio)
         return self
 
     def __next__(self) -> Delivery:
-        """Waits for the next message. Iteration ends when the consumer is stopped."""
-        message = self.next()
+        """Waits for the next message. A running loop ends when the consumer is stopped or closed."""
+        message = self._aio.take() or run(self._aio._step(threading.get_ident()))
         if message is None:
             raise StopIteration
         return message
 
     def next(self, timeout: Span | None = None) -> Delivery | None:
-        """Waits for the next message. None: none came within the `timeout`, or the consumer was stopped."""
-        return self._aio.take() or run(self._aio.next(timeout))
+        """Waits for the next message. Returns None after the `timeout`, or if the consumer is stopped."""
+        return self._aio.take() or run(self._aio._next(timeout, threading.get_ident()))
+
+    def subscribe(
+        self, handler: Callable[[Delivery], object], *, concurrency: int = 1, on_error: ErrorHandler | None = None
+    ) -> Subscription:
+        threads = CallbackThreads(concurrency)
+        work = self._aio.subscribe(threads.wrap(handler), concurrency=concurrency, on_error=threads.wrap(on_error))
+        return Subscription(run(work))
 
     def stop(self) -> None:
         self._aio.stop()
 
+    subscribe.__doc__ = aio.Consumer.subscribe.__doc__
     stop.__doc__ = aio.Consumer.stop.__doc__
     fetch = blocking(aio.Consumer[Delivery].fetch)
     ack = blocking(aio.Consumer[Delivery].ack)
     flush = blocking(aio.Consumer[Delivery].flush)
-    close = blocking(aio.Consumer[Delivery].close)
+    close = closing(aio.Consumer[Delivery].close)
+
+
+class Lock(Live):
+    __doc__ = aio.Lock.__doc__
+
+    def __init__(self, lock: aio.Lock) -> None:
+        self._aio = lock
+        self.name = lock.name
+
+    @property
+    def token(self) -> int:
+        """Higher than the token of every earlier holder; 0 before the lock is acquired."""
+        return self._aio.token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is acquired and its lease has been renewed in time."""
+        return self._aio.is_held
+
+    def __enter__(self) -> Lock:
+        self.acquire()
+        return self
+
+    __exit__ = blocking(aio.Lock.__aexit__)
+    acquire = blocking(aio.Lock.acquire)
+    wait_lost = blocking(aio.Lock.wait_lost)
+    release = blocking(aio.Lock.release)
+
+
+class Bucket(Live):
+    __doc__ = aio.Bucket.__doc__
+
+    def __init__(self, bucket: aio.Bucket) -> None:
+        self._aio = bucket
+        self.name = bucket.name
+        self.stream = bucket.stream
+
+    get = blocking(aio.Bucket.get)
+    last_entry = blocking(aio.Bucket.last_entry)
+    put = blocking(aio.Bucket.put)
+    create = blocking(aio.Bucket.create)
+    update = blocking(aio.Bucket.update)
+    delete = blocking(aio.Bucket.delete)
+    purge = blocking(aio.Bucket.purge)
+    history = blocking(aio.Bucket.history)
+    keys = blocking(aio.Bucket.keys)
+    compact = blocking(aio.Bucket.compact)
+    watch = wrapping(aio.Bucket.watch, Watch)
+    lock = wrapping(aio.Bucket.lock, Lock)
 
 
 class Client(Live):
@@ -374,13 +437,20 @@ class Client(Live):
 
     def __init__(self, servers: str | Iterable[str] = DEFAULT_SERVER, **settings: Unpack[ClientSettings]) -> None:
         """`servers`: HOST:PORT of any nodes of the cluster. `ClientSettings` tells the settings."""
+        if callback := settings.get("on_state_change"):
+            settings["on_state_change"] = functools.partial(CallbackThreads(1).post, callback)
         self._aio = aio.Client(servers, **settings)
+
+    @property
+    def state(self) -> ConnectionState:
+        """Whether the client is connected to a node. See also the setting `on_state_change`."""
+        return self._aio.state
 
     def __enter__(self) -> Client:
         return self
 
     __exit__ = blocking(aio.Client.__aexit__)
-    close = blocking(aio.Client.close)
+    close = closing(aio.Client.close)
     info = blocking(aio.Client.info)
 
     def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
@@ -408,6 +478,14 @@ class Client(Live):
     streams = blocking(aio.Client.streams)
     purge = blocking(aio.Client.purge)
     delete_message = blocking(aio.Client.delete_message)
+
+    def create_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
+        """Creates a bucket and returns it. Creating an identical one again succeeds."""
+        return Bucket(run(self._aio.create_bucket(name, **settings)))
+
+    bucket = wrapping(aio.Client.bucket, Bucket)
+    buckets = blocking(aio.Client.buckets)
+    delete_bucket = blocking(aio.Client.delete_bucket)
 
     consumer = wrapping(aio.Client.consumer, Consumer)
     create_consumer = blocking(aio.Client.create_consumer)

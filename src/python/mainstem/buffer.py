@@ -1,19 +1,17 @@
-"""Messages of a consumer that have arrived, until the program takes them.
-
-The program takes them in its own thread; the session adds them in that of the event loop.
-"""
+"""A consumer's prefetched messages. The event loop adds them, and any thread may take them."""
 
 from __future__ import annotations
 
 import itertools
 import math
-import threading
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from mainstem.keys import Key, KeyGate
 from mainstem.messages import StoredMessage
+from mainstem.tasks import Mutex
 
 if TYPE_CHECKING:
     from mainstem.consumer import Tie
@@ -21,24 +19,30 @@ if TYPE_CHECKING:
 Place = tuple[int, int]
 """Shard and sequence."""
 
-# Copies of a message that was acknowledged late can arrive for so long.
-_REMEMBERED_SECONDS = 60.0
-# After this part of the ack wait a message is given back; after that one it may be with another client. The server's
-# wait began before the message came here.
+# How long redeliveries of a message are dropped after a late ack.
+_LATE_ACK_SECONDS = 60.0
+# Fractions of the ack wait. A stale message is returned or extended; a lost one may be with another client. The margin
+# covers the time between the start of the server's ack wait and the message's arrival.
 _STALE, _LOST = 2 / 3, 0.9
 
 
 class Delivered(StoredMessage):
     """A message of a consumer."""
 
-    __slots__ = ("_tie", "attempt", "session", "stale_at")
+    __slots__ = ("_tie", "attempt", "is_settled", "ordering_key", "retry_delay_us", "session", "stale_at")
 
     attempt: int
-    """How often it was delivered, this time included."""
+    """The number of deliveries, including this one."""
     session: int
-    """What the server calls the session in which it came; 0: it came in a single call."""
+    """The server's id of the session that delivered it; 0 for `fetch`."""
     stale_at: float
-    """From then on it may soon come again, here or elsewhere."""
+    """The monotonic time after which it may soon be redelivered."""
+    retry_delay_us: int
+    """The consumer's back-off for this attempt; 0 without a back-off."""
+    ordering_key: Key
+    """Set for keyed consumers only."""
+    is_settled: bool
+    """The application has called `ack`, `nak` or `term`."""
     _tie: Tie
 
     @property
@@ -53,30 +57,32 @@ D = TypeVar("D", bound=Delivered)
 
 
 class Buffer(Generic[D]):
-    """What has arrived, what the program has in hand, and what must not come to it again."""
+    """Tracks prefetched messages, those that the application holds, and redeliveries to suppress."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = Mutex()
         self._waiting: deque[D] = deque()
         self.ack_wait = math.inf
         self.freed = 0
-        """Messages that have left the buffer since their credit was last granted again."""
+        """Messages that have left the buffer since credit was last granted."""
         self.in_order = False
-        """One client gets all messages, or an ack is for several. Then those in hand are remembered."""
-        # The server was asked to keep these for another ack wait, at this time. Until it confirms that, they are stale.
-        self._keeping: tuple[float, list[D]] | None = None
-        # With their attempts, and until when they are this client's.
+        """Order matters: the consumer is exclusive or keyed, or its acks are cumulative."""
+        self.gate: KeyGate | None = None
+        """Present for a keyed consumer with acks."""
+        # When the server was asked to extend the ack wait of these messages. They are stale until it confirms.
+        self._extending: tuple[float, list[D]] | None = None
+        # Unsettled messages that the application has taken, with their attempt and `stale_at`. Only if `in_order`.
         self._held: dict[Place, tuple[int, float]] = {}
-        # They are delivered once more by a new session, although the program has them.
+        # A new session redelivers these although the application has them.
         self._repeated: set[Place] = set()
-        # Acks that may have come too late: the attempt, and until when copies are dropped.
+        # Acks that may have been late: the attempt, and until when redeliveries are dropped.
         self._late: dict[Place, tuple[int, float]] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def add(self, messages: Iterable[D], age: float = 0.0) -> None:
-        """`age` is how much of their ack wait is over."""
+        """`age` is the part of their ack wait that has passed."""
         now = time.monotonic()
         with self._lock:
             for message in messages:
@@ -88,27 +94,36 @@ class Buffer(Generic[D]):
                 elif now < until and message.attempt > attempt:
                     self.freed += 1
                 else:
-                    # The first attempt of a message that was acknowledged: the consumer was reset.
+                    # If the message was acknowledged, its attempts have restarted because the consumer was reset.
                     self._late.pop(message.at, None)
                     self._waiting.append(message)
+                    if self.gate:
+                        self.gate.arrived(message, self._expired_before(now))
 
-    def take(self) -> D | None:
-        """The next message, if one is there that still belongs to this client."""
+    def take(self, worker: object) -> D | None:
+        """The next message that still belongs to this client and that this task or thread may process."""
         with self._lock:
-            if not self._waiting or time.monotonic() >= self._waiting[0].stale_at:
-                return None
-            message = self._waiting.popleft()
-            self.freed += 1
-            self._hold(message)
-            return message
+            now = time.monotonic()
+            for position, message in enumerate(self._waiting):
+                if now >= message.stale_at:
+                    return None
+                if self.gate:
+                    if not self.gate.admits(message.ordering_key, worker):
+                        continue
+                    self.gate.claim(message, worker)
+                del self._waiting[position]
+                self.freed += 1
+                self._hold(message)
+                return message
+            return None
 
     def hold(self, message: Delivered) -> None:
-        """The program has a message that did not come through the buffer."""
+        """Records a fetched message, which bypasses the buffer."""
         with self._lock:
             self._hold(message)
 
     def hold_again(self, places: list[Place]) -> None:
-        """An ack that stood for these has failed: if the program repeats it, it stands for them again."""
+        """A cumulative ack has failed. If the application repeats it, it covers these messages again."""
         with self._lock:
             self._held = {**dict.fromkeys(places, (0, math.inf)), **self._held}
 
@@ -116,68 +131,92 @@ class Buffer(Generic[D]):
         if self.in_order:
             self._held[message.at] = (message.attempt, message.stale_at)
 
+    # ---- the ack wait
+
     def stale(self) -> list[D]:
-        """What has waited for too long, and is still this client's: to be given back or, in order, to be kept."""
+        """Stale messages that still belong to this client. The caller returns them or, if `in_order`, extends them."""
         now = time.monotonic()
         with self._lock:
             if not self._waiting or now < self._waiting[0].stale_at:
                 return []
-            lost_at = self._lost_at(now)
             if self.in_order:
-                if self._keeping:
+                if self._extending:
                     return []
-                self._keeping = now, list(self._waiting)
-                return self._keeping[1]
+                self._extending = now, list(self._waiting)
+                return self._extending[1]
             found = []
             while self._waiting and now >= self._waiting[0].stale_at:
                 found.append(self._waiting.popleft())
             self.freed += len(found)
-        return [message for message in found if message.stale_at > lost_at]
+        return [message for message in found if message.stale_at > self._lost_before(now)]
 
-    def _lost_at(self, now: float) -> float:
-        """A message that became stale by then may be with another client now."""
+    def _lost_before(self, now: float) -> float:
+        """A message that became stale before this time may be with another client."""
         return now - self.ack_wait * (_LOST - _STALE)
 
-    def lost(self) -> list[D]:
-        """Where the order matters: takes everything out if the first message may be with another client by now."""
-        with self._lock:
-            lost_at = self._lost_at(time.monotonic())
-            if not self.in_order or not self._waiting or self._waiting[0].stale_at > lost_at:
-                return []
-            self._keeping = None
-        return self.clear()
+    def _expired_before(self, now: float) -> float:
+        """The ack wait of a message that became stale before this time is over."""
+        return now - self.ack_wait * (1 - _STALE)
 
-    def kept(self) -> None:
-        """The server has confirmed that it keeps what `stale` returned, which holds if that is still in time."""
+    @property
+    def has_lost_order(self) -> bool:
+        """Order matters, and the first message may be with another client."""
+        stale_at = self.stale_at
+        return self.in_order and stale_at is not None and stale_at <= self._lost_before(time.monotonic())
+
+    def extended(self) -> None:
+        """The server has confirmed the extension of what `stale` returned. It counts only if it came in time."""
         with self._lock:
-            since, found = self._keeping or (0.0, [])
-            self._keeping = None
-            lost_at = self._lost_at(time.monotonic())
+            since, found = self._extending or (0.0, [])
+            self._extending = None
+            lost_before = self._lost_before(time.monotonic())
             for message in found:
-                if message.stale_at > lost_at:
+                if message.stale_at > lost_before:
                     message.stale_at = since + self.ack_wait * _STALE
 
     @property
     def stale_at(self) -> float | None:
-        """When the next message has waited for too long."""
+        """When the first message becomes stale."""
         try:
             return self._waiting[0].stale_at
         except IndexError:
             return None
 
     def prolong(self, message: Delivered) -> None:
-        """The wait for the ack of this message begins again."""
+        """Restarts the ack wait of a message."""
         message.stale_at = time.monotonic() + self.ack_wait * _STALE
+
+    # ---- removing messages
 
     def clear(self) -> list[D]:
         with self._lock:
-            found = list(self._waiting)
-            self._waiting.clear()
+            self._extending = None
+            return self._remove(lambda _: True)
+
+    def unblock(self, keys: set[Key]) -> list[D]:
+        """The naks of these keys are confirmed. Removes the keys' later messages, which the caller must return."""
+        with self._lock:
+            if self.gate:
+                self.gate.blocked -= keys
+            return self._remove(lambda message: message.ordering_key in keys)
+
+    def abandoned(self) -> list[D]:
+        """Removes the messages behind one that was not settled in time, so that the server redelivers that first."""
+        with self._lock:
+            keys = self.gate.expire(self._expired_before(time.monotonic())) if self.gate else None
+            return self._remove(lambda message: message.ordering_key in keys) if keys else []
+
+    def _remove(self, matches: Callable[[D], bool]) -> list[D]:
+        found = [message for message in self._waiting if matches(message)]
+        if found:
+            self._waiting = deque(message for message in self._waiting if not matches(message))
             self.freed += len(found)
         return found
 
+    # ---- credit
+
     def granted(self) -> int:
-        """The credit of what has left the buffer is granted again. Returns how much that is."""
+        """Returns the credit to grant for the messages that have left the buffer."""
         with self._lock:
             freed, self.freed = self.freed, 0
             return freed
@@ -187,17 +226,19 @@ class Buffer(Generic[D]):
         with self._lock:
             self.freed = max(whole - len(self._waiting), 0)
 
-    def settled(self, message: Delivered, *, is_done: bool, with_earlier: bool) -> list[Place]:
-        """The program has answered a message. If that is late, copies of it are dropped.
+    # ---- acks
 
-        Returns the earlier messages that are done with it. They may have come in an earlier session.
+    def settled(self, message: Delivered, *, is_done: bool, with_earlier: bool) -> list[Place]:
+        """Records an ack, nak or term. Redeliveries of a message that is done late are dropped.
+
+        Returns the earlier messages that a cumulative ack covers. They may be from an earlier session.
         """
         if not self.in_order and time.monotonic() < message.stale_at:
             return []
         with self._lock:
             if with_earlier and message.at in self._held:
                 shard, last = message.at
-                # Not one that came again, after this one.
+                # Excludes a lower sequence that was redelivered after this message.
                 before = itertools.takewhile(lambda held: held[0] != message.at, self._held.items())
                 done = {at: held for at, held in before if at[0] == shard and at[1] <= last}
             else:
@@ -205,11 +246,15 @@ class Buffer(Generic[D]):
             done[message.at] = (message.attempt, message.stale_at)
             for at in done:
                 self._held.pop(at, None)
-            if not is_done:
-                self._repeated.discard(message.at)
-            else:
+                if self.gate:
+                    self.gate.release(at)
+            if is_done:
                 now = time.monotonic()
                 self._remember({at: attempt for at, (attempt, stale_at) in done.items() if now >= stale_at})
+            else:
+                self._repeated.discard(message.at)
+                if self.gate:
+                    self.gate.blocked.add(message.ordering_key)
         return sorted(at for at in done if at != message.at)
 
     def _remember(self, done: dict[Place, int]) -> None:
@@ -220,26 +265,23 @@ class Buffer(Generic[D]):
             del self._late[first]
         for at, attempt in done.items():
             self._late.pop(at, None)
-            self._late[at] = (attempt, now + _REMEMBERED_SECONDS)
-        count = len(self._waiting)
-        kept = [message for message in self._waiting if message.attempt <= done.get(message.at, message.attempt)]
-        if len(kept) < count:
-            self._waiting = deque(kept)
-            self.freed += count - len(kept)
+            self._late[at] = (attempt, now + _LATE_ACK_SECONDS)
+        self._remove(lambda message: message.attempt > done.get(message.at, message.attempt))
 
-    def begin_again(self) -> None:
-        """The consumer was reset: what was answered before comes again, and counts."""
+    def reset(self) -> None:
+        """The consumer was reset, so settled messages are delivered again and must not be suppressed."""
+        self.clear()
         with self._lock:
-            self._keeping = None
             self._held.clear()
             self._late.clear()
             self._repeated.clear()
+            self.gate = None
 
     def disconnected(self, unconfirmed: set[Place], *, is_exclusive: bool) -> None:
-        """The session has broken, and these acks are sent again.
+        """The session has ended, and the acks of these messages will be sent again.
 
-        The messages stay with this client until their ack wait is over; but those of an exclusive consumer are
-        delivered again at once, here or elsewhere.
+        Prefetched messages stay with this client until their ack wait is over, except those of an exclusive consumer,
+        which the server redelivers at once.
         """
         with self._lock:
             if is_exclusive:

@@ -1,69 +1,39 @@
-"""Finds a server that answers, and repeats calls where that is safe.
+"""Selects a server, and retries calls where that is safe.
 
-A client begins with the addresses that it was given, and learns those of the cluster's other nodes from the first one
-that answers. Any node takes any request, so one address is used until it fails.
+A client starts with the addresses that it was given, and learns the cluster's other nodes from the first server that
+responds. Any node accepts any request, so one address is used until it fails.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import os
-import random
 import time
-import weakref
 from collections.abc import Callable, Coroutine, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
-from pathlib import Path
-from typing import Any, Generic, NoReturn, Protocol, TypedDict, TypeVar
+from typing import Any
 
 import grpc
 from grpc import ChannelConnectivity, StatusCode
 
 from mainstem import rpc
-from mainstem.errors import (
-    Closed,
-    MainstemError,
-    Retry,
-    Unavailable,
-    closed,
-    error_of,
-    error_of_rpc,
-    invalid,
-    lost,
-)
-from mainstem.messages import Span, span_us
+from mainstem.channels import AVOID_SECONDS, Address, Link
+from mainstem.config import ClientSettings, Config, ConnectionState
+from mainstem.errors import MainstemError, Retry, Unavailable, closed, error_of, error_of_rpc, lost
+from mainstem.fork import check_process
 from mainstem.rpc import A, Q
+from mainstem.session import Session, away
+from mainstem.tasks import Backoff, Known, Lasting, Live, invoke, keep, within
 from mainstem.v1 import admin_pb2 as admin
 from mainstem.v1 import types_pb2 as types
 
-T = TypeVar("T")
+__all__ = ["ClientSettings", "Connection", "Repeat", "after_all", "close_all", "may_repeat"]
 
 _log = logging.getLogger(__name__)
 
-DEFAULT_SERVER = "127.0.0.1:7411"
-
-_CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
-    ("grpc.max_receive_message_length", 16 << 20),
-    ("grpc.max_send_message_length", 16 << 20),
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 1_000),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 5_000),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.enable_retries", 0),
-    ("grpc.enable_http_proxy", 0),
-)
-_AVOID_SECONDS = 30.0
 _LEARN_SECONDS = 60.0
 _SILENT_SECONDS = 2.0
-CLOSE_SECONDS = 10.0
-"""How long something that is closed tries to finish its work."""
-EXIT_SECONDS = 5.0
-"""The same at the end of the program."""
 _ADDRESSES_MAX = 256
 # Reasons that say only that nothing answers there.
 _SILENCE = {"UNREACHABLE", "CONNECTION_LOST", "TIMED_OUT", "STOPPING", "GO_AWAY", "NOT_THIS_CLUSTER"}
@@ -71,9 +41,6 @@ _AGAIN_IF_NOT_DONE = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
 _AGAIN_IF_SAFE = {*_AGAIN_IF_NOT_DONE, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
 _FOLLOW = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
 _FOLLOW |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
-
-Pem = str | Path | bytes
-"""A PEM file, or its content as bytes."""
 
 
 class Repeat(Enum):
@@ -87,184 +54,11 @@ class Repeat(Enum):
     """It might be carried out twice."""
 
 
-async def within(work: Coroutine[Any, Any, T], seconds: float | None) -> T:
-    """As `asyncio.wait_for`, which can lose a cancellation before Python 3.12."""
-    task = asyncio.ensure_future(work)
-    try:
-        if not (await asyncio.wait({task}, timeout=seconds))[0]:
-            raise asyncio.TimeoutError
-        return task.result()
-    finally:
-        task.cancel()
-
-
-_kept: set[asyncio.Task[Any]] = set()
-
-
-def keep(task: asyncio.Task[T]) -> asyncio.Task[T]:
-    """Nothing else may refer to a task in the background, and the event loop does not count."""
-    _kept.add(task)
-    task.add_done_callback(_kept.discard)
-    return task
-
-
-class Lasting(Protocol):
-    """Something that has work to finish before its client is closed, or the program ends."""
-
-    async def end(self, timeout: float) -> None: ...
-
-
-W = TypeVar("W")
-
-
-class Known(Generic[W]):
-    """What is still in use. Can be changed and read in any thread."""
-
-    def __init__(self) -> None:
-        self._known: dict[int, weakref.ref[W]] = {}
-
-    def add(self, thing: W) -> None:
-        key = id(thing)
-        self._known[key] = weakref.ref(thing, lambda _: self._known.pop(key, None))
-
-    def all(self) -> list[W]:
-        return [thing for known in list(self._known.values()) if (thing := known())]
-
-
-class Live:
-    """Something with a connection."""
-
-    def __reduce_ex__(self, protocol: object) -> NoReturn:
-        raise TypeError(
-            "a client, and what was made with it, cannot be pickled or copied: create a client in each process. Of a "
-            "consumer's message pass on the `payload`, and acknowledge it here"
-        )
-
-
 def may_repeat(error: MainstemError, repeat: Repeat = Repeat.SAFE) -> bool:
     """Whether a call that failed like this can be sent again without asking anybody."""
     if error.retry is Retry.DID_NOT_HAPPEN:
         return error.code in _AGAIN_IF_NOT_DONE and error.reason != "STREAM_FULL"
     return error.retry is Retry.MAY_HAVE_HAPPENED and repeat is not Repeat.UNSAFE and error.code in _AGAIN_IF_SAFE
-
-
-class Backoff:
-    """Growing pauses with a random part, so that clients do not all return at once."""
-
-    def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        self._next = 0.01
-
-    def next(self) -> float:
-        pause, self._next = self._next, min(self._next * 2, 1.0)
-        return pause * random.uniform(0.5, 1.0)
-
-
-class ClientSettings(TypedDict, total=False):
-    """How a client reaches its cluster."""
-
-    namespace: str
-    """Of all streams that the client names. Default: `default`."""
-    cluster: str
-    """A linked cluster: the servers pass every call on to it. Default: their own."""
-    tls: bool
-    """Speak TLS. The other settings of TLS imply it."""
-    tls_ca: Pem
-    """The authorities that vouch for the server. Default: those of the system."""
-    tls_cert: Pem
-    """This client's certificate chain, where the server asks for one."""
-    tls_key: Pem
-    """The private key of `tls_cert`."""
-    tls_server_name: str
-    """The name in the server's certificate, if it is not the host in the address."""
-    learn: bool
-    """Use the other nodes of the cluster, too. Default: yes."""
-    timeout: Span
-    """How long an answer may take. Default: 30 seconds."""
-    retry_for: Span
-    """How long a call is repeated that can be repeated safely. Default: 10 seconds."""
-
-
-@dataclass(frozen=True)
-class Config:
-    """How to reach a cluster."""
-
-    servers: tuple[str, ...]
-    namespace: str
-    cluster: str
-    credentials: grpc.ChannelCredentials | None
-    server_name: str | None
-    learn: bool
-    timeout: float
-    retry_for: float
-
-    @classmethod
-    def of(
-        cls,
-        servers: str | Iterable[str],
-        *,
-        namespace: str = "",
-        cluster: str = "",
-        tls: bool = False,
-        tls_ca: Pem | None = None,
-        tls_cert: Pem | None = None,
-        tls_key: Pem | None = None,
-        tls_server_name: str | None = None,
-        learn: bool = True,
-        timeout: Span = 30.0,
-        retry_for: Span = 10.0,
-    ) -> Config:
-        """Checks the settings of a client."""
-        try:
-            names = servers.split(",") if isinstance(servers, str) else list(servers)
-            names = [name.strip() for name in names]
-        except (TypeError, AttributeError):
-            raise invalid(
-                f"{servers!r} is not the address of a server: write 'HOST:PORT', such as {DEFAULT_SERVER!r}"
-            ) from None
-        for name in names:
-            host, colon, port = name.rpartition(":")
-            if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65_536) or "/" in name:
-                raise invalid(f"{name!r} is not the address of a server: write HOST:PORT, such as {DEFAULT_SERVER}")
-        if not names:
-            raise invalid("no server is given")
-        if (tls_cert is None) != (tls_key is None):
-            raise invalid("tls_cert and tls_key belong together")
-        if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
-            raise invalid(f"{cluster!r} is not the name of a cluster")
-        credentials = None
-        if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
-            credentials = grpc.ssl_channel_credentials(_pem(tls_ca), _pem(tls_key), _pem(tls_cert))
-        seconds = (span_us(timeout, "timeout") / 1e6, span_us(retry_for, "retry_for") / 1e6)
-        # The nodes that a linked cluster names are not the ones to call.
-        return cls(tuple(names), namespace, cluster, credentials, tls_server_name, learn and not cluster, *seconds)
-
-
-def _pem(source: Pem | None) -> bytes | None:
-    if source is None or isinstance(source, bytes):
-        return source
-    try:
-        return Path(source).read_bytes()
-    except OSError as error:
-        raise invalid(f"the PEM file {str(source)!r} cannot be read: {error.strerror}") from error
-
-
-class Address:
-    """A node's address, and the connection to it."""
-
-    def __init__(self, name: str, *, given: bool) -> None:
-        self.name = name
-        self.given = given
-        self.wanted = True
-        self.failed_at = -_AVOID_SECONDS
-        self.channel: grpc.aio.Channel | None = None
-        self.forwards_until = 0.0
-
-    @property
-    def has_failed(self) -> bool:
-        return time.monotonic() - self.failed_at < _AVOID_SECONDS
 
 
 class Connection(Live):
@@ -284,6 +78,9 @@ class Connection(Live):
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self.lasting: Known[Lasting] = Known()
+        self.subscriptions: Known[Lasting] = Known()
+        self._monitor: asyncio.Task[None] | None = None
+        self._reported = ConnectionState.IDLE
 
     def check_loop(self) -> None:
         """A client belongs to the event loop in which it is first used."""
@@ -292,8 +89,10 @@ class Connection(Live):
             self._loop = loop
             if not self._is_led:
                 _connections.add(self)
+                if self.config.on_state_change:
+                    self._monitor = keep(loop.create_task(self._watch_state()))
         elif self._loop is not loop:
-            _check_process()
+            check_process()
             state = ", which is closed" if self._loop.is_closed() else ""
             raise MainstemError(
                 f"this client was first used in another event loop{state}: create one for each loop, such as for each "
@@ -307,13 +106,58 @@ class Connection(Live):
             return
         if self._loop:
             self.check_loop()
-            await asyncio.gather(*(thing.end(timeout) for thing in self.lasting.all()))
+            # Handlers finish first, because they may publish and acknowledge.
+            for group in (self.subscriptions, self.lasting):
+                await asyncio.gather(*(item.end(timeout) for item in group.all()))
         self._closed = True
-        channels = [address.channel for address in self._addresses if address.channel]
-        for address in self._addresses:
-            address.channel = None
-        await asyncio.gather(*(channel.close() for channel in channels))
+        if self._monitor and self._monitor is not asyncio.current_task():
+            self._monitor.cancel()
+        await asyncio.gather(*(address.close() for address in self._addresses))
         await asyncio.gather(*(linked.close(timeout) for linked in self._linked.values()))
+        await self._report(ConnectionState.CLOSED)
+
+    async def start(self) -> None:
+        """Starts gRPC without waiting for a server."""
+        self._check_usable()
+        self._current.main_link(self.config)
+
+    @property
+    def state(self) -> ConnectionState:
+        if self._closed:
+            return ConnectionState.CLOSED
+        if self._loop is None:
+            return ConnectionState.IDLE
+        is_connected = any(address.is_connected for address in self._addresses)
+        return ConnectionState.CONNECTED if is_connected else ConnectionState.DISCONNECTED
+
+    async def _watch_state(self) -> None:
+        """Stays connected, also while the client is idle, and reports each change."""
+        backoff, failures = Backoff(), 0
+        while not self._closed:
+            address = self._current
+            try:
+                channel = await self._ready(address)
+            except MainstemError as error:
+                self.move_on(address, error)
+                failures += 1
+                if failures >= len(self.servers):
+                    await self._report(ConnectionState.DISCONNECTED)
+                    await asyncio.sleep(backoff.next())
+                continue
+            backoff, failures = Backoff(), 0
+            await self._report(ConnectionState.CONNECTED)
+            if not self._closed:
+                await channel.wait_for_state_change(ChannelConnectivity.READY)
+                await self._report(ConnectionState.DISCONNECTED)
+
+    async def _report(self, state: ConnectionState) -> None:
+        if self._is_led or not self.config.on_state_change or self._reported in (state, ConnectionState.CLOSED):
+            return
+        self._reported = state
+        try:
+            await invoke(self.config.on_state_change, state)
+        except Exception:
+            _log.exception("on_state_change failed")
 
     @property
     def is_closed(self) -> bool:
@@ -438,35 +282,24 @@ class Connection(Live):
 
     # ---- calls
 
-    async def _ready(self, address: Address) -> grpc.aio.Channel:
-        """The connection to this address. An error says that nothing was sent."""
+    def _check_usable(self) -> None:
         if self._closed:
             raise closed("client")
-        _check_process()
+        check_process()
         self.check_loop()
-        if address.channel is None:
-            options = list(_CHANNEL_OPTIONS)
-            if self.config.credentials is None:
-                address.channel = grpc.aio.insecure_channel(address.name, options=options)
-            else:
-                if self.config.server_name:
-                    options.append(("grpc.ssl_target_name_override", self.config.server_name))
-                address.channel = grpc.aio.secure_channel(address.name, self.config.credentials, options=options)
-        channel = address.channel
-        end = time.monotonic() + min(5.0, self.config.timeout)
-        while (state := channel.get_state(try_to_connect=True)) is not ChannelConnectivity.READY:
-            if state is ChannelConnectivity.SHUTDOWN:
-                raise closed("client")
-            left = end - time.monotonic()
-            if state is ChannelConnectivity.TRANSIENT_FAILURE or left <= 0:
-                raise Unavailable(
-                    f"no server answers at {', '.join(self.servers)}: {await _why(channel)}",
-                    reason="UNREACHABLE",
-                    retry=Retry.DID_NOT_HAPPEN,
-                    code=StatusCode.UNAVAILABLE,
-                )
-            with contextlib.suppress(asyncio.TimeoutError):
-                await within(channel.wait_for_state_change(state), left)
+
+    async def _ready(self, address: Address, link: Link | None = None) -> grpc.aio.Channel:
+        """Waits until the channel is connected. An error means that nothing was sent."""
+        self._check_usable()
+        link = link or address.main_link(self.config)
+        channel = link.channel
+        if why := await link.connect(self.config.timeout):
+            raise Unavailable(
+                f"no server answers at {', '.join(self.servers)}: {why}",
+                reason="UNREACHABLE",
+                retry=Retry.DID_NOT_HAPPEN,
+                code=StatusCode.UNAVAILABLE,
+            )
         return channel
 
     def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
@@ -522,15 +355,16 @@ class Connection(Live):
         wait: float = 0.0,
         again: Callable[[float], None] | None = None,
         newer: str = "",
+        earlier: tuple[float, float] | None = None,
     ) -> A:
         """Makes a call, and repeats it where that is safe. Every address is tried at least once.
 
         `wait`: how much longer than usual the answer may take. `again` is called before a repetition of a call that may
         have happened, with the seconds since the first attempt. `newer`: what in the request came with cluster
-        version 2.
+        version 2. `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
         """
-        begun, backoff, tried, may_have = time.monotonic(), Backoff(), 0, False
-        wall = time.time()
+        begun, wall = earlier or (time.monotonic(), time.time())
+        backoff, tried, may_have = Backoff(), 0, earlier is not None
         first: MainstemError | None = None
 
         def repeated(_: float = 0.0) -> None:
@@ -540,6 +374,8 @@ class Connection(Live):
                 again(max(time.monotonic() - begun, time.time() - wall))
 
         while True:
+            if may_have:
+                repeated()
             address = self._choose(stream)
             tried += 1
             is_last = tried >= len(self.servers)
@@ -569,10 +405,8 @@ class Connection(Live):
                     if time.monotonic() - begun + pause >= self.config.retry_for:
                         raise after_all(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
-                if may_have:
-                    repeated()
             else:
-                address.failed_at = -_AVOID_SECONDS
+                address.failed_at = -AVOID_SECONDS
                 await self._learn(address)
                 return answer
 
@@ -590,7 +424,7 @@ class Connection(Live):
                     return await linked.open(method, first, stream, retry_for)
                 if not may_repeat(error):
                     raise
-                if tried < len(self.servers):
+                if tried < len(self.servers) or error.reason == "CONNECTION_FULL":
                     continue
                 pause = backoff.next()
                 if time.monotonic() - begun + pause >= retry_for:
@@ -599,24 +433,22 @@ class Connection(Live):
 
     async def _open_once(self, method: rpc.Streaming[Q, A], first: Q, stream: str) -> tuple[Session[Q, A], A]:
         address = self._choose(stream)
+        self._check_usable()
+        # Counted at once, so that sessions that open concurrently do not all choose the same connection.
+        link = address.session_link(self.config)
+        session: Session[Q, A] = Session(self, address, link)
         try:
-            await self._check_forwarding(address)
-            channel = await self._ready(address)
-        except MainstemError as error:
-            self.move_on(address, error)
-            raise
-        call = channel.stream_stream(
-            method.path,
-            request_serializer=method.request.SerializeToString,
-            response_deserializer=method.answer.FromString,
-        )
-        session: Session[Q, A] = Session(self, address, call(metadata=self._metadata(address)))
-        try:
-            await session.send(first)
+            try:
+                await self._check_forwarding(address)
+                channel = await self._ready(address, link)
+            except MainstemError as error:
+                self.move_on(address, error)
+                raise
+            await session.start(channel, method, first, self._metadata(address))
             answer = await within(session.receive(_SILENT_SECONDS), self.config.timeout)
-        except asyncio.TimeoutError:
-            raise session.failed(lost("the server did not open the session")) from None
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):
+                raise session.failed(lost("the server did not open the session")) from None
             session.cancel()
             raise
         kind = None if answer is None else answer.WhichOneof("frame")
@@ -627,10 +459,14 @@ class Connection(Live):
         if kind != "opened":
             session.cancel()
             raise MainstemError("the session did not begin with `opened`", reason="BAD_ANSWER")
-        address.failed_at = -_AVOID_SECONDS
+        address.failed_at = -AVOID_SECONDS
         session.name = f"{method.path.rpartition('/')[2]} of {stream}"
         _log.info("%s is connected to %s", session.name, address.name)
-        await self._learn(address)
+        try:
+            await self._learn(address)
+        except BaseException:
+            session.cancel()
+            raise
         return session, answer
 
 
@@ -642,45 +478,6 @@ async def close_all(timeout: float) -> None:
     loop = asyncio.get_running_loop()
     mine = [connection for connection in _connections.all() if connection._loop is loop]
     await asyncio.gather(*(connection.close(timeout) for connection in mine), return_exceptions=True)
-
-
-def away(answer: Any) -> MainstemError:
-    """What a frame `go_away` means."""
-    leader = {"leader": answer.go_away.addresses[0]} if answer.go_away.addresses else {}
-    return Unavailable(
-        f"the server asks to reconnect: {answer.go_away.reason}",
-        reason="GO_AWAY",
-        retry=Retry.DID_NOT_HAPPEN,
-        metadata=leader,
-        code=StatusCode.UNAVAILABLE,
-    )
-
-
-_process: int | None = None
-
-
-def _check_process() -> None:
-    """gRPC would wait for ever in a process that was forked from one that has used it."""
-    global _process
-    if _process is None:
-        _process = os.getpid()
-    if _process != os.getpid():
-        raise MainstemError(
-            "this process was forked from one that had a client, and gRPC does not work here: create clients after the "
-            "fork only, or start processes with multiprocessing's `spawn`",
-            reason="FORKED",
-        )
-
-
-async def _why(channel: grpc.aio.Channel) -> str:
-    """Why there is no connection: only a call that fails tells it."""
-    info = rpc.SERVER_INFO
-    call = channel.unary_unary(info.path, info.request.SerializeToString, info.answer.FromString)
-    try:
-        await call(info.request(), timeout=0.5)
-    except grpc.aio.AioRpcError as error:
-        return str(error.details()).removeprefix("failed to connect to all addresses; last error: ")
-    return "it has just begun to"
 
 
 def after_all(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemError:
@@ -704,70 +501,3 @@ async def _followed(call: Coroutine[Any, Any, A]) -> A:
     untyped: Any = answer
     untyped.ClearField("leader")
     return answer
-
-
-def _names_nodes(answer: Any) -> bool:
-    """Whether a frame lists the nodes of the server's cluster. Those of a linked cluster are not the ones to call."""
-    return bool(answer.WhichOneof("frame") == "nodes")
-
-
-class Session(Generic[Q, A]):
-    """Frames to and from one server."""
-
-    def __init__(self, connection: Connection, address: Address, call: grpc.aio.StreamStreamCall[Q, A]) -> None:
-        self.address = address
-        self.cluster = connection.config.cluster
-        self._connection = connection
-        self._call = call
-        self._reading: asyncio.Future[Any] | None = None
-        self.is_over = False
-        self.name = ""
-        """For the log, once the session is open."""
-
-    async def send(self, frame: Q) -> None:
-        """Waits while the connection is busy. If it is broken, `receive` has the reason."""
-        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            await self._call.write(frame)
-
-    async def receive(self, idle_timeout: float, due: Callable[[], bool] = lambda: True) -> A | None:
-        """The next frame; None: the server has ended the session. Safe to cancel.
-
-        If nothing comes for `idle_timeout` seconds although it is due, and the server does not answer otherwise, the
-        session is over.
-        """
-        if self._reading is None:
-            self._reading = asyncio.ensure_future(self._call.read())
-        while not (await asyncio.wait({self._reading}, timeout=idle_timeout))[0]:
-            if due() and not await self._connection.answers(self.address) and not self._reading.done():
-                raise self.failed(lost(f"the server at {self.address.name} does not answer"))
-        reading, self._reading = self._reading, None
-        try:
-            answer: A | None = reading.result()
-        except grpc.aio.AioRpcError as error:
-            raise self.failed(error_of_rpc(error)) from None
-        except asyncio.CancelledError:
-            raise self.failed(lost("the session was cancelled")) from None
-        if self._connection.config.cluster and answer is not grpc.aio.EOF and _names_nodes(answer):
-            return await self.receive(idle_timeout, due)
-        return None if answer is grpc.aio.EOF else answer
-
-    def failed(self, error: MainstemError) -> MainstemError:
-        """Goes to another server next time, and returns the error to raise."""
-        self.cancel()
-        if self._connection.is_closed and not isinstance(error, Closed):
-            return closed("client", Retry.MAY_HAVE_HAPPENED)
-        if self.name:
-            _log.warning("%s has lost its connection to %s: %s", self.name, self.address.name, error)
-        self._connection.move_on(self.address, error)
-        return error
-
-    async def finish(self) -> None:
-        """Says that nothing more is sent. The server then ends the session."""
-        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-            await self._call.done_writing()
-
-    def cancel(self) -> None:
-        self.is_over = True
-        if self._reading is not None:
-            self._reading.cancel()
-        self._call.cancel()

@@ -1,30 +1,41 @@
-"""Consumers: the cluster remembers what was delivered to them, and what they have acknowledged."""
+"""Consumers: the cluster tracks which messages were delivered and which were acknowledged."""
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import warnings
-from collections.abc import Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from mainstem.buffer import D, Delivered
-from mainstem.connection import CLOSE_SECONDS, Connection, Live
-from mainstem.errors import MainstemError, invalid
-from mainstem.feed import Feed
-from mainstem.messages import Span, span_us
+from mainstem.buffer import Delivered
+from mainstem.connection import Connection
+from mainstem.dispatcher import Dispatcher
+from mainstem.errors import Closed, MainstemError, invalid
+from mainstem.feed import ConsumerOptions
+from mainstem.messages import Span, seconds_of, span_us
+from mainstem.subscription import ErrorHandler, Subscription
+from mainstem.tasks import CLOSE_SECONDS, Live, invoke
 from mainstem.v1 import consumer_pb2 as wire
 
 __all__ = ["Consumer", "DeadLetter", "Delivered", "Delivery"]
 
 E = TypeVar("E", bound=Delivered)
+if TYPE_CHECKING:
+    import typing_extensions
+
+    D = typing_extensions.TypeVar("D", bound=Delivered, default="Delivery")
+else:
+    D = TypeVar("D", bound=Delivered)
+
+# The redelivery delay after a handler's exception, if the consumer has no back-off.
+_HANDLER_RETRY_DELAY = 1.0
 
 
 class Tie(Live):
-    """What a consumer and the messages that it has returned have in common.
+    """Shared by a consumer and its messages. When all of them are gone, no ack can follow, so the session ends."""
 
-    When all of them are gone, nothing can be acknowledged any more, and the session ends.
-    """
-
-    def __init__(self, feed: Feed[Any]) -> None:
+    def __init__(self, feed: Dispatcher[Any]) -> None:
         self.feed = feed
 
     def __del__(self) -> None:
@@ -32,27 +43,28 @@ class Tie(Live):
 
 
 async def ack(message: Delivered, *, confirm: bool = False) -> None:
-    """The message is done: it will not come again.
+    """Acknowledges the message, so that it is not redelivered.
 
-    With `confirm`, waits until that is on the disks of a quorum. Otherwise it is sent in the background, again after
-    a lost connection, and confirmed at the latest when the consumer is closed. Without a session, as after `fetch`, it
-    always waits.
+    With `confirm`, waits until a quorum has stored the ack. Otherwise the ack is sent in the background, repeated after
+    a lost connection, and confirmed by `flush` or `close`. After `fetch` it always waits, unless the consumer was
+    opened with `batch_acks=True`.
     """
     await message._tie.feed.answer([message], wire.ACK_KIND_DONE, confirm=confirm)
 
 
-async def nak(message: Delivered, delay: Span = 0) -> None:
-    """The message was not handled: deliver it again, after so long."""
-    await message._tie.feed.answer([message], wire.ACK_KIND_RETURN, delay_us=span_us(delay, "delay"))
+async def nak(message: Delivered, delay: Span | None = None) -> None:
+    """Requests redelivery after `delay`. Default: the consumer's back-off for this attempt, or at once without one."""
+    delay_us = message.retry_delay_us if delay is None else span_us(delay, "delay")
+    await message._tie.feed.answer([message], wire.ACK_KIND_RETURN, delay_us=delay_us)
 
 
 async def in_progress(message: Delivered) -> None:
-    """Handling takes longer: the wait for the ack begins again."""
+    """Restarts the ack wait."""
     await message._tie.feed.answer([message], wire.ACK_KIND_IN_PROGRESS)
 
 
 async def term(message: Delivered, reason: str = "") -> None:
-    """Nobody can handle the message: it becomes a dead letter, with the first 256 bytes of the reason."""
+    """Makes the message a dead letter, with the first 256 bytes of the reason."""
     if not isinstance(reason, str):
         raise TypeError(f"the reason is a str, not {type(reason).__name__}: pass str(reason)")
     text = reason[:256].encode(errors="replace").decode()
@@ -60,19 +72,19 @@ async def term(message: Delivered, reason: str = "") -> None:
 
 
 class DeadLetter(Delivered):
-    """A message that no client gets any more."""
+    """A message that is no longer delivered."""
 
     __slots__ = ("reason",)
 
     reason: str
-    """What was said with `term`; empty if nothing was."""
+    """The reason given to `term`; may be empty."""
 
     def _fields(self) -> tuple[str, ...]:
         return *super()._fields(), "reason"
 
 
 class Delivery(Delivered):
-    """A message of a consumer. Each is acknowledged, or comes again."""
+    """A message of a consumer. It is redelivered unless it is acknowledged."""
 
     __slots__ = ()
 
@@ -83,44 +95,26 @@ class Delivery(Delivered):
 
 
 class Consumer(Live, Generic[D]):
-    """The messages of a consumer. Made by `Client.consumer`.
+    """The messages of a consumer. Created by `Client.consumer`.
 
-    Iterating keeps a session open, in which messages come as they are stored. `fetch` asks for some of them, without a
-    session.
+    Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
+    a batch without a session.
     """
 
-    def __init__(
-        self,
-        connection: Connection,
-        stream: str,
-        name: str,
-        kind: type[D],
-        *,
-        prefetch: int,
-        retry_for: float,
-        opening: wire.ConsumeOpen,
-    ) -> None:
-        self.stream = stream
-        self.name = name
+    def __init__(self, connection: Connection, options: ConsumerOptions, kind: type[D]) -> None:
+        self.stream = options.stream
+        self.name = options.name
         self._connection = connection
-        self._feed = Feed(connection, stream, name, kind, prefetch, retry_for, opening)
+        self._feed = Dispatcher(connection, options, kind)
         self._tie = Tie(self._feed)
+        self._in_loop = False
 
     def delivering(self, kind: type[E]) -> Consumer[E]:
-        """The same with messages of another class."""
-        feed = self._feed
-        return Consumer(
-            self._connection,
-            self.stream,
-            self.name,
-            kind,
-            prefetch=feed.prefetch,
-            retry_for=feed.retry_for,
-            opening=feed.opening,
-        )
+        """A new handle for the same consumer, with messages of another class."""
+        return Consumer(self._connection, self._feed.options, kind)
 
     def __del__(self) -> None:
-        feed: Feed[D] | None = getattr(self, "_feed", None)
+        feed: Dispatcher[D] | None = getattr(self, "_feed", None)
         if feed and feed.has_session:
             feed.stop()
             warnings.warn(
@@ -137,29 +131,40 @@ class Consumer(Live, Generic[D]):
         try:
             await self.close()
         except MainstemError:
-            # The first error tells more.
+            # The original exception is more informative.
             if error is None:
                 raise
 
     def __aiter__(self) -> Consumer[D]:
+        self._in_loop = not self._feed.is_closed
         return self
 
     async def __anext__(self) -> D:
-        """Waits for the next message. Iteration ends when the consumer is stopped."""
-        message = await self.next()
+        """Waits for the next message. A running loop ends when the consumer is stopped or closed."""
+        message = await self._step(asyncio.current_task())
         if message is None:
             raise StopAsyncIteration
         return message
 
+    async def _step(self, worker: object) -> D | None:
+        try:
+            return await self._next(None, worker)
+        except Closed:
+            if self._in_loop:
+                return None
+            raise
+
     async def next(self, timeout: Span | None = None) -> D | None:
-        """Waits for the next message. None: none came within the `timeout`, or the consumer was stopped."""
-        seconds = None if timeout is None else span_us(timeout, "timeout") / 1e6
-        message = await self._feed.next(seconds)
+        """Waits for the next message. Returns None after the `timeout`, or if the consumer is stopped."""
+        return await self._next(timeout, asyncio.current_task())
+
+    async def _next(self, timeout: Span | None, worker: object) -> D | None:
+        message = await self._feed.next(seconds_of(timeout, "timeout"), worker)
         return None if message is None else self._given(message)
 
     def take(self) -> D | None:
-        """A message that has arrived already. Can be called in any thread."""
-        message = self._feed.take()
+        """A prefetched message, without waiting. Can be called from any thread."""
+        message = self._feed.take(threading.get_ident())
         return None if message is None else self._given(message)
 
     def _given(self, message: D) -> D:
@@ -167,29 +172,53 @@ class Consumer(Live, Generic[D]):
         return message
 
     async def fetch(self, count: int = 1, *, wait: Span = 5) -> list[D]:
-        """At most so many messages; waits for a first one when there is none. Empty: none came."""
-        return [self._given(message) for message in await self._feed.fetch(count, wait)]
+        """Returns up to `count` messages, waiting up to `wait` for the first one.
+
+        The list is empty if no message arrives or the consumer is stopped.
+        """
+        return [self._given(message) for message in await self._feed.fetch(count, span_us(wait, "wait") / 1e6)]
+
+    async def subscribe(
+        self, handler: Callable[[D], object], *, concurrency: int = 1, on_error: ErrorHandler | None = None
+    ) -> Subscription:
+        """Calls `handler` for each message in the background, up to `concurrency` at a time.
+
+        Unless the handler settles the message itself, it is acknowledged when the handler returns. If the handler
+        raises an exception, it is redelivered after the consumer's back-off, or after a second without one.
+        """
+
+        async def handle(message: D) -> None:
+            try:
+                await invoke(handler, message)
+            except Exception:
+                if not message.is_settled:
+                    await nak(message, None if message.retry_delay_us else _HANDLER_RETRY_DELAY)
+                raise
+            if not message.is_settled:
+                await ack(message)
+
+        return Subscription(self._connection, self, handle, on_error, concurrency)
 
     async def ack(self, messages: Iterable[Delivered], *, confirm: bool = False) -> None:
-        """Acknowledges several messages at a time, such as those that `fetch` has returned."""
+        """Acknowledges several messages in one call, such as the result of `fetch`."""
         await self._feed.answer(_own(messages, self._tie), wire.ACK_KIND_DONE, confirm=confirm)
 
     async def flush(self) -> None:
-        """Waits until every ack is on the disks of a quorum."""
+        """Waits until a quorum has stored every ack."""
         await self._feed.flush()
 
     def stop(self) -> None:
-        """Ends the iteration. Messages that were returned can still be acknowledged, until the consumer is closed.
+        """Ends iteration and `fetch`. Messages that the application has received can still be acknowledged.
 
-        Can be called in any thread, and by a signal handler.
+        Can be called from any thread or a signal handler.
         """
         self._feed.stop()
 
     async def close(self, *, timeout: Span = CLOSE_SECONDS) -> None:
-        """Waits until every ack is on the disks of a quorum, and ends the session.
+        """Waits until a quorum has stored every ack, and ends the session.
 
-        Messages without an ack go to other clients at once. Raises an error if acks are not confirmed within the
-        `timeout`: their messages may come again.
+        The session's unacknowledged messages go to other clients at once. Raises an error if acks are not confirmed
+        within the `timeout`: their messages may be redelivered.
         """
         await self._feed.close(span_us(timeout, "timeout") / 1e6)
 
@@ -200,5 +229,5 @@ def _own(messages: Iterable[Delivered], tie: Tie) -> Sequence[Delivered]:
         if not isinstance(message, Delivered):
             raise TypeError(f"ack takes messages of the consumer, not {type(message).__name__}")
         if message._tie is not tie:
-            raise invalid("the message is one of another consumer: each acknowledges its own")
+            raise invalid("the message belongs to another consumer")
     return own

@@ -115,6 +115,10 @@ class ProducerFenced(MainstemError):
     """Another publisher with a higher epoch has taken over."""
 
 
+class LockLost(MainstemError):
+    """The lease of a lock ended before the lock was released, so another client may have held it meanwhile."""
+
+
 class Truncated(MainstemError):
     """Messages were removed before they were read. Reading can go on behind them."""
 
@@ -171,6 +175,8 @@ _REFUSALS = {
     StatusCode.UNIMPLEMENTED,
     StatusCode.UNAUTHENTICATED,
 }
+# gRPC found no connection for the call, so it was not sent.
+_NEVER_SENT = ("failed to connect to all addresses", "connections to all backends failing")
 _CODES = {code.value[0]: code for code in StatusCode}
 
 
@@ -199,6 +205,8 @@ def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
                     if info.domain == _DOMAIN:
                         metadata = dict(info.metadata)
                         return error_of(message, info.reason, metadata.get("retry", ""), code, metadata)
+    if code is StatusCode.UNAVAILABLE and message.startswith(_NEVER_SENT):
+        return error_of(message, "UNREACHABLE", Retry.DID_NOT_HAPPEN, code)
     retry = Retry.CANNOT_WORK if code in _REFUSALS else Retry.MAY_HAVE_HAPPENED
     reason = {StatusCode.UNAVAILABLE: _CONNECTION_LOST, StatusCode.DEADLINE_EXCEEDED: _TIMED_OUT}.get(code, code.name)
     return error_of(message, reason, retry, code)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypedDict, TypeVar, overload
 
 from mainstem.errors import invalid
 from mainstem.v1 import read_pb2
@@ -24,6 +24,8 @@ Span = timedelta | float | int
 """A length of time; numbers are seconds."""
 Rollup = Literal["subject", "all"]
 """Which earlier messages a message replaces: those of its subject, or all of the stream."""
+
+T = TypeVar("T")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MICROSECOND = timedelta(microseconds=1)
@@ -55,6 +57,64 @@ def span_us(span: Span, what: str) -> int:
     if not 0 <= seconds <= _U64_MAX / 1e6:
         raise invalid(f"{what} must not be negative or endless, and is {span}")
     return round(seconds * 1_000_000)
+
+
+def seconds_of(span: Span | None, what: str) -> float | None:
+    """An optional length of time in seconds."""
+    return None if span is None else span_us(span, what) / 1e6
+
+
+class HeaderList(tuple[Any, ...]):
+    """The headers of a message: a tuple of (name, value) pairs that can also be read like a mapping.
+
+    As in `dict(pairs)`, the last value of a repeated name wins. Iteration yields the pairs.
+    """
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        def __iter__(self) -> Iterator[tuple[str, bytes]]: ...
+
+    @overload
+    def __getitem__(self, key: str) -> bytes: ...
+    @overload
+    def __getitem__(self, key: SupportsIndex) -> tuple[str, bytes]: ...
+    @overload
+    def __getitem__(self, key: slice) -> tuple[tuple[str, bytes], ...]: ...
+    def __getitem__(self, key: str | SupportsIndex | slice) -> Any:
+        if not isinstance(key, str):
+            return super().__getitem__(key)
+        if values := self.get_all(key):
+            return values[-1]
+        raise KeyError(key)
+
+    def __contains__(self, item: object) -> bool:
+        return any(name == item for name, _ in self) if isinstance(item, str) else super().__contains__(item)
+
+    @overload
+    def get(self, name: str) -> bytes | None: ...
+    @overload
+    def get(self, name: str, default: T) -> bytes | T: ...
+    def get(self, name: str, default: object = None) -> object:
+        values = self.get_all(name)
+        return values[-1] if values else default
+
+    def get_all(self, name: str) -> list[bytes]:
+        """Every value of this name, in order."""
+        return [value for found, value in self if found == name]
+
+    def keys(self) -> list[str]:
+        return list(dict(iter(self)))
+
+    def values(self) -> list[bytes]:
+        return list(dict(iter(self)).values())
+
+    def items(self) -> list[tuple[str, bytes]]:
+        return list(dict(iter(self)).items())
+
+
+_NO_HEADERS = HeaderList()
 
 
 def _bytes(value: Bytes, what: str) -> bytes:
@@ -96,16 +156,24 @@ def _subject(text: str) -> str:
 
 
 class Schedule(TypedDict, total=False):
-    """When consumers get a message, if not at once. The stream must allow it (`allow_schedules`)."""
+    """When consumers receive a message, if not at once. The stream needs `allow_schedules`."""
 
     delay: Span | None
-    """So much later."""
+    """After this delay."""
     at: datetime | None
-    """At this time."""
+    """At this time. Together with `every`: the time of the first delivery."""
     every: Span | None
-    """Each time that so much has passed. It needs a `target`."""
+    """Repeatedly, at this interval. It needs a `target`."""
     target: str | None
-    """They get it under this subject. Of several that wait under the same subject, then only the last one."""
+    """The subject under which the message is delivered."""
+
+
+def check_schedule(schedule: Mapping[str, object], function: str) -> None:
+    """Rejects unknown keyword arguments in the name of the function that the application called."""
+    for name in schedule:
+        if name not in Schedule.__annotations__:
+            hint = ": the message id is `id`" if name in ("msg_id", "message_id") else ""
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")
 
 
 def _schedule_headers(
@@ -114,12 +182,13 @@ def _schedule_headers(
     times = []
     if delay is not None:
         times.append(b"in %dus" % span_us(delay, "delay"))
-    if at is not None:
-        times.append(b"at " + time_of(microseconds_of(at)).isoformat().encode())
+    first = b"" if at is None else time_of(microseconds_of(at)).isoformat().encode()
     if every is not None:
-        times.append(b"every %dus" % span_us(every, "every"))
+        times.append(b"every %dus" % span_us(every, "every") + (first and b" from " + first))
+    elif first:
+        times.append(b"at " + first)
     if len(times) > 1:
-        raise invalid("a message has one of delay, at and every", "BAD_MESSAGE")
+        raise invalid("delay cannot be combined with at or every", "BAD_MESSAGE")
     headers = [("Mainstem-Schedule", time) for time in times]
     if target is not None:
         headers.append(("Mainstem-Schedule-Target", _subject(target).encode()))
@@ -137,7 +206,7 @@ class Message:
     """Decides the shard, on a stream that is partitioned by key."""
     id: str | None
     """For de-duplication: a message whose id the stream remembers is not stored again."""
-    headers: tuple[tuple[str, bytes], ...]
+    headers: HeaderList
     event_time_us: int | None
 
     def __init__(
@@ -165,14 +234,17 @@ class Message:
             raise invalid(f"the key has {len(self.key)} bytes; it must have 1-1024", "BAD_MESSAGE")
         self.id = None if id is None else _name(id, "message id")
         pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
-        self.headers = tuple((_name(name, "name of a header"), _bytes(value, "header")) for name, value in pairs)
+        checked = [(_name(name, "name of a header"), _bytes(value, "header")) for name, value in pairs]
         if ttl is not None:
-            self.headers += (("Mainstem-TTL", b"%dus" % span_us(ttl, "ttl")),)
+            checked.append(("Mainstem-TTL", b"%dus" % span_us(ttl, "ttl")))
         if rollup is not None:
-            self.headers += (("Mainstem-Rollup", _bytes(rollup, "rollup")),)
-        self.headers += _schedule_headers(**schedule)
-        if len(self.headers) > 64:
-            raise invalid(f"the message has {len(self.headers)} headers; at most 64 are allowed", "BAD_MESSAGE")
+            checked.append(("Mainstem-Rollup", _bytes(rollup, "rollup")))
+        if schedule:
+            check_schedule(schedule, "Message")
+            checked += _schedule_headers(**schedule)
+        if len(checked) > 64:
+            raise invalid(f"the message has {len(checked)} headers; at most 64 are allowed", "BAD_MESSAGE")
+        self.headers = HeaderList(checked) if checked else _NO_HEADERS
         self.event_time_us = None if event_time is None else microseconds_of(event_time)
 
     @classmethod
@@ -191,7 +263,7 @@ class Message:
         message.payload = payload
         message.key = key
         message.id = id
-        message.headers = headers
+        message.headers = HeaderList(headers) if headers else _NO_HEADERS
         message.event_time_us = event_time_us
         return message
 

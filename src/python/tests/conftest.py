@@ -9,7 +9,7 @@ import shutil
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,20 @@ def program() -> str:
     if not found:
         pytest.exit("set MAINSTEM_PROGRAM to the server's program", returncode=2)
     return found
+
+
+def cli(address: str, *arguments: str) -> str:
+    """Runs a command of the command line, and returns its output."""
+    command = [program(), "--server", address, *arguments]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=60).stdout
+
+
+def until(condition: Callable[[], object]) -> None:
+    """Polls until the condition holds."""
+    end = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < end, "the condition did not hold within 30 s"
+        time.sleep(0.02)
 
 
 class Server:
@@ -102,6 +116,22 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
     server.start()
     yield server
     server.stop()
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[list[Server]]:
+    """Three nodes."""
+    servers: list[Server] = []
+    try:
+        for name in ("n1", "n2", "n3"):
+            (tmp_path / name).mkdir()
+            join = ["--join", servers[0].peer] if servers else ["--bootstrap"]
+            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", "127.0.0.1:0", *join))
+            servers[-1].start()
+        yield servers
+    finally:
+        for server in servers:
+            server.kill()
 
 
 @pytest.fixture

@@ -83,7 +83,7 @@ def test_fetch(client: Client, stream: str) -> None:
 
 
 def test_fetch_waits_for_longer_than_one_call(client: Client, stream: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mainstem.feed._FETCH_SECONDS", 0.2)
+    monkeypatch.setattr("mainstem.dispatcher._FETCH_SECONDS", 0.2)
     client.create_stream(stream)
     client.create_consumer(stream, "c")
     threading.Timer(0.7, client.publish, (stream, "late")).start()

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from pathlib import Path
 from typing import TypeVar
 
 import pytest
@@ -142,22 +141,6 @@ def test_a_stream_that_is_replaced_is_reported(own_server: Server) -> None:
             with pytest.raises(mainstem.MainstemError) as error:
                 next(reader)
             assert error.value.reason in ("STREAM_REPLACED", "STREAM_REMOVED", "BAD_CURSOR")
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[list[Server]]:
-    """Three nodes."""
-    servers: list[Server] = []
-    try:
-        for name in ("n1", "n2", "n3"):
-            (tmp_path / name).mkdir()
-            join = ["--join", servers[0].peer] if servers else ["--bootstrap"]
-            servers.append(Server(tmp_path / name, "--name", name, "--peer-listen", "127.0.0.1:0", *join))
-            servers[-1].start()
-        yield servers
-    finally:
-        for server in servers:
-            server.kill()
 
 
 def test_other_nodes_are_found_and_used(cluster: list[Server]) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from mainstem import Client, MainstemError, Message, rpc
 from mainstem.batch import decode_batch, encode_batch, encode_record, partition_of, slot_of
-from mainstem.blocking import run
+from mainstem.bridge import run
 from mainstem.v1 import publish_pb2, types_pb2
 
 FOLDER = Path(__file__).parents[3] / "docs" / "reference" / "vectors"

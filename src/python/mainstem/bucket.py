@@ -1,0 +1,344 @@
+"""Key-value buckets. A bucket is a stream in which the last message of a key's subject is its value."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+import time
+import uuid
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, TypedDict
+
+from mainstem.admin import NewStreamSettings
+from mainstem.connection import Connection, Repeat, after_all
+from mainstem.errors import ExpectationFailed, MainstemError, Retry, Truncated, closed, invalid
+from mainstem.lock import Lock
+from mainstem.messages import Bytes, Rollup, Span, StartAt, StoredMessage, time_of
+from mainstem.reader import Reader, Sequential
+from mainstem.v1 import read_pb2
+
+if TYPE_CHECKING:
+    from mainstem.aio import Client
+
+STREAM_PREFIX = "KV_"
+_OPERATION, _MARKER_REASON = "KV-Operation", "Mainstem-Marker-Reason"
+_MARKER_TTL = 3_600
+# The size of the marker that replaces an expired value.
+_MARKER_BYTES = 512
+_COMPACT_CONCURRENCY = 64
+
+_NAME = re.compile(r"[A-Za-z0-9_-]+")
+_TOKEN = r"[^\s\x00-\x1f\x7f-\x9f*>.]+"
+_KEY = re.compile(rf"{_TOKEN}(\.{_TOKEN})*")
+_PATTERN = re.compile(rf"(({_TOKEN}|\*)\.)*({_TOKEN}|\*|>)")
+
+
+class BucketSettings(TypedDict, total=False):
+    """The settings of a new bucket."""
+
+    history: int
+    """The number of revisions kept for each key, 1-64. Default: 1."""
+    replicas: int
+    shards: int
+    max_age: Span | None
+    """Values expire after this time."""
+    marker_ttl: Span | None
+    """How long watchers can see that a key was deleted or has expired; at least a second. Default: an hour."""
+    max_value_bytes: int | None
+    """The size limit of a value, including its key."""
+
+
+def stream_of(bucket: str) -> str:
+    if not _NAME.fullmatch(bucket):
+        raise invalid(f"{bucket!r} is not a valid bucket name: use letters, digits, '-' and '_'")
+    return STREAM_PREFIX + bucket
+
+
+def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
+    """The stream that holds a bucket. Every client must create the same one."""
+    for setting in settings.keys() - BucketSettings.__annotations__.keys():
+        raise TypeError(f"a bucket has no setting {setting!r}")
+    history = settings.get("history", 1)
+    if not 1 <= history <= 64:
+        raise invalid(f"history must be 1-64, and is {history}")
+    size, marker_ttl = settings.get("max_value_bytes"), settings.get("marker_ttl")
+    if marker_ttl is None and (size is None or size >= _MARKER_BYTES):
+        marker_ttl = _MARKER_TTL
+    return NewStreamSettings(
+        subjects=f"$KV.{bucket}.>",
+        replicas=settings.get("replicas", 0),
+        shards=settings.get("shards", 0),
+        max_per_subject=history,
+        duplicate_window=60,
+        duplicate_ids_max=1_000_000,
+        allow_ttl=True,
+        allow_rollup=True,
+        delete_marker_ttl=marker_ttl,
+        max_age=settings.get("max_age"),
+        max_message_bytes=size,
+    )
+
+
+@dataclass(frozen=True)
+class Entry:
+    """One revision of a key."""
+
+    key: str
+    value: bytes | None
+    """None: the key was deleted or has expired."""
+    revision: int
+    """Increases with each change of the key. 0: a watch inferred the deletion after its marker had expired."""
+    time_us: int
+
+    @property
+    def time(self) -> datetime:
+        """When the revision was stored."""
+        return time_of(self.time_us)
+
+
+class Bucket:
+    """Keys and values. Created by `Client.bucket`.
+
+    A key consists of tokens separated by dots, without spaces or wildcards. Every write is retried safely.
+    """
+
+    def __init__(self, client: Client, connection: Connection, name: str) -> None:
+        self.name = name
+        self.stream = stream_of(name)
+        self._client = client
+        self._connection = connection
+        self._prefix = f"$KV.{name}."
+
+    def _subject(self, key: str) -> str:
+        if not _KEY.fullmatch(key):
+            raise invalid(f"{key!r} is not a valid key: use tokens separated by dots, without spaces, '*' or '>'")
+        if len((self._prefix + key).encode(errors="replace")) > 255:
+            raise invalid(f"the key {key!r} is too long: this bucket allows {255 - len(self._prefix)} bytes")
+        return self._prefix + key
+
+    def _filter(self, keys: str) -> str:
+        if not _PATTERN.fullmatch(keys):
+            raise invalid(f"{keys!r} is neither a key nor a pattern such as 'shop.*' or '>'")
+        return self._prefix + keys
+
+    def _entry(self, message: StoredMessage) -> Entry:
+        is_marker = _OPERATION in message.headers or _MARKER_REASON in message.headers
+        key = message.subject.removeprefix(self._prefix)
+        return Entry(key, None if is_marker else message.payload, message.sequence, message.append_time_us)
+
+    async def last_entry(self, key: str) -> Entry | None:
+        """The latest revision of a key, even if that is its deletion."""
+        message = await self._client.get_last(self.stream, self._subject(key))
+        return None if message is None else self._entry(message)
+
+    async def get(self, key: str) -> Entry | None:
+        """The current value of a key, or None."""
+        entry = await self.last_entry(key)
+        return None if entry is None or entry.value is None else entry
+
+    async def put(self, key: str, value: Bytes, *, ttl: Span | None = None) -> int:
+        """Sets a value and returns its revision. A value with a `ttl` expires, and replaces the key's history."""
+        return await self._write(key, value, None, ttl=ttl)
+
+    async def create(self, key: str, value: Bytes, *, ttl: Span | None = None) -> int:
+        """Like `put`, but raises `ExpectationFailed` if the key has a value."""
+        revision = 0
+        while True:
+            try:
+                return await self._write(key, value, revision, ttl=ttl)
+            except ExpectationFailed as error:
+                # The key may have a delete marker, which can expire at any time.
+                entry = await self.last_entry(key)
+                if error.retry is Retry.MAY_HAVE_HAPPENED or (entry and entry.value is not None):
+                    raise
+                revision = entry.revision if entry else 0
+
+    async def update(self, key: str, value: Bytes, revision: int, *, ttl: Span | None = None) -> int:
+        """Like `put`, but only if the key is at this revision. Otherwise `ExpectationFailed` has the `actual` one."""
+        if not isinstance(revision, int):
+            raise TypeError(f"the revision is an int, not {type(revision).__name__}")
+        return await self._write(key, value, revision, ttl=ttl)
+
+    async def delete(self, key: str, *, revision: int | None = None) -> None:
+        """Deletes a key. With a `revision`, only if the key is still at it."""
+        await self._write(key, b"", revision, operation="DEL")
+
+    async def purge(self, key: str) -> None:
+        """Deletes a key and its history."""
+        marker = await self._write(key, b"", None, operation="DEL")
+        try:
+            await self._client.purge(self.stream, filter=self._subject(key), before_sequence=marker)
+        except MainstemError as error:
+            # The key is deleted even if its history remains.
+            raise after_all(error, Repeat.BY_ID, may_have=True) from None
+
+    async def _write(
+        self, key: str, value: Bytes, revision: int | None, *, ttl: Span | None = None, operation: str = ""
+    ) -> int:
+        # Without the rollup, an older value would reappear when this one expires.
+        rollup: Rollup | None = None if ttl is None else "subject"
+        ack = await self._client.publish(
+            self._subject(key),
+            value,
+            stream=self.stream,
+            id=uuid.uuid4().hex,
+            headers={_OPERATION: operation} if operation else None,
+            ttl=ttl,
+            rollup=rollup,
+            expect_last_subject_sequence=revision,
+        )
+        # A retried write has no sequence if it was already replaced. Any outdated revision is equivalent then.
+        return ack.sequence or 1
+
+    async def history(self, key: str) -> list[Entry]:
+        """The retained revisions of a key, oldest first, including deletions."""
+        async with Watch(self, self._subject(key), history=True, follow=False) as watch:
+            return [entry async for entry in watch]
+
+    async def keys(self, keys: str = ">") -> list[str]:
+        """The keys that have a value and match the pattern, sorted."""
+        async with Watch(self, self._filter(keys), follow=False) as watch:
+            has_value = {entry.key: entry.value is not None async for entry in watch}
+        return sorted(key for key, exists in has_value.items() if exists)
+
+    async def compact(self) -> int:
+        """Removes the markers and history of deleted keys, which expire a second later. Returns how many keys."""
+        markers: dict[str, int] = {}
+        async with Watch(self, self._filter(">"), history=True, follow=False) as watch:
+            async for entry in watch:
+                if entry.value is None:
+                    markers[entry.key] = entry.revision
+                else:
+                    markers.pop(entry.key, None)
+
+        async def remove(key: str, revision: int) -> bool:
+            with contextlib.suppress(ExpectationFailed):
+                return bool(await self._write(key, b"", revision, ttl=1, operation="PURGE"))
+            return False
+
+        removed, pairs = 0, list(markers.items())
+        for at in range(0, len(pairs), _COMPACT_CONCURRENCY):
+            removed += sum(await asyncio.gather(*(remove(*pair) for pair in pairs[at : at + _COMPACT_CONCURRENCY])))
+        return removed
+
+    def watch(self, keys: str = ">", *, from_now: bool = False, history: bool = False) -> Watch:
+        """The current values of the matching keys, and then every change.
+
+        `from_now` skips the current values: changes count from when the watch connects. `history` starts with every
+        retained revision instead.
+        """
+        if from_now and history:
+            raise invalid("from_now and history exclude each other")
+        return Watch(self, self._filter(keys), from_now=from_now, history=history)
+
+    def lock(self, name: str, *, lease: Span = 10) -> Lock:
+        """A lock stored under this key. Acquire it with `with` or `acquire`."""
+        self._subject(name)
+        return Lock(self, self._connection, name, lease)
+
+
+class Watch(Sequential[Entry]):
+    """Iterates over the values and changes of a bucket. Created by `Bucket.watch`."""
+
+    def __init__(
+        self, bucket: Bucket, subjects: str, *, from_now: bool = False, history: bool = False, follow: bool = True
+    ) -> None:
+        super().__init__(bucket._connection, bucket.stream, follow=follow)
+        self._bucket = bucket
+        self._subjects = subjects
+        self._history = history
+        self._starts_with_values = not from_now and not history
+        # The reported revision of each key that has a value, for resynchronising.
+        self._revisions: dict[str, int] = {}
+        # Until the reader has caught up: the reported keys that it has not confirmed. Afterwards None.
+        self._unconfirmed: set[str] | None = set()
+        # An older server replays the history, which is reduced to the last revision of each key here.
+        self._replayed: dict[str, Entry] = {}
+        self._reader = self._read("new" if from_now else "beginning")
+
+    def _read(self, start: StartAt) -> Reader:
+        watch = read_pb2.ReadWatch(history=self._history)
+        return Reader(
+            self._connection, self.stream, start=start, follow=self._follow, filters=self._subjects, watch=watch
+        )
+
+    async def __aenter__(self) -> Watch:
+        await self.open()
+        return self
+
+    def __aiter__(self) -> Watch:
+        self._begin_loop()
+        return self
+
+    async def open(self) -> None:
+        await self._reader.open()
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._reader.stop()
+
+    async def close(self) -> None:
+        self._closed = True
+        self._buffer.clear()
+        await self._reader.close()
+
+    async def fill(self, timeout: float | None = None, *, until_caught_up: bool = False) -> bool:
+        end = None if timeout is None else time.monotonic() + timeout
+        while True:
+            if self._closed:
+                raise closed("watch")
+            if self._stopped or self._buffer:
+                return not self._stopped
+            self._caught_up = self._unconfirmed is None
+            if self._caught_up and (until_caught_up or not self._follow):
+                return False
+            try:
+                left = None if end is None else max(end - time.monotonic(), 0.0)
+                has_messages = await self._reader.fill(left, until_caught_up=not self._caught_up)
+            except Truncated:
+                # A later message describes each revision that was replaced or has expired.
+                continue
+            except MainstemError as error:
+                if error.reason != "WATCH_EXPIRED" or not self._starts_with_values:
+                    raise
+                # A delete marker expired before it was read, so the current values are compared with the reported ones.
+                self._unconfirmed, self._reader = set(self._revisions), self._read("beginning")
+                continue
+            if has_messages:
+                while message := self._reader.take():
+                    self._receive(self._bucket._entry(message))
+            elif self._reader.caught_up and not self._caught_up:
+                self._finish_snapshot()
+            else:
+                return False
+
+    def _receive(self, entry: Entry) -> None:
+        if not self._starts_with_values:
+            self._buffer.append(entry)
+        elif self._unconfirmed is None or self._reader.is_snapshot:
+            self._report(entry)
+        else:
+            self._replayed.pop(entry.key, None)
+            if entry.value is not None:
+                self._replayed[entry.key] = entry
+
+    def _report(self, entry: Entry) -> None:
+        if self._unconfirmed:
+            self._unconfirmed.discard(entry.key)
+        if entry.value is None:
+            self._revisions.pop(entry.key, None)
+        elif self._revisions.get(entry.key) == entry.revision:
+            return
+        else:
+            self._revisions[entry.key] = entry.revision
+        self._buffer.append(entry)
+
+    def _finish_snapshot(self) -> None:
+        for entry in self._replayed.values():
+            self._report(entry)
+        self._replayed.clear()
+        missing, self._unconfirmed = sorted(self._unconfirmed or ()), None
+        for key in missing:
+            self._report(Entry(key, None, 0, 0))

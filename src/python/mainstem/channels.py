@@ -1,0 +1,146 @@
+"""The gRPC channels to one node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import TYPE_CHECKING, Any
+
+import grpc
+from grpc import ChannelConnectivity
+
+from mainstem import fork, rpc
+from mainstem.config import Config
+from mainstem.errors import closed
+from mainstem.tasks import Known, within
+
+if TYPE_CHECKING:
+    from mainstem.session import Session
+
+AVOID_SECONDS = 30.0
+"""How long other addresses are preferred after a failure."""
+_CONNECT_TIMEOUT = 5.0
+# gRPC silently queues calls beyond the server's `connection_requests_max`, and sessions do not end on their own. The
+# main connection therefore carries only a few sessions, which leaves capacity for unary calls.
+_MAIN_SESSIONS_MAX = 4
+_EXTRA_SESSIONS_MAX = 512
+
+_OPTIONS: tuple[tuple[str, Any], ...] = (
+    ("grpc.max_receive_message_length", 16 << 20),
+    ("grpc.max_send_message_length", 16 << 20),
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    # Despite its name, this is the time limit of one connection attempt.
+    ("grpc.min_reconnect_backoff_ms", int(_CONNECT_TIMEOUT * 1_000)),
+    ("grpc.max_reconnect_backoff_ms", 500),
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.client_idle_timeout_ms", 2**31 - 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    # Otherwise all channels of the process to one address share a TCP connection.
+    ("grpc.use_local_subchannel_pool", 1),
+)
+
+
+class Link:
+    """One TCP connection, which is re-established on demand."""
+
+    def __init__(self, address: str, config: Config, sessions_max: int) -> None:
+        options = list(_OPTIONS)
+        if config.credentials is None:
+            channel = grpc.aio.insecure_channel(address, options=options)
+        else:
+            if config.server_name:
+                options.append(("grpc.ssl_target_name_override", config.server_name))
+            channel = grpc.aio.secure_channel(address, config.credentials, options=options)
+        self._channel: grpc.aio.Channel | None = channel
+        self.sessions: Known[Session[Any, Any]] = Known()
+        self.sessions_max = sessions_max
+        fork.channel_opened(self)
+
+    @property
+    def channel(self) -> grpc.aio.Channel:
+        if self._channel is None:
+            raise closed("client")
+        return self._channel
+
+    @property
+    def is_connected(self) -> bool:
+        channel = self._channel
+        return channel is not None and channel.get_state() is ChannelConnectivity.READY
+
+    async def connect(self, timeout: float) -> str | None:
+        """Waits for the connection. Returns the reason if there is none."""
+        end = time.monotonic() + min(_CONNECT_TIMEOUT, timeout)
+        while (state := self.channel.get_state(try_to_connect=True)) is not ChannelConnectivity.READY:
+            left = end - time.monotonic()
+            if state is ChannelConnectivity.TRANSIENT_FAILURE or left <= 0:
+                return await self._failure_reason()
+            with contextlib.suppress(asyncio.TimeoutError):
+                await within(self.channel.wait_for_state_change(state), left)
+        return None
+
+    async def _failure_reason(self) -> str | None:
+        """gRPC reports why it cannot connect only through a failed call."""
+        info = rpc.SERVER_INFO
+        call = self.channel.unary_unary(info.path, info.request.SerializeToString, info.answer.FromString)
+        try:
+            await within(call(info.request(), timeout=0.5), 5.0)
+        except grpc.aio.AioRpcError as error:
+            return str(error.details()).removeprefix("failed to connect to all addresses; last error: ")
+        except asyncio.TimeoutError:
+            return "gRPC ignores its deadlines, as it does in a process that was forked while gRPC was in use"
+        except asyncio.CancelledError:
+            if self._channel is None:
+                raise closed("client") from None
+            raise
+        return None
+
+    async def close(self) -> None:
+        # gRPC shuts down, which makes forking safe, only when nothing refers to a channel or a call any more.
+        channel, self._channel = self._channel, None
+        for session in self.sessions.all():
+            session.cancel()
+        if channel:
+            await channel.close()
+            fork.channel_closed(self)
+
+
+class Address:
+    """A node's address, and the connections to it."""
+
+    def __init__(self, name: str, *, given: bool) -> None:
+        self.name = name
+        self.given = given
+        self.wanted = True
+        self.failed_at = -AVOID_SECONDS
+        self.forwards_until = 0.0
+        self._links: list[Link] = []
+
+    @property
+    def has_failed(self) -> bool:
+        return time.monotonic() - self.failed_at < AVOID_SECONDS
+
+    @property
+    def is_connected(self) -> bool:
+        return any(link.is_connected for link in self._links)
+
+    def main_link(self, config: Config) -> Link:
+        """The connection for unary calls."""
+        if not self._links:
+            self._links.append(Link(self.name, config, _MAIN_SESSIONS_MAX))
+        return self._links[0]
+
+    def session_link(self, config: Config) -> Link:
+        """A connection with capacity for another session."""
+        self.main_link(config)
+        for link in self._links:
+            if len(link.sessions) < link.sessions_max:
+                return link
+        self._links.append(Link(self.name, config, _EXTRA_SESSIONS_MAX))
+        return self._links[-1]
+
+    async def close(self) -> None:
+        await asyncio.gather(*(link.close() for link in self._links))

@@ -1,0 +1,162 @@
+"""The settings of a client."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import ssl
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import Enum
+from pathlib import Path
+from typing import TypedDict
+
+import grpc
+
+from mainstem.errors import invalid
+from mainstem.messages import Span, span_us
+
+DEFAULT_SERVER = "127.0.0.1:7411"
+
+Pem = str | Path | bytes
+"""The path of a PEM file, or its content as bytes."""
+
+# OpenSSL trusts only the files of a certificate directory that are named after a subject hash.
+_HASHED_NAME = re.compile(r"[0-9a-f]{8}\.\d+")
+
+
+class ConnectionState(str, Enum):
+    """Whether a client has a connection to a node of its cluster."""
+
+    IDLE = "idle"
+    """The client has not been used yet."""
+    CONNECTED = "connected"
+    DISCONNECTED = "disconnected"
+    """The client reconnects for the next call, or at once if it has an `on_state_change` callback."""
+    CLOSED = "closed"
+
+    __str__ = str.__str__
+
+
+class ClientSettings(TypedDict, total=False):
+    """How a client reaches its cluster."""
+
+    namespace: str
+    """The namespace of every stream that the client names. Default: `default`."""
+    cluster: str
+    """A linked cluster to which the servers forward every call. Default: their own cluster."""
+    tls: bool
+    """Use TLS. The other TLS settings imply it."""
+    tls_ca: Pem
+    """The certificate authorities to trust. Default: the system's, as Python's `ssl` module finds them."""
+    tls_cert: Pem
+    """The client's certificate chain, for servers that require one."""
+    tls_key: Pem
+    """The private key of `tls_cert`."""
+    tls_server_name: str
+    """The name in the server's certificate, if it differs from the host in the address."""
+    learn: bool
+    """Also use the cluster's other nodes. Default: true."""
+    timeout: Span
+    """How long to wait for a response. Default: 30 seconds."""
+    retry_for: Span
+    """How long to retry a call that is safe to retry. Default: 10 seconds."""
+    on_state_change: Callable[[ConnectionState], object]
+    """Called with each new state, one call at a time. With asyncio it may be a coroutine function."""
+
+
+@dataclass(frozen=True)
+class Config:
+    """Validated `ClientSettings`."""
+
+    servers: tuple[str, ...]
+    namespace: str
+    cluster: str
+    credentials: grpc.ChannelCredentials | None
+    server_name: str | None
+    learn: bool
+    timeout: float
+    retry_for: float
+    on_state_change: Callable[[ConnectionState], object] | None
+
+    @classmethod
+    def of(
+        cls,
+        servers: str | Iterable[str],
+        *,
+        namespace: str = "",
+        cluster: str = "",
+        tls: bool = False,
+        tls_ca: Pem | None = None,
+        tls_cert: Pem | None = None,
+        tls_key: Pem | None = None,
+        tls_server_name: str | None = None,
+        learn: bool = True,
+        timeout: Span = 30.0,
+        retry_for: Span = 10.0,
+        on_state_change: Callable[[ConnectionState], object] | None = None,
+        **unknown: object,
+    ) -> Config:
+        if unknown:
+            raise TypeError(f"Client() got an unexpected keyword argument {next(iter(unknown))!r}")
+        names = _addresses(servers)
+        if (tls_cert is None) != (tls_key is None):
+            raise invalid("tls_cert and tls_key belong together")
+        if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
+            raise invalid(f"{cluster!r} is not the name of a cluster")
+        credentials = None
+        if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
+            roots = _system_roots() if tls_ca is None else _pem(tls_ca)
+            credentials = grpc.ssl_channel_credentials(roots, _pem(tls_key), _pem(tls_cert))
+        return cls(
+            servers=names,
+            namespace=namespace,
+            cluster=cluster,
+            credentials=credentials,
+            server_name=tls_server_name,
+            # A linked cluster lists its own nodes, which this client must not call.
+            learn=learn and not cluster,
+            timeout=span_us(timeout, "timeout") / 1e6,
+            retry_for=span_us(retry_for, "retry_for") / 1e6,
+            on_state_change=on_state_change,
+        )
+
+
+def _addresses(servers: str | Iterable[str]) -> tuple[str, ...]:
+    try:
+        names = tuple(name.strip() for name in (servers.split(",") if isinstance(servers, str) else servers))
+    except (TypeError, AttributeError):
+        raise invalid(
+            f"{servers!r} is not the address of a server: write 'HOST:PORT', such as {DEFAULT_SERVER!r}"
+        ) from None
+    for name in names:
+        host, colon, port = name.rpartition(":")
+        if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65_536) or "/" in name:
+            raise invalid(f"{name!r} is not the address of a server: write HOST:PORT, such as {DEFAULT_SERVER}")
+    if not names:
+        raise invalid("no server is given")
+    return names
+
+
+def _pem(source: Pem | None) -> bytes | None:
+    if source is None or isinstance(source, bytes):
+        return source
+    try:
+        return Path(source).read_bytes()
+    except OSError as error:
+        raise invalid(f"the PEM file {str(source)!r} cannot be read: {error.strerror}") from error
+
+
+def _system_roots() -> bytes | None:
+    """The system's trust store. None selects gRPC's: it is configured explicitly, or the system has none."""
+    if os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH"):
+        return None
+    context = ssl.create_default_context()
+    # OpenSSL reads the directory lazily, so its certificates are not listed unless they are loaded.
+    if directory := ssl.get_default_verify_paths().capath:
+        for path in Path(directory).glob("*.*"):
+            if _HASHED_NAME.fullmatch(path.name):
+                with contextlib.suppress(OSError):
+                    context.load_verify_locations(path)
+    return "".join(map(ssl.DER_cert_to_PEM_cert, context.get_ca_certs(binary_form=True))).encode() or None

@@ -1,0 +1,317 @@
+"""The operations of a consumer: taking messages, acknowledging them, and closing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from mainstem import rpc
+from mainstem.buffer import D, Delivered
+from mainstem.connection import Connection, may_repeat
+from mainstem.errors import MainstemError, TimedOut, closed, invalid, lost, timed_out
+from mainstem.feed import IDLE_TIMEOUT, ConsumerOptions, Feed
+from mainstem.outbox import AckBatcher, Verdict
+from mainstem.tasks import CLOSE_SECONDS, call_in, keep, wait_for_event, within
+from mainstem.v1 import consumer_pb2 as wire
+
+_log = logging.getLogger("mainstem.feed")
+
+_RETRY_INTERVAL = 0.1
+# The longest wait that the server allows in one call.
+_FETCH_SECONDS = 30.0
+# How long `close` tries to reconnect merely to return prefetched messages.
+_RETURN_TIMEOUT = 1.5
+# A loop over prefetched messages never has to wait. It yields at this interval, for as many iterations of the event
+# loop as a frame needs to pass through grpc.aio, so that acks are sent and `go_away` is seen.
+_YIELD_INTERVAL, _YIELD_ITERATIONS = 0.01, 8
+
+
+class Dispatcher(Feed[D]):
+    """Passes the messages of a feed to the application, and the application's acks back."""
+
+    def __init__(self, connection: Connection, options: ConsumerOptions, kind: type[D]) -> None:
+        if options.prefetch < 1:
+            raise invalid(f"prefetch must be at least 1, and is {options.prefetch}")
+        super().__init__(connection, options, kind)
+        self._batcher = AckBatcher(lambda acks: self._consume(acks, 0, 0.0), self._label)
+        self._fetches: set[asyncio.Task[list[D]]] = set()
+        self._closing: asyncio.Task[None] | None = None
+        self._yielded_at = 0.0
+        connection.lasting.add(self)
+
+    @property
+    def has_session(self) -> bool:
+        return self._task is not None and not self.is_closed
+
+    @property
+    def acks_in_background(self) -> bool:
+        return (self._task is not None or self.options.batch_acks) and not self.is_closed
+
+    def _enter(self) -> None:
+        self._connection.check_loop()
+        self._loop = asyncio.get_running_loop()
+
+    # ---- taking messages
+
+    def take(self, worker: object) -> D | None:
+        """A prefetched message. Can be called from any thread."""
+        if self.is_stopped:
+            return None
+        message = self.buffer.take(worker)
+        if message and self._is_credit_due and not self._work.is_set():
+            call_in(self._loop, self._work.set)
+        return message
+
+    async def next(self, timeout: float | None, worker: object) -> D | None:
+        """Waits for a message. Returns None after the timeout, or if the consumer is stopped."""
+        self._enter()
+        end = None if timeout is None else time.monotonic() + timeout
+        self._waiting += 1
+        try:
+            await self._yield_to_session()
+            task = None
+            while True:
+                if self.is_closed:
+                    raise closed("consumer")
+                if self.is_stopped:
+                    return None
+                if message := self.buffer.take(worker):
+                    return message
+                if task and task.done():
+                    raise task.result().copy()
+                task = self._start()
+                self._work.set()
+                self._arrived.clear()
+                left = None if end is None else end - time.monotonic()
+                if left is not None and left <= 0:
+                    return None
+                await wait_for_event(self._arrived, left)
+                self._yielded_at = time.monotonic()
+        finally:
+            self._waiting -= 1
+
+    async def _yield_to_session(self) -> None:
+        if self._session and self._is_credit_due:
+            self._work.set()
+            await asyncio.sleep(0)
+        if len(self.buffer) and time.monotonic() - self._yielded_at >= _YIELD_INTERVAL:
+            for _ in range(_YIELD_ITERATIONS):
+                await asyncio.sleep(0)
+            self._yielded_at = time.monotonic()
+
+    async def fetch(self, count: int, wait: float) -> list[D]:
+        self._enter()
+        if self.is_closed:
+            raise closed("consumer")
+        if not 1 <= count <= 1_000:
+            raise invalid(f"fetch returns 1-1000 messages at a time, not {count}")
+        if self.is_stopped:
+            return []
+        # A task of its own, which `stop` and `close` cancel.
+        task = asyncio.create_task(self._fetch(count, time.monotonic() + wait))
+        self._fetches.add(task)
+        try:
+            await asyncio.wait({task})
+        finally:
+            task.cancel()
+            self._fetches.discard(task)
+        if not task.cancelled():
+            return task.result()
+        if self.is_closed:
+            raise closed("consumer")
+        return []
+
+    async def _fetch(self, count: int, end: float) -> list[D]:
+        # Done first, because nothing may fail once messages have been delivered.
+        if not self._spec.name:
+            which = wire.GetConsumerRequest(
+                namespace=self._connection.config.namespace, stream=self.options.stream, name=self.options.name
+            )
+            self._spec = (await self._connection.call(rpc.GET_CONSUMER, which)).consumer.spec
+            self.buffer.in_order = self._spec.ack == wire.ACK_POLICY_ALL
+        while True:
+            left = max(end - time.monotonic(), 0.0)
+            response = await self._consume([], count, min(left, _FETCH_SECONDS))
+            if response.deliveries or left <= _FETCH_SECONDS:
+                break
+        found = []
+        for delivery in response.deliveries:
+            message = self._kind.from_proto(delivery.message)
+            self._label_deliveries((message,), delivery, 0)
+            self.buffer.prolong(message)
+            self.buffer.hold(message)
+            found.append(message)
+        return found
+
+    async def _consume(self, acks: list[wire.Ack], count: int, wait: float) -> wire.ConsumeResponse:
+        request = wire.ConsumeRequest(
+            namespace=self._connection.config.namespace,
+            stream=self.options.stream,
+            consumer=self.options.name,
+            acks=acks,
+            max_messages=count,
+            wait_us=round(wait * 1e6),
+        )
+        return await self._connection.call(rpc.CONSUME, request, stream=self.options.stream, wait=wait)
+
+    # ---- acks
+
+    async def answer(
+        self, messages: Sequence[Delivered], kind: Any, *, delay_us: int = 0, reason: str = "", confirm: bool = False
+    ) -> None:
+        """Sends an ack of any kind for these messages."""
+        self._enter()
+        verdicts = [self.settle(message, kind, delay_us, reason) for message in messages]
+        valid = [verdict for verdict in verdicts if verdict.message.session in self._session_ids]
+        uses_session = self._task is not None and not self._finishing
+        if uses_session or (self.acks_in_background and not confirm and kind == wire.ACK_KIND_DONE):
+            for verdict in valid:
+                self.queue(verdict)
+        elif valid:
+            await self._send_now(valid)
+        if confirm and len(valid) < len(verdicts):
+            raise lost("the consumer was reset: the message will be redelivered")
+        if confirm and uses_session:
+            await self._wait_for_confirmation({message.shard for message in messages})
+
+    async def _send_now(self, verdicts: list[Verdict]) -> None:
+        acks: list[wire.Ack] = []
+        for verdict in verdicts:
+            verdict.add_to(acks)
+        try:
+            await self._consume(acks, 0, 0.0)
+        except BaseException:
+            self.buffer.hold_again([at for one in verdicts if one.earlier for at in (*one.earlier, one.message.at)])
+            raise
+
+    def settle(self, message: Delivered, kind: Any, delay_us: int = 0, reason: str = "") -> Verdict:
+        """Applies an ack to the buffer before it is sent. Can be called from any thread."""
+        verdict = Verdict(message, kind, delay_us, reason)
+        if kind == wire.ACK_KIND_IN_PROGRESS:
+            self.buffer.prolong(message)
+            return verdict
+        message.is_settled = True
+        if message.session in self._session_ids:
+            is_cumulative = kind == wire.ACK_KIND_DONE and self._spec.ack == wire.ACK_POLICY_ALL
+            is_done = kind != wire.ACK_KIND_RETURN
+            verdict.earlier = self.buffer.settled(message, is_done=is_done, with_earlier=is_cumulative)
+        return verdict
+
+    def queue(self, verdict: Verdict) -> None:
+        """Sends an ack in the background, unless a reset has voided it."""
+        if verdict.message.session not in self._session_ids:
+            return
+        if self._task is None or self._finishing:
+            self._batcher.add(verdict)
+            return
+        ticket = self._outbox.add((verdict,))
+        if self.buffer.gate:
+            if verdict.kind == wire.ACK_KIND_RETURN:
+                self._naks[verdict.message.ordering_key] = ticket
+            # Another worker may be waiting for this key.
+            self._arrived.set()
+        if not self.is_closed:
+            self._start()
+        self._work.set()
+
+    async def flush(self) -> None:
+        """Waits until every ack is durable."""
+        await self._batcher.flush()
+        if self._outbox.unconfirmed:
+            await self._wait_for_confirmation()
+
+    async def _wait_for_confirmation(self, shards: Collection[int] | None = None) -> None:
+        ticket, voided = self._outbox.ticket, self._voided
+        while not self._outbox.is_confirmed(ticket, shards):
+            if self._finishing:
+                raise closed("consumer")
+            task = self._start()
+            self._confirmed.clear()
+            await self._confirmed.wait()
+            if self._voided != voided:
+                raise lost("the consumer was reset: the acks may not have been applied")
+            if task.done() and not self._outbox.is_confirmed(ticket, shards):
+                raise task.result().copy()
+
+    # ---- stopping and closing
+
+    def stop(self) -> None:
+        """Stops delivery. Takes no lock, so a signal handler may call it."""
+        self.is_stopped = True
+        call_in(self._loop, self._stop)
+
+    def _stop(self) -> None:
+        self._arrived.set()
+        for task in self._fetches:
+            task.cancel()
+        if self._task is not None:
+            self._return_unused(self.buffer.clear())
+            # The confirmation of this ticket shows that no more messages are in flight.
+            self._outbox.add()
+            self._work.set()
+
+    def abandon(self) -> None:
+        """Closes the consumer after its last reference is gone."""
+        if self.has_session:
+            call_in(self._loop, lambda: keep(asyncio.ensure_future(self.end(CLOSE_SECONDS))))
+
+    async def end(self, timeout: float) -> None:
+        try:
+            await self.close(timeout)
+        except MainstemError as error:
+            _log.warning("%s was not closed: %s", self._label, error)
+
+    async def close(self, timeout: float) -> None:
+        if self._closing and self._closing.done():
+            return
+        self.is_closed = self.is_stopped = True
+        if self._closing is None:
+            if self._task is None and not self._fetches and self._batcher.is_idle:
+                return
+            self._connection.check_loop()
+            self._stop()
+            self._closing = keep(asyncio.create_task(self._close(timeout)))
+        await asyncio.shield(self._closing)
+
+    async def _close(self, timeout: float) -> None:
+        end = time.monotonic() + timeout
+        try:
+            await within(self._drain(), timeout)
+            self._finishing = True
+            self._work.set()
+            if self._session and self._task:
+                await asyncio.wait({self._task}, timeout=max(min(end - time.monotonic(), IDLE_TIMEOUT), 0.0))
+        except TimedOut:
+            raise
+        except asyncio.TimeoutError:
+            if self._outbox.unconfirmed or not self._batcher.is_idle:
+                count = self._outbox.unconfirmed or "some"
+                what = f"{count} acks were not confirmed within {timeout:.3g} s: their messages may be redelivered"
+                raise timed_out(what) from None
+        finally:
+            self._finishing = True
+            if self._task:
+                self._task.cancel()
+                await asyncio.wait({self._task})
+
+    async def _drain(self) -> None:
+        """Waits for the acks, and returns the messages that still arrive."""
+        await self._batcher.flush()
+        returns_until = time.monotonic() + _RETURN_TIMEOUT
+        while not self._outbox.is_confirmed(self._outbox.ticket):
+            is_required = bool(self._outbox.unconfirmed)
+            if not is_required and not self._session and (self._outbox.is_empty or time.monotonic() >= returns_until):
+                return
+            try:
+                await within(self._wait_for_confirmation(), None if is_required else _RETRY_INTERVAL)
+            except MainstemError as error:
+                if not may_repeat(error):
+                    if is_required:
+                        raise
+                    return
+                await asyncio.sleep(_RETRY_INTERVAL)
+            except asyncio.TimeoutError:
+                pass

@@ -1,0 +1,171 @@
+"""Locks with a lease, compatible with those of the Rust client and `mainstem lock`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+import time
+import uuid
+from typing import TYPE_CHECKING
+
+from mainstem.connection import Connection
+from mainstem.errors import ExpectationFailed, LockLost, MainstemError
+from mainstem.messages import Span, seconds_of, span_us
+from mainstem.tasks import Live, keep, wait_for_event, within
+
+if TYPE_CHECKING:
+    from mainstem.bucket import Bucket
+
+_log = logging.getLogger(__name__)
+
+_LEASE_MIN_MS = 500
+_POLLS_PER_LEASE, _POLL_INTERVAL_MAX = 20, 1.0
+_RENEWALS_PER_LEASE = 5
+# The lock counts as lost after this fraction of the lease without a renewal. The rest is for stopping the work.
+_VALID = 2 / 3
+_RECORD = re.compile(rb"lease_ms=(\d+)( .*)?", re.DOTALL)
+
+
+class Lock(Live):
+    """A lock that one client holds at a time. Created by `Bucket.lock`; it is not reentrant.
+
+    The lease is renewed in the background. If the holder dies or is disconnected, another client acquires the lock when
+    the lease ends. No clocks are compared: a waiting client measures the lease from the last renewal that it saw.
+
+    A paused process can continue without noticing that its lease has ended. Pass the fencing `token` to the protected
+    resource, which must reject a token lower than one that it has seen.
+    """
+
+    def __init__(self, bucket: Bucket, connection: Connection, name: str, lease: Span) -> None:
+        self.name = name
+        self.token = 0
+        """Higher than the token of every earlier holder; 0 before the lock is acquired."""
+        self._bucket = bucket
+        self._lease_ms = max(span_us(lease, "lease") // 1_000, _LEASE_MIN_MS)
+        self._lease = self._lease_ms / 1e3
+        self._record = b""
+        self._revision = 0
+        self._valid_until = 0.0
+        self._renewing: asyncio.Task[None] | None = None
+        self._releasing = asyncio.Event()
+        connection.lasting.add(self)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is acquired and its lease has been renewed in time."""
+        return time.monotonic() < self._valid_until
+
+    async def __aenter__(self) -> Lock:
+        await self.acquire()
+        return self
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        try:
+            await self.release()
+        except MainstemError:
+            # The original exception is more informative.
+            if error is None:
+                raise
+
+    async def acquire(self, timeout: Span | None = None) -> bool:
+        """Waits for the lock. Returns false if another client still holds it after the `timeout`."""
+        seconds = seconds_of(timeout, "timeout")
+        end = math.inf if seconds is None else time.monotonic() + seconds
+        record = f"lease_ms={self._lease_ms} by={uuid.uuid4().hex}".encode()
+        seen_revision, free_at = 0, 0.0
+        while True:
+            begun = time.monotonic()
+            entry = await self._bucket.last_entry(self.name)
+            if entry is None or entry.value is None or entry.value == record:
+                free_at = 0.0
+            elif not (match := _RECORD.fullmatch(entry.value)):
+                raise MainstemError(f"the key {self.name!r} has a value that is not a lock", reason="NOT_A_LOCK")
+            elif entry.revision != seen_revision:
+                seen_revision, free_at = entry.revision, time.monotonic() + int(match[1]) / 1e3
+            now = time.monotonic()
+            if free_at > now:
+                if now >= end:
+                    return False
+                await asyncio.sleep(min(self._lease / _POLLS_PER_LEASE, _POLL_INTERVAL_MAX, end - now, free_at - now))
+                continue
+            try:
+                revision = await self._bucket.update(self.name, record, entry.revision if entry else 0)
+            except ExpectationFailed:
+                continue
+            # After a slow response, another client may already count the lease as over.
+            if time.monotonic() < begun + self._lease * _VALID:
+                self._hold(record, revision, begun)
+                return True
+
+    def _hold(self, record: bytes, revision: int, since: float) -> None:
+        if self._renewing:
+            self._renewing.cancel()
+        self._record, self._revision, self.token = record, revision, revision
+        self._valid_until = since + self._lease * _VALID
+        self._releasing = asyncio.Event()
+        self._renewing = keep(asyncio.create_task(self._renew(since)))
+
+    async def _renew(self, since: float) -> None:
+        """Renews the lease until the lock is released or lost."""
+        due = since + self._lease / _RENEWALS_PER_LEASE
+        while True:
+            await wait_for_event(self._releasing, max(min(due, self._valid_until) - time.monotonic(), 0.0))
+            begun = time.monotonic()
+            if self._releasing.is_set():
+                return
+            try:
+                if not self.is_held or not await within(self._write(self._record), self._valid_until - begun):
+                    break
+            except (MainstemError, asyncio.TimeoutError):
+                due = time.monotonic() + self._lease / _POLLS_PER_LEASE
+                continue
+            if not self.is_held:
+                break
+            self._valid_until, due = begun + self._lease * _VALID, begun + self._lease / _RENEWALS_PER_LEASE
+        self._valid_until = 0.0
+        _log.warning("the lock %s of bucket %s was lost", self.name, self._bucket.name)
+
+    async def _write(self, record: bytes | None) -> bool:
+        """Renews the lock, or deletes it without a record. Returns false if this client no longer has it."""
+        while True:
+            try:
+                if record is None:
+                    await self._bucket.delete(self.name, revision=self._revision)
+                else:
+                    self._revision = await self._bucket.update(self.name, record, self._revision)
+                return True
+            except ExpectationFailed:
+                # An earlier renewal may have been stored although its response was lost.
+                entry = await self._bucket.last_entry(self.name)
+                if entry is None or entry.value != self._record:
+                    return False
+                self._revision = entry.revision
+
+    async def wait_lost(self, timeout: Span | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns false if it is still held after the `timeout`.
+
+        When the lock is lost, stop the protected work: a third of the lease remains for that.
+        """
+        if self._renewing:
+            await asyncio.wait({self._renewing}, timeout=seconds_of(timeout, "timeout"))
+        return not self.is_held
+
+    async def release(self) -> None:
+        """Lets the next client acquire the lock at once. Raises `LockLost` if the lock was no longer held."""
+        renewing, self._renewing = self._renewing, None
+        if renewing is None:
+            return
+        was_held = self.is_held
+        self._releasing.set()
+        await asyncio.wait({renewing})
+        self._valid_until = 0.0
+        if not was_held or not await self._write(None):
+            raise LockLost(f"the lock {self.name!r} was lost before it was released", reason="LOCK_LOST")
+
+    async def end(self, timeout: float) -> None:
+        try:
+            await within(self.release(), timeout)
+        except (MainstemError, asyncio.TimeoutError) as error:
+            _log.warning("the lock %s of bucket %s was not released: %r", self.name, self._bucket.name, error)

@@ -1,0 +1,156 @@
+"""A bidirectional stream of frames to one server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic
+
+import grpc
+from grpc import StatusCode
+
+from mainstem import rpc
+from mainstem.channels import Address, Link
+from mainstem.errors import Closed, MainstemError, Retry, Unavailable, closed, error_of_rpc, lost
+from mainstem.rpc import A, Q
+from mainstem.tasks import within
+
+if TYPE_CHECKING:
+    from mainstem.connection import Connection
+
+_log = logging.getLogger("mainstem.connection")
+
+# The first frame is written at once, unless gRPC has queued the call because the connection is at its stream limit.
+_FIRST_WRITE_TIMEOUT = 2.0
+_WRITE_ERRORS = (grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
+
+
+def away(response: Any) -> MainstemError:
+    """The error that a `go_away` frame stands for."""
+    leader = {"leader": response.go_away.addresses[0]} if response.go_away.addresses else {}
+    return Unavailable(
+        f"the server asks to reconnect: {response.go_away.reason}",
+        reason="GO_AWAY",
+        retry=Retry.DID_NOT_HAPPEN,
+        metadata=leader,
+        code=StatusCode.UNAVAILABLE,
+    )
+
+
+class Session(Generic[Q, A]):
+    """One streaming call. A single task may send, and a single task may receive."""
+
+    def __init__(self, connection: Connection, address: Address, link: Link) -> None:
+        self.address = address
+        self.cluster = connection.config.cluster
+        self.is_over = False
+        self.name = ""
+        """For the log; set once the session is open."""
+        self._connection = connection
+        self._link = link
+        self._call: grpc.aio.StreamStreamCall[Q, A] | None = None
+        self._reading: asyncio.Future[Any] | None = None
+        link.sessions.add(self)
+
+    async def start(
+        self, channel: grpc.aio.Channel, method: rpc.Streaming[Q, A], first: Q, metadata: tuple[tuple[str, str], ...]
+    ) -> None:
+        """Starts the call and sends its first frame."""
+        stub = channel.stream_stream(method.path, method.request.SerializeToString, method.answer.FromString)
+        call = self._call = stub(metadata=metadata)
+
+        async def write() -> None:
+            with contextlib.suppress(*_WRITE_ERRORS):
+                await call.write(first)
+
+        try:
+            await within(write(), _FIRST_WRITE_TIMEOUT)
+        except asyncio.TimeoutError:
+            others = len(self._link.sessions) - 1
+            if not others:
+                what = "the connection accepts no further call: see the server's connection_requests_max"
+                raise self.failed(lost(what, Retry.DID_NOT_HAPPEN)) from None
+            self._link.sessions_max = min(self._link.sessions_max, others)
+            raise Unavailable(
+                "the connection has reached the server's connection_requests_max",
+                reason="CONNECTION_FULL",
+                retry=Retry.DID_NOT_HAPPEN,
+                code=StatusCode.UNAVAILABLE,
+            ) from None
+
+    async def send(self, frame: Q) -> None:
+        """Waits while the connection is congested. If the call has ended, `receive` reports why."""
+        call = self._call
+        if call is None or call.done():
+            return
+        # A write fails once the server has ended the call. grpc.aio's `write` then replaces the call's status with
+        # INTERNAL and discards the frames that have not been read, including delivered messages and `go_away`. The
+        # layer below it keeps both.
+        write = getattr(getattr(call, "_cython_call", None), "send_serialized_message", None)
+        try:
+            await (write(frame.SerializeToString()) if write else call.write(frame))
+        except _WRITE_ERRORS:
+            pass
+        except asyncio.CancelledError:
+            # The write is still pending in gRPC, so no other one could follow it.
+            call.cancel()
+            raise
+
+    async def receive(self, idle_timeout: float, due: Callable[[], bool] = lambda: True) -> A | None:
+        """The next frame, or None if the server has ended the session. Safe to cancel.
+
+        If a frame is `due` but none arrives for `idle_timeout` seconds, the server is probed. The session fails if the
+        probe fails.
+        """
+        while True:
+            if self._call is None:
+                raise self.failed(lost("the session was cancelled"))
+            reading = self._reading = self._reading or asyncio.ensure_future(self._call.read())
+            while not (await asyncio.wait({reading}, timeout=idle_timeout))[0]:
+                if due() and not await self._connection.answers(self.address) and not reading.done():
+                    raise self.failed(lost(f"the server at {self.address.name} does not answer"))
+            self._reading = None
+            try:
+                response: A = reading.result()
+            except grpc.aio.AioRpcError as error:
+                raise self.failed(error_of_rpc(error)) from None
+            except asyncio.CancelledError:
+                raise self.failed(lost("the session was cancelled")) from None
+            if response is grpc.aio.EOF:
+                return None
+            # A linked cluster lists its own nodes, which this client must not call.
+            if not (self.cluster and response.WhichOneof("frame") == "nodes"):
+                return response
+
+    def failed(self, error: MainstemError) -> MainstemError:
+        """Ends the session, selects another server for the next one, and returns the error to raise."""
+        was_over = self.is_over
+        self.cancel()
+        if self._connection.is_closed and not isinstance(error, Closed):
+            return closed("client", Retry.MAY_HAVE_HAPPENED)
+        if was_over:
+            return error
+        if self.name and error.reason == "GO_AWAY":
+            _log.info("%s leaves %s: %s", self.name, self.address.name, error)
+        elif self.name:
+            _log.warning("%s has lost its connection to %s: %s", self.name, self.address.name, error)
+        self._connection.move_on(self.address, error)
+        return error
+
+    async def finish(self) -> None:
+        """Half-closes the call. The server then ends the session."""
+        if self._call is not None:
+            with contextlib.suppress(*_WRITE_ERRORS):
+                await self._call.done_writing()
+
+    def cancel(self) -> None:
+        self.is_over = True
+        self._link.sessions.discard(self)
+        reading, call, self._reading, self._call = self._reading, self._call, None, None
+        if reading is not None and not reading.cancel() and not reading.cancelled():
+            # Marks a failure as retrieved, so that asyncio does not log it.
+            reading.exception()
+        if call is not None:
+            call.cancel()

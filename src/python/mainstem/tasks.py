@@ -1,0 +1,144 @@
+"""Helpers for tasks, threads and object lifetimes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import random
+import threading
+import weakref
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, NoReturn, Protocol, TypeVar
+
+T = TypeVar("T")
+
+CLOSE_SECONDS = 10.0
+"""How long `close` waits for unfinished work by default."""
+EXIT_SECONDS = 5.0
+"""How long unfinished work may delay the exit of the program."""
+
+
+async def within(work: Awaitable[T], seconds: float | None) -> T:
+    """Like `asyncio.wait_for`, which can lose a cancellation before Python 3.12."""
+    task = asyncio.ensure_future(work)
+    try:
+        if not (await asyncio.wait({task}, timeout=seconds))[0]:
+            raise asyncio.TimeoutError
+        return task.result()
+    finally:
+        task.cancel()
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
+    """Returns when the event is set or the time has passed."""
+    if seconds is None:
+        await event.wait()
+        return
+    with contextlib.suppress(asyncio.TimeoutError):
+        await within(event.wait(), seconds)
+
+
+async def invoke(callback: Callable[..., object], *arguments: object) -> None:
+    """Calls an application's callback, which may be a coroutine function."""
+    result = callback(*arguments)
+    if inspect.isawaitable(result):
+        await result
+
+
+def call_in(loop: asyncio.AbstractEventLoop | None, work: Callable[[], object]) -> None:
+    """Schedules `work` from any thread or a signal handler. Does nothing without a running loop."""
+    if loop:
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(work)
+
+
+_kept: set[asyncio.Task[Any]] = set()
+
+
+def keep(task: asyncio.Task[T]) -> asyncio.Task[T]:
+    """Keeps a background task alive: the event loop holds only a weak reference to it."""
+    _kept.add(task)
+    task.add_done_callback(_kept.discard)
+    return task
+
+
+class _HeldMutexes(threading.local):
+    count = 0
+
+
+_held = _HeldMutexes()
+
+
+class Mutex:
+    """A lock shared between an application thread and the event loop. See `holds_mutex`."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> None:
+        _held.count += 1
+        try:
+            self._lock.acquire()
+        except BaseException:
+            _held.count -= 1
+            raise
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        self._lock.release()
+        _held.count -= 1
+
+
+def holds_mutex() -> bool:
+    """Whether this thread holds a `Mutex`. A signal handler that interrupted it must not wait for the event loop."""
+    return _held.count > 0
+
+
+class Lasting(Protocol):
+    """An object with work to finish before its client is closed or the program exits."""
+
+    async def end(self, timeout: float) -> None: ...
+
+
+class Known(Generic[T]):
+    """A weak set that can be changed and read from any thread."""
+
+    def __init__(self) -> None:
+        self._known: dict[int, weakref.ref[T]] = {}
+
+    def __len__(self) -> int:
+        return len(self._known)
+
+    def add(self, item: T) -> None:
+        key = id(item)
+        self._known[key] = weakref.ref(item, lambda _: self._known.pop(key, None))
+
+    def discard(self, item: T) -> None:
+        self._known.pop(id(item), None)
+
+    def all(self) -> list[T]:
+        return [item for known in list(self._known.values()) if (item := known()) is not None]
+
+
+class Live:
+    """An object that is bound to a connection."""
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError(
+            "a client and the objects created from it cannot be pickled or copied: create a client in each process. "
+            "For a consumer's message, pass the `payload` and acknowledge the message in this process"
+        )
+
+
+class Backoff:
+    """Exponential back-off with jitter."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._next = 0.01
+
+    def next(self) -> float:
+        pause, self._next = self._next, min(self._next * 2, 1.0)
+        return pause * random.uniform(0.5, 1.0)
