@@ -33,7 +33,8 @@ def test_the_programs_of_the_readme(own_server: Server) -> None:
     programs = [part.split("```")[0] for part in text.split("```python\n")[1:]]
     assert all(ADDRESS in program for program in programs)
     printed = [[run(program.replace(ADDRESS, own_server.address)) for program in programs] for _ in range(2)]
-    first, service, asyncio_, publisher, reader, stream = zip(*printed, strict=True)
+    first, service, asyncio_, publisher, reader, bucket, stream = zip(*printed, strict=True)
     assert [len(lines) for lines in first] == [3, 1_001], "the second time, only what came after is handled"
+    assert bucket[0] == bucket[1] == ["shop.currency b'CHF'", "holding the lock"]
     assert service == ([], [])
     assert [len(lines) for lines in (*asyncio_, *publisher, *reader, *stream)] == [1, 1, 0, 0, 100, 100, 1, 1]
