@@ -264,7 +264,7 @@ class Client(Live):
             return None
 
     async def get_last_of(self, stream: str, subjects: Iterable[str]) -> dict[str, StoredMessage]:
-        """The last message with each of these subjects, in few calls. Subjects without one are left out."""
+        """The last message of each of these subjects or patterns. Those without a message are omitted."""
         found: dict[str, StoredMessage] = {}
         left = list(subjects)
         while left:

@@ -267,8 +267,7 @@ def test_starts(client: Client, stream: str) -> None:
         f"{stream}.odd": 9,
         f"{stream}.even": 10,
     }
-    with pytest.raises(mainstem.InvalidArgument):
-        client.get_last_of(stream, [f"{stream}.*"])
+    assert client.get_last_of(stream, [f"{stream}.*"])[f"{stream}.*"].sequence == 10
     after = client.get_next(stream, f"{stream}.even", 5)
     assert after and after.sequence == 6
     assert client.get_next(stream, f"{stream}.odd", 10) is None
