@@ -11,7 +11,9 @@ use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg};
 use super::units::{show_age_us, show_count, show_size, show_time_us};
 use crate::client::Client;
-use crate::client::proto::{CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard};
+use crate::client::proto::{
+    CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard, RetentionPolicy,
+};
 
 /// How often `failback` looks whether the mirror has caught up.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -59,11 +61,15 @@ enum MirrorCommand {
     },
     /// Let this cluster write a stream that it mirrors
     ///
-    /// The cluster that writes it now stops, waits until everything is here, and follows this one from then on: nothing is lost.
+    /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
+    ///
+    /// Consumers are not mirrored. With interest or work-queue retention, the promotion is refused until each consumer of the
+    /// current writer also exists here.
     Promote {
         /// The stream
         stream: String,
-        /// Do not ask the other cluster: it is gone. Messages that were not mirrored yet stay there
+        /// Do not contact the other cluster, because it is lost. Messages that were not mirrored stay there, and its
+        /// consumers are not checked
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
@@ -314,6 +320,19 @@ fn at_stake(mirror: &Mirror) -> String {
     )
 }
 
+/// Warns that a forced promotion cannot check the origin's consumers, if consumers decide which messages the stream retains.
+async fn warn_of_unchecked_consumers(client: &Client, mirror: &Mirror) -> Result<(), Failure> {
+    let spec = client.get_stream(&mirror.name).await?.spec.unwrap_or_default();
+    if matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue) {
+        output::status(format!(
+            "The consumers in {} are not checked. Only the consumers in this cluster will retain messages: make sure that \
+             `mainstem consumer ls {}` lists all that you need.",
+            mirror.cluster, mirror.name
+        ));
+    }
+    Ok(())
+}
+
 async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let joined = client.rejoin_mirror(stream).await?;
     if !joined.aside.is_empty() {
@@ -394,7 +413,9 @@ impl MirrorArgs {
                 format,
             } => {
                 if force {
-                    output::status(at_stake(&one(&client, &stream).await?));
+                    let mirror = one(&client, &stream).await?;
+                    output::status(at_stake(&mirror));
+                    warn_of_unchecked_consumers(&client, &mirror).await?;
                     confirm(yes, &format!("Write {stream} here?"))?;
                 }
                 let mirror = client.promote_mirror(&stream, force).await?;

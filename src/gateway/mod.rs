@@ -15,6 +15,7 @@
 //! | `source.rs` | adds the messages of other streams to those that have sources |
 //! | `gather.rs` | which of them a stream gets, and in which shard |
 //! | `takeover.rs` | which cluster writes a stream, and how one hands it over |
+//! | `retention.rs` | checks that a promotion keeps the messages of the origin's consumers |
 //! | `names.rs` | which cluster has a stream that is not here |
 //!
 //! Only calls for another cluster ever wait for that cluster.
@@ -27,6 +28,7 @@ mod link;
 mod mirror;
 mod names;
 mod pass;
+mod retention;
 mod retry;
 mod returning;
 mod source;
@@ -283,6 +285,14 @@ impl Links for Gateway {
 
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(self.may_follow(cluster, stream_id))
+    }
+
+    fn retention_conflict<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        origin: &'a str,
+    ) -> BoxFuture<'a, Result<Option<String>, String>> {
+        Box::pin(Gateway::retention_conflict(self, stream, origin))
     }
 
     fn compare<'a>(

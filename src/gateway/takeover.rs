@@ -267,7 +267,7 @@ impl Gateway {
             let settings = self.control.follow_spec(stream, &spec, clusters).await;
             asked = match settings {
                 // What is not here yet is on its way.
-                Ok(()) if self.reaches(stream, &sealed.ends).await => self.ask_once(stream, &copy, Some(spec)).await,
+                Ok(()) if self.reaches(stream, &sealed.ends).await => self.ask_for_grant(stream, &copy, spec).await,
                 // They were changed just now.
                 Ok(()) | Err(AdminError::Refused(MetaRefusal::RevisionMismatch { .. })) => return,
                 Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
@@ -301,6 +301,21 @@ impl Gateway {
         if let Err(error) = decided {
             tracing::info!(stream = %stream.spec.name, %error, "not done; it is tried again");
         }
+    }
+
+    /// Sends the request that completes a handover. The consumers are compared again first, because they may have changed since
+    /// the promotion was requested. Once a request may have been granted, it is too late to back out.
+    async fn ask_for_grant(
+        &self,
+        stream: &StreamView,
+        copy: &pb::StreamCopy,
+        spec: v1::StreamSpec,
+    ) -> Result<Option<HandOverResult>, String> {
+        let may_be_granted = self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
+        if !may_be_granted && let Some(conflict) = self.retention_conflict(stream, &copy.cluster).await? {
+            return Ok(Some(HandOverResult::Refused(conflict)));
+        }
+        self.ask_once(stream, copy, Some(spec)).await
     }
 
     /// Tells the cluster that writes a stream where it ends here, and which of its settings were taken over.

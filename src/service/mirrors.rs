@@ -169,14 +169,6 @@ impl Service {
     ) -> Result<v1::PromoteMirrorResponse, Refusal> {
         self.accepting_changes()?;
         let stream = self.stream(&request.namespace, &request.name).await?;
-        let is_for_consumers = stream.spec.retention() == v1::RetentionPolicy::Interest;
-        if is_for_consumers && !self.has_consumers(&stream).await? {
-            return Err(failed(format!(
-                "stream {:?} keeps messages for its consumers only, and this cluster has none, so nothing that is published here would \
-                 stay: create them first",
-                request.name
-            )));
-        }
         let mark = rand::random_range(1..=u64::MAX);
         let cannot = |why: String| failed(format!("stream {:?} cannot be promoted: {why}", request.name));
         if !request.force
@@ -184,6 +176,23 @@ impl Service {
         {
             takeover::ask(copy, mark).map_err(cannot)?;
             self.is_up_to_date(&stream).await?;
+            let origin = &copy.cluster;
+            let conflict = self.operations.retention_conflict(&stream, origin).await;
+            let conflict = conflict.map_err(|why| {
+                cannot(format!(
+                    "its consumers cannot be compared with those in cluster {origin:?}: {why}. Try again, or use --force if \
+                     that cluster is lost"
+                ))
+            })?;
+            if let Some(conflict) = conflict {
+                return Err(cannot(conflict));
+            }
+        }
+        if stream.spec.retention() == v1::RetentionPolicy::Interest && !self.has_consumers(&stream).await? {
+            return Err(cannot(
+                "it has interest retention and no consumers in this cluster, so every message would be deleted; create them first"
+                    .into(),
+            ));
         }
         // Other clusters may know epochs of this one that a rescue has forgotten.
         let skipped = if stream.rescued_revision == 0 {

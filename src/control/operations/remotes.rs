@@ -41,6 +41,13 @@ pub trait Links: Send + Sync + 'static {
     /// Whether another cluster lets this one mirror its stream.
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), String>>;
 
+    /// The reason to refuse a promotion, if this cluster would not retain the messages of every consumer in `origin`.
+    fn retention_conflict<'a>(
+        &'a self,
+        stream: &'a StreamView,
+        origin: &'a str,
+    ) -> BoxFuture<'a, Result<Option<String>, String>>;
+
     /// For each shard of a stream: its tail here, and the sequence up to which it is equal to the copy in another cluster.
     fn compare<'a>(
         &'a self,
@@ -150,6 +157,11 @@ impl Operations {
     /// Whether another cluster lets this one mirror its stream.
     pub async fn may_mirror(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
         self.links()?.may_mirror(cluster, stream_id).await
+    }
+
+    /// See [`Links::retention_conflict`].
+    pub async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, String> {
+        self.links()?.retention_conflict(stream, origin).await
     }
 
     /// For each shard of a stream: its tail here, and the sequence up to which it is equal to the copy in another cluster.

@@ -6,6 +6,7 @@
 //! | `paused.rs` | a region that stands still, is replaced, and comes back |
 //! | `lines.rs` | lines that are cut one way, slow, or flapping |
 //! | `pitfalls.rs` | mistakes that are easy to make in mirrors and promotions |
+//! | `retention.rs` | promotions of streams whose consumers decide what is retained |
 //! | `calls.rs` | where calls go, who may make them, and the metrics |
 
 mod calls;
@@ -13,6 +14,7 @@ mod lines;
 mod nodes;
 mod paused;
 mod pitfalls;
+mod retention;
 
 use std::fmt::Debug;
 use std::sync::Arc;

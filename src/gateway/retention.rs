@@ -1,0 +1,197 @@
+//! Checks that a planned promotion deletes no message that a consumer of the origin still needs.
+//!
+//! With interest or work-queue retention, the consumers of the writing cluster decide when a message is deleted, and every
+//! mirror follows these deletions. Consumers are not mirrored. Each consumer of the origin therefore needs a counterpart in
+//! the promoted cluster that retains the same messages.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+
+use super::Gateway;
+use crate::base::some_of;
+use crate::broker::ShardAccess;
+use crate::control::view::StreamView;
+use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
+use crate::model::subject::FilterSet;
+use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
+use crate::wire::v1::start_position::At;
+use crate::wire::v1::{AckPolicy, RetentionPolicy};
+use crate::wire::{internal as pb, v1};
+use pb::relay_consumer::What;
+use pb::relay_consumer_answer::Result as Response;
+
+/// Timeout for one page of the origin's consumers.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const PAGE_SIZE: u32 = 500;
+/// The number of consumers that an error message lists.
+const LISTED_MAX: usize = 5;
+
+/// Why a local consumer does not stand in for the origin's consumer of the same name.
+#[derive(Debug, thiserror::Error)]
+enum Mismatch {
+    #[error("does not exist here")]
+    Missing,
+    #[error("has narrower filters here")]
+    Filters,
+    #[error("is ephemeral here")]
+    Ephemeral,
+    #[error("does not wait for acks here")]
+    NoAcks,
+    #[error("starts here after messages that it has not acknowledged")]
+    LateStart,
+}
+
+impl Gateway {
+    /// Returns the reason to refuse a promotion, if this cluster would not retain the messages of every consumer that the
+    /// stream has in `origin`. Fails if the consumers of either cluster cannot be listed.
+    pub(super) async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, String> {
+        match stream.spec.retention() {
+            RetentionPolicy::Interest | RetentionPolicy::WorkQueue => {}
+            RetentionPolicy::Limits | RetentionPolicy::Unspecified => return Ok(None),
+        }
+        let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
+        let first = shards.first().ok_or("the stream has no shards")?;
+        let remote = self.remote_consumers(stream, origin).await?;
+        let local = self.local_consumers(first).await?;
+        let ends = try_join_all(shards.iter().map(|access| self.ends_of(access))).await?;
+        let floors: Vec<u64> = ends.iter().map(|(_, positions)| positions.floor.get()).collect();
+        let mut conflicts = Vec::new();
+        for theirs in &remote {
+            let Some(their_spec) = &theirs.spec else { continue };
+            let mismatch = match local.get(&their_spec.name) {
+                Some(ours) => self.mismatch(first, ours, theirs, &floors).await?,
+                None => Some(Mismatch::Missing),
+            };
+            conflicts.extend(mismatch.map(|mismatch| format!("{:?} {mismatch}", their_spec.name)));
+        }
+        Ok((!conflicts.is_empty()).then(|| {
+            format!(
+                "this cluster would not retain the messages of some consumers of {origin:?} ({}); create them first with the \
+                 same name and settings, or remove them in {origin:?}",
+                some_of(conflicts.iter(), LISTED_MAX)
+            )
+        }))
+    }
+
+    async fn mismatch(
+        &self,
+        first_shard: &ShardAccess,
+        ours: &pb::ConsumerRecord,
+        theirs: &v1::Consumer,
+        floors: &[u64],
+    ) -> Result<Option<Mismatch>, String> {
+        let (Some(our_spec), Some(their_spec)) = (&ours.spec, &theirs.spec) else {
+            return Ok(Some(Mismatch::Missing));
+        };
+        if let Some(mismatch) = spec_mismatch(our_spec, their_spec) {
+            return Ok(Some(mismatch));
+        }
+        let start = our_spec.start.as_ref().and_then(|start| start.at.as_ref());
+        if matches!(start, None | Some(At::Beginning(_))) && !our_spec.last_per_subject && ours.reset_revision == 0 {
+            return Ok(None);
+        }
+        // A listing omits the start sequences.
+        let lookup = pb::RelayConsumerLook {
+            name: our_spec.name.clone(),
+            max: 1,
+            ..pb::RelayConsumerLook::default()
+        };
+        let Some(ours) = self.consumer_records(first_shard, lookup).await?.pop() else {
+            return Ok(Some(Mismatch::Missing));
+        };
+        let skips_messages = ours.starts.iter().zip(floors).zip(0..).any(|((start, floor), index)| {
+            let shard = theirs.shards.iter().find(|shard| shard.index == index);
+            // Dead letters can lie below the ack floor.
+            let shard = shard.filter(|shard| shard.dead_letters == 0);
+            *start > shard.map_or(0, |shard| shard.ack_floor).max(*floor)
+        });
+        Ok(skips_messages.then_some(Mismatch::LateStart))
+    }
+
+    async fn remote_consumers(&self, stream: &StreamView, cluster: &str) -> Result<Vec<v1::Consumer>, String> {
+        let client = ConsumerServiceClient::new(self.link_to(cluster)?.channel()?);
+        let mut client = client.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        let (mut consumers, mut after) = (Vec::new(), String::new());
+        loop {
+            let request = self.as_cluster(v1::ListConsumersRequest {
+                namespace: stream.spec.namespace.clone(),
+                stream: stream.spec.name.clone(),
+                after,
+                page_size: PAGE_SIZE,
+            });
+            let page = tokio::time::timeout(PAGE_TIMEOUT, client.list_consumers(request))
+                .await
+                .map_err(|_| format!("no response within {PAGE_TIMEOUT:?}"))?
+                .map_err(|status| status.message().to_owned())?
+                .into_inner();
+            consumers.extend(page.consumers);
+            if page.next.is_empty() {
+                return Ok(consumers);
+            }
+            after = page.next;
+        }
+    }
+
+    /// This cluster's consumers of a stream, by name.
+    async fn local_consumers(&self, first_shard: &ShardAccess) -> Result<HashMap<String, pb::ConsumerRecord>, String> {
+        let (mut consumers, mut after) = (HashMap::new(), String::new());
+        loop {
+            let lookup = pb::RelayConsumerLook {
+                after: after.clone(),
+                max: PAGE_SIZE,
+                ..pb::RelayConsumerLook::default()
+            };
+            let page = self.consumer_records(first_shard, lookup).await?;
+            let is_last = page.len() < PAGE_SIZE as usize;
+            for record in page {
+                after = record.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+                consumers.insert(after.clone(), record);
+            }
+            if is_last {
+                return Ok(consumers);
+            }
+        }
+    }
+
+    async fn consumer_records(
+        &self,
+        first_shard: &ShardAccess,
+        lookup: pb::RelayConsumerLook,
+    ) -> Result<Vec<pb::ConsumerRecord>, String> {
+        let response = self.broker.ask_consumer(first_shard, What::Look(lookup)).await;
+        let Response::Consumers(found) = response.map_err(|error| error.to_string())? else {
+            return Err("the stream was removed".into());
+        };
+        Ok(found.consumers.into_iter().filter_map(|found| found.consumer).collect())
+    }
+}
+
+fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<Mismatch> {
+    if !covers(&ours.filters, &theirs.filters) {
+        Some(Mismatch::Filters)
+    } else if ours.inactive_us.is_some() && theirs.inactive_us.is_none() {
+        Some(Mismatch::Ephemeral)
+    } else if ours.ack() == AckPolicy::None && theirs.ack() != AckPolicy::None {
+        Some(Mismatch::NoAcks)
+    } else {
+        None
+    }
+}
+
+/// Whether each of `theirs` is covered by one of `ours`. An empty list matches every subject.
+fn covers(ours: &[String], theirs: &[String]) -> bool {
+    let parse = |filters: &[String]| {
+        if filters.is_empty() {
+            FilterSet::parse([">"])
+        } else {
+            FilterSet::parse(filters)
+        }
+    };
+    let (Ok(ours), Ok(theirs)) = (parse(ours), parse(theirs)) else {
+        return false;
+    };
+    let mut theirs = theirs.filters().iter();
+    theirs.all(|filter| ours.filters().iter().any(|own| own.covers(filter)))
+}
