@@ -138,9 +138,10 @@ fn missing(shard: &MirrorShard) -> Option<u64> {
 fn state(mirror: &Mirror, shard: &MirrorShard) -> &'static str {
     match missing(shard) {
         _ if mirror.role() != MirrorRole::Mirror => "-",
-        None => "not following",
+        None if !shard.problem.is_empty() => "not following",
         Some(0) => "up to date",
-        Some(_) => "catching up",
+        // On a narrow link, the lag is unknown until the frame in flight has arrived.
+        Some(_) | None => "catching up",
     }
 }
 

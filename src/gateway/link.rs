@@ -12,8 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::liveness::{LastReceived, Liveness, RemoteFeed};
 use super::{Gateway, version};
 use crate::base::error_chain;
 use crate::machine::meta::addresses_to_keep;
@@ -106,6 +108,8 @@ pub struct Link {
     again: Notify,
     pub(super) room: Arc<Semaphore>,
     calls: AtomicU64,
+    /// When a feed last received bulk data.
+    last_bulk: LastReceived,
 }
 
 impl Link {
@@ -126,6 +130,7 @@ impl Link {
             broken: Notify::new(),
             room: Arc::new(Semaphore::new(CALLS_MAX)),
             calls: AtomicU64::new(0),
+            last_bulk: LastReceived::default(),
         })
     }
 
@@ -190,10 +195,32 @@ impl Link {
 
     /// The connection for mirrors, or the reason why there is none.
     pub(super) fn mirrors(&self) -> Result<GatewayClient<Channel>, String> {
+        let client = GatewayClient::new(self.channels()?.mirrors);
+        Ok(client.max_decoding_message_size(MIRROR_MESSAGE_MAX))
+    }
+
+    fn channels(&self) -> Result<Channels, String> {
         let state = self.state.lock();
         let (_, channels) = state.up.as_ref().ok_or_else(|| state.reason.clone())?;
-        let client = GatewayClient::new(channels.mirrors.clone());
-        Ok(client.max_decoding_message_size(MIRROR_MESSAGE_MAX))
+        Ok(channels.clone())
+    }
+
+    /// Opens the feed of a shard.
+    pub(super) async fn follow(&self, request: tonic::Request<pb::FollowRequest>) -> Result<RemoteFeed, String> {
+        let cluster = self.remote.name.clone();
+        let liveness = Liveness::new(self.last_bulk.clone());
+        let observer = liveness.clone();
+        let observe = move |response: http::Response<tonic::body::Body>| response.map(|body| observer.observe(body));
+        let client = GatewayClient::new(self.channels()?.mirrors.map_response(observe));
+        let mut client = client.max_decoding_message_size(MIRROR_MESSAGE_MAX);
+        let response = liveness.unless_silent(client.follow(request)).await;
+        let response = response.ok_or_else(|| format!("cluster {cluster:?} does not answer"))?;
+        Ok(RemoteFeed {
+            frames: response.map_err(|status| status.message().to_owned())?.into_inner(),
+            cluster,
+            liveness,
+            link_ended: self.ended.clone(),
+        })
     }
 
     fn turn(&self, gateway: &Gateway, state: LinkState, reason: String) {

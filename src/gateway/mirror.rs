@@ -18,6 +18,7 @@ use self::frames::Frames;
 pub(super) use self::pipeline::AHEAD_MAX;
 use self::pipeline::Pipeline;
 use super::Gateway;
+use super::liveness::{RemoteFeed, SILENCE_TIMEOUT};
 use crate::base::Tasks;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
@@ -28,8 +29,6 @@ use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
 
 /// How often a node looks which shards it has to follow, unless something changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// The other cluster tells its positions every second: after this much silence the call is made again.
-const SILENCE: Duration = Duration::from_secs(10);
 /// A mirror that has everything, and fewer messages than its origin for so many rounds, has lost some for good.
 const LACKING: u32 = 3;
 /// Bytes of one log entry, except that a batch is never divided.
@@ -167,26 +166,20 @@ impl Gateway {
             tracing::debug!(%shard, problem, "what was set aside is not used");
         }
         let (epochs, tail) = shared.epochs();
-        let link = self.link_to(&origin.cluster)?;
         let request = from_copy(origin.stream, origin.index, (tail, &epochs));
         let mut frames = Frames::new(self.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
         let mut pipeline = Pipeline::new(self, (&group, &shared), origin);
         loop {
-            let next = link.ended.run_until_cancelled(frames.next());
             let frame = if pipeline.is_empty() {
-                tokio::time::timeout(SILENCE, next).await
-            } else if let Some(frame) = next.now_or_never() {
-                Ok(frame)
+                frames.next().await
+            } else if let Some(frame) = frames.next().now_or_never() {
+                frame
             } else {
                 pipeline.finish_oldest().await?;
                 continue;
             };
-            let frame = frame
-                .map_err(|_| format!("cluster {:?} has sent nothing for {SILENCE:?}", origin.cluster))?
-                .ok_or("the link was paused, changed or removed")?
-                .map_err(|status| status.message().to_owned())?
-                .ok_or("the other cluster has ended the call")?;
+            let frame = frame.map_err(|error| error.to_string())?;
             if let Some(diverged) = frame.diverged {
                 return Err(match diverged.common {
                     Some(common) => format!(
@@ -222,27 +215,14 @@ impl Gateway {
     }
 
     /// Asks another cluster for a shard.
-    pub(super) async fn open_feed(
-        &self,
-        cluster: &str,
-        request: pb::FollowRequest,
-    ) -> Result<tonic::Streaming<pb::FollowFrame>, String> {
-        let mut client = self.link_to(cluster)?.mirrors()?;
-        let answer = tokio::time::timeout(SILENCE, client.follow(self.as_cluster(request)));
-        let answer = answer
-            .await
-            .map_err(|_| format!("cluster {cluster:?} does not answer"))?;
-        Ok(answer.map_err(|status| status.message().to_owned())?.into_inner())
+    pub(super) async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, String> {
+        self.link_to(cluster)?.follow(self.as_cluster(request)).await
     }
 
     /// Asks for a shard, and ends the call after the first answer.
     async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, String> {
-        let mut frames = self.open_feed(cluster, request).await?;
-        let first = tokio::time::timeout(SILENCE, frames.message()).await;
-        first
-            .map_err(|_| format!("cluster {cluster:?} does not answer"))?
-            .map_err(|status| status.message().to_owned())?
-            .ok_or_else(|| "the other cluster has ended the call".to_owned())
+        let mut feed = self.open_feed(cluster, request).await?;
+        feed.next().await.map_err(|error| error.to_string())
     }
 
     /// The sequence up to which a shard's copy is equal to the one in another cluster. `None`: they have nothing in common.
@@ -349,7 +329,7 @@ impl Gateway {
                 .map(|heard| u64::try_from(heard.elapsed().as_micros()).unwrap_or(u64::MAX));
             // After that, how much there is at its origin is not known.
             let is_current =
-                progress.problem.is_empty() && progress.heard.is_some_and(|heard| heard.elapsed() < SILENCE);
+                progress.problem.is_empty() && progress.heard.is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
             let is_behind = at.is_some_and(|at| progress.origin_tail.is_some_and(|tail| at.tail.get() < tail));
             let behind_us = match is_behind {
                 true => progress.origin_time.saturating_sub(own_time),

@@ -11,6 +11,7 @@
 //! | `answer.rs` | bodies of forwarded calls, which end when the link does |
 //! | `feed.rs` | sends shards to clusters that mirror them |
 //! | `mirror.rs` | follows shards of other clusters |
+//! | `liveness.rs` | distinguishes a slow link from a silent origin |
 //! | `retry.rs` | repeats what needs another cluster |
 //! | `source.rs` | adds the messages of other streams to those that have sources |
 //! | `gather.rs` | which of them a stream gets, and in which shard |
@@ -25,6 +26,7 @@ mod answer;
 mod feed;
 mod gather;
 mod link;
+mod liveness;
 mod mirror;
 mod names;
 mod pass;

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::store::{positions, store};
 use super::Gateway;
 use super::gather::{Distributor, Skipped};
+use super::liveness::RemoteFeed;
 use crate::base::Tasks;
 use crate::broker::ShardAccess;
 use crate::broker::copy::PartReader;
@@ -29,8 +30,6 @@ use crate::wire::{internal as pb, v1};
 
 /// How often a node looks which sources it has to read, unless something changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// The other cluster tells its positions every second: after this much silence the call is made again.
-const SILENCE: Duration = Duration::from_secs(10);
 /// A shard is told that so many messages of a source were not for it.
 const IDLE_MAX: u64 = 100_000;
 /// A position behind every tail: reading from there tells the epochs.
@@ -84,8 +83,7 @@ struct Part {
 enum Feed {
     /// With a token that is cancelled when the stream is removed, or set aside.
     Here(PartReader, CancellationToken),
-    /// With a token that is cancelled when the link is paused, changed or removed.
-    There(tonic::Streaming<pb::FollowFrame>, CancellationToken),
+    There(RemoteFeed),
 }
 
 impl Feed {
@@ -105,14 +103,8 @@ impl Feed {
                     tail: part.at.tail.get(),
                 })
             }
-            Feed::There(frames, link_ended) => {
-                let next = link_ended.run_until_cancelled(frames.message());
-                let frame = tokio::time::timeout(SILENCE, next).await;
-                let frame = frame
-                    .map_err(|_| format!("its cluster has sent nothing for {SILENCE:?}"))?
-                    .ok_or("the link was paused, changed or removed")?
-                    .map_err(|status| status.message().to_owned())?
-                    .ok_or("its cluster has ended the call")?;
+            Feed::There(feed) => {
+                let frame = feed.next().await.map_err(|error| error.to_string())?;
                 Ok(Part {
                     batches: frame.batches,
                     epochs: Epochs::of(frame.epochs),
@@ -279,9 +271,7 @@ impl Gateway {
                 gathers: true,
                 ..pb::FollowRequest::default()
             };
-            let link = self.link_to(&source.cluster)?;
-            let frames = self.open_feed(&source.cluster, request).await?;
-            return Ok(Feed::There(frames, link.ended.clone()));
+            return self.open_feed(&source.cluster, request).await.map(Feed::There);
         }
         // Not by its name, which another stream may have by now.
         let stream = self.stream_here(id).await.map_err(|refusal| refusal.message)?;

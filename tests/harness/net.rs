@@ -33,6 +33,8 @@ pub struct Link {
     pub delay: Duration,
     /// Of a piece of up to 64 KiB: how likely it has to be sent again, which takes [`AGAIN`].
     pub loss: f64,
+    /// The bandwidth of each connection; `None`: unlimited.
+    pub bytes_per_second: Option<u32>,
 }
 
 impl Default for Link {
@@ -41,6 +43,7 @@ impl Default for Link {
             flow: Flow::Open,
             delay: Duration::ZERO,
             loss: 0.0,
+            bytes_per_second: None,
         }
     }
 }
@@ -211,6 +214,9 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
                 break;
             }
             let now = *link.borrow();
+            if let Some(rate) = now.bytes_per_second {
+                tokio::time::sleep(Duration::from_secs_f64(n as f64 / f64::from(rate))).await;
+            }
             let again = rand::random_bool(now.loss.clamp(0.0, 1.0));
             let at = Instant::now() + now.delay + if again { AGAIN } else { Duration::ZERO };
             // TCP keeps the order: what comes after a lost piece waits for it.

@@ -2,35 +2,34 @@
 //! something was stored here is stored together, so that a mirror keeps up however long that takes.
 
 use futures_util::FutureExt as _;
-use tonic::{Status, Streaming};
 
 use super::ENTRY_BYTES;
+use crate::gateway::liveness::{FeedError, RemoteFeed};
 use crate::wire::internal as pb;
 
 pub(super) struct Frames {
-    frames: Streaming<pb::FollowFrame>,
-    /// What came behind the last part and was not part of it.
-    ahead: Option<Result<Option<pb::FollowFrame>, Status>>,
+    feed: RemoteFeed,
+    /// A received frame or error that could not be merged into the previous frame.
+    ahead: Option<Result<pb::FollowFrame, FeedError>>,
 }
 
 impl Frames {
-    pub(super) fn new(frames: Streaming<pb::FollowFrame>) -> Self {
-        Self { frames, ahead: None }
+    pub(super) fn new(feed: RemoteFeed) -> Self {
+        Self { feed, ahead: None }
     }
 
-    /// The next part, with what has come behind it already. `None`: the other cluster has ended the call.
-    pub(super) async fn next(&mut self) -> Result<Option<pb::FollowFrame>, Status> {
-        let next = match self.ahead.take() {
-            Some(ahead) => ahead,
-            None => self.frames.message().await,
+    /// The next frame, merged with the frames that have already arrived after it. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
+        let mut all = match self.ahead.take() {
+            Some(ahead) => ahead?,
+            None => self.feed.next().await?,
         };
-        let Some(mut all) = next? else { return Ok(None) };
         let mut bytes = size(&all);
         while bytes < ENTRY_BYTES
-            && let Some(next) = self.frames.message().now_or_never()
+            && let Some(next) = self.feed.next().now_or_never()
         {
             match next {
-                Ok(Some(next)) if continues(&all, &next) => {
+                Ok(next) if continues(&all, &next) => {
                     bytes += size(&next);
                     all = join(all, next);
                 }
@@ -40,7 +39,7 @@ impl Frames {
                 }
             }
         }
-        Ok(Some(all))
+        Ok(all)
     }
 }
 

@@ -7,9 +7,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, status, two_shards,
-    two_with_line, wait_for,
+    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk, status,
+    two_shards, two_with_line, wait_for,
 };
+use crate::gateways::spec;
 use crate::harness::net::{Flow, Link};
 use crate::harness::{Node, seed};
 
@@ -139,4 +140,22 @@ async fn a_planned_promotion_over_a_flapping_line_loses_nothing() {
         follows(former, next, ORDERS).await;
     }
     load.check(us, eu).await;
+}
+
+/// Each feed has a frame of 2 MiB, which takes longer than the timeout for a silent origin even with the link to itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn mirrors_and_sources_catch_up_over_a_narrow_link() {
+    let (eu, us, line) = two_with_line().await;
+    create(&eu.node, spec(ORDERS)).await;
+    create_mirror(&us.node, ORDERS, "eu").await;
+    us.says("stream create all --source eu:orders");
+    us.says("gateway pause eu");
+    publish_bulk(&eu.node, ORDERS, 2).await;
+    line.set(Link {
+        bytes_per_second: Some(160 << 10),
+        ..Link::default()
+    });
+    us.says("gateway resume eu");
+    us.has(ORDERS, 8).await;
+    us.has("all", 8).await;
 }

@@ -1,0 +1,141 @@
+//! Distinguishes a slow link from a silent origin.
+//!
+//! gRPC yields only complete messages. A message of a feed holds about 2 MiB, and all feeds from one cluster share a
+//! connection, so a message can take minutes on a narrow link. Timeouts therefore count received bytes, not messages.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::{Body, Frame};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Streaming;
+
+use crate::wire::internal as pb;
+
+/// An idle feed sends a heartbeat every second. A feed that receives nothing for this long is opened again.
+pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while other feeds receive bulk data. They can hold the connection's entire flow-control window.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(300);
+/// A chunk of this size is bulk data; heartbeats are smaller.
+const BULK_BYTES: usize = 4 << 10;
+
+/// The time at which data was last received.
+#[derive(Debug, Clone, Default)]
+pub(super) struct LastReceived(Arc<Mutex<Option<Instant>>>);
+
+impl LastReceived {
+    fn record(&self) {
+        *self.0.lock() = Some(Instant::now());
+    }
+
+    /// The recorded time, but no earlier than `start`.
+    fn at_least(&self, start: Instant) -> Instant {
+        self.0.lock().map_or(start, |at| at.max(start))
+    }
+}
+
+/// The signs of life of one call.
+#[derive(Debug, Clone)]
+pub(super) struct Liveness {
+    /// Any data of this call.
+    call: LastReceived,
+    /// Bulk data of any call over the link.
+    link: LastReceived,
+}
+
+impl Liveness {
+    pub fn new(link: LastReceived) -> Self {
+        let call = LastReceived::default();
+        Self { call, link }
+    }
+
+    /// Wraps the call's response body, so that received data is recorded.
+    pub fn observe<B>(&self, body: B) -> ObservedBody<B> {
+        let liveness = self.clone();
+        ObservedBody { body, liveness }
+    }
+
+    /// Awaits a response or a message of the call. Returns `None` if the origin is silent.
+    pub async fn unless_silent<T>(&self, receive: impl Future<Output = T>) -> Option<T> {
+        let start = Instant::now();
+        let mut receive = pin!(receive);
+        loop {
+            let deadline = self.deadline(start);
+            match tokio::time::timeout_at(deadline, &mut receive).await {
+                Ok(received) => return Some(received),
+                Err(_) if self.deadline(start) <= deadline => return None,
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn deadline(&self, start: Instant) -> Instant {
+        let last_own = self.call.at_least(start);
+        (self.link.at_least(last_own) + SILENCE_TIMEOUT).min(last_own + STARVATION_TIMEOUT)
+    }
+}
+
+/// A response body that records when data arrives.
+pub(super) struct ObservedBody<B> {
+    body: B,
+    liveness: Liveness,
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for ObservedBody<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            self.liveness.call.record();
+            if frame.data_ref().is_some_and(|data| data.len() >= BULK_BYTES) {
+                self.liveness.link.record();
+            }
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+/// Why a feed ended.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FeedError {
+    #[error("cluster {0:?} has sent nothing for {SILENCE_TIMEOUT:?}")]
+    Silent(String),
+    #[error("the link was paused, changed or removed")]
+    LinkEnded,
+    #[error("the other cluster has ended the call")]
+    Closed,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The frames of one shard of another cluster.
+pub(super) struct RemoteFeed {
+    pub cluster: String,
+    pub frames: Streaming<pb::FollowFrame>,
+    pub liveness: Liveness,
+    pub link_ended: CancellationToken,
+}
+
+impl RemoteFeed {
+    /// Receives the next frame. Cancel safe.
+    pub async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
+        let receive = self.link_ended.run_until_cancelled(self.frames.message());
+        let received = self.liveness.unless_silent(receive).await;
+        received
+            .ok_or_else(|| FeedError::Silent(self.cluster.clone()))?
+            .ok_or(FeedError::LinkEnded)?
+            .map_err(|status| FeedError::Failed(status.message().to_owned()))?
+            .ok_or(FeedError::Closed)
+    }
+}
