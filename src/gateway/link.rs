@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures_util::TryFutureExt as _;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
@@ -47,7 +47,12 @@ pub const CALLS_MAX: usize = 128;
 const STREAM_WINDOW: u32 = 1 << 20;
 /// Large enough that calls whose answers are not read do not block the others.
 const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
-/// The same for mirrored shards. One of them uses a fast line of 150 ms; all together they have a bounded part of the memory.
+/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s at 150 ms. This many read and consume
+/// sessions get a larger window, on a connection of their own. Giving it to every call would need too much memory.
+const WIDE_SESSIONS_MAX: usize = 16;
+const WIDE_STREAM_WINDOW: u32 = 8 << 20;
+const WIDE_CONNECTION_WINDOW: u32 = (WIDE_SESSIONS_MAX as u32 + 1) * WIDE_STREAM_WINDOW;
+/// The windows for mirrored shards. One of them uses a fast line of 150 ms; all together they have a bounded part of the memory.
 const MIRROR_WINDOW: u32 = 16 << 20;
 const MIRRORS_WINDOW: u32 = 64 << 20;
 
@@ -83,6 +88,8 @@ struct Up {
 #[derive(Clone)]
 struct Channels {
     calls: Channel,
+    /// For the sessions that have [`WIDE_STREAM_WINDOW`].
+    wide: Channel,
     /// For mirrors and what keeps them right: clients that do not read their answers never hold these up.
     mirrors: Channel,
 }
@@ -107,6 +114,7 @@ pub struct Link {
     /// Notified when a new attempt may succeed: the other cluster has just called, or the catalog's links have changed.
     again: Notify,
     pub(super) room: Arc<Semaphore>,
+    wide_sessions: Arc<Semaphore>,
     calls: AtomicU64,
     /// When a feed last received bulk data.
     last_bulk: LastReceived,
@@ -129,6 +137,7 @@ impl Link {
             again: Notify::new(),
             broken: Notify::new(),
             room: Arc::new(Semaphore::new(CALLS_MAX)),
+            wide_sessions: Arc::new(Semaphore::new(WIDE_SESSIONS_MAX)),
             calls: AtomicU64::new(0),
             last_bulk: LastReceived::default(),
         })
@@ -183,14 +192,17 @@ impl Link {
 
     /// The connection for calls, or the reason why there is none.
     pub(super) fn channel(&self) -> Result<Channel, String> {
-        let state = self.state.lock();
-        match &state.up {
-            Some((_, channels)) => {
-                self.calls.fetch_add(1, Ordering::Relaxed);
-                Ok(channels.calls.clone())
-            }
-            None => Err(state.reason.clone()),
+        Ok(self.channel_for(false)?.0)
+    }
+
+    /// The same, with a large window if the call receives bulk data and one is free. Hold the permit until the call ends.
+    pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), String> {
+        let channels = self.channels()?;
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        if is_bulk && let Ok(permit) = self.wide_sessions.clone().try_acquire_owned() {
+            return Ok((channels.wide, Some(permit)));
         }
+        Ok((channels.calls, None))
     }
 
     /// The connection for mirrors, or the reason why there is none.
@@ -386,9 +398,6 @@ impl Link {
     async fn connect(&self, gateway: &Arc<Gateway>, address: &str) -> Result<Up, Trouble> {
         let down = |what: String| Trouble::Down(format!("{address}: {what}"));
         let endpoint = endpoint(address).map_err(&down)?;
-        let for_mirrors = (endpoint.clone())
-            .initial_stream_window_size(MIRROR_WINDOW)
-            .initial_connection_window_size(MIRRORS_WINDOW);
         let dial = gateway.dial.clone().map(|dial| {
             let (address, cluster) = (address.to_owned(), self.remote.name.clone());
             tower::service_fn(move |_| dial.dial(address.clone(), cluster.clone()).map_ok(TokioIo::new))
@@ -408,6 +417,15 @@ impl Link {
                     false => down(error_chain(&error)),
                 })
         };
+        let connect_lazily = |stream_window: u32, connection_window: u32| {
+            let endpoint = (endpoint.clone())
+                .initial_stream_window_size(stream_window)
+                .initial_connection_window_size(connection_window);
+            match dial.clone() {
+                None => endpoint.connect_lazy(),
+                Some(dial) => endpoint.connect_with_connector_lazy(dial),
+            }
+        };
         let mut hello = GatewayClient::new(connect().await?);
         let welcome = self.hello(gateway, &mut hello, true).await?;
         Ok(Up {
@@ -416,10 +434,8 @@ impl Link {
             channels: Channels {
                 // Now, so that the first call does not wait for it.
                 calls: connect().await?,
-                mirrors: match dial.clone() {
-                    None => for_mirrors.connect_lazy(),
-                    Some(dial) => for_mirrors.connect_with_connector_lazy(dial),
-                },
+                wide: connect_lazily(WIDE_STREAM_WINDOW, WIDE_CONNECTION_WINDOW),
+                mirrors: connect_lazily(MIRROR_WINDOW, MIRRORS_WINDOW),
             },
             welcome,
         })

@@ -56,7 +56,9 @@ impl Gateway {
                 format!("as many calls as may be are under way to cluster {cluster:?}; nothing was done, try again");
             Refusal::new(reason::OVERLOADED, message)
         })?;
-        let mut channel = link.channel().map_err(unreachable)?;
+        let method = request.uri().path().rsplit('/').next();
+        let is_bulk = matches!(method, Some("ReadSession" | "ConsumeSession"));
+        let (mut channel, wide_window) = link.channel_for(is_bulk).map_err(unreachable)?;
         metrics::counter!(names::GATEWAY_FORWARDED_REQUESTS_TOTAL).increment(1);
         let is_session = request.uri().path().ends_with("Session");
         let headers = request.headers_mut();
@@ -101,6 +103,6 @@ impl Gateway {
                 ),
             }
         };
-        Ok(answer.map(|body| ResponseBody::until(end, (room, ends_request), body)))
+        Ok(answer.map(|body| ResponseBody::until(end, (room, wide_window, ends_request), body)))
     }
 }

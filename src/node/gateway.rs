@@ -31,7 +31,7 @@ use crate::wire::internal::CopyRole;
 use crate::wire::internal::gateway_server::GatewayServer;
 use crate::wire::{DESCRIPTOR_SET, v1};
 
-/// Enough for two connections from each node of each other cluster, and for reconnects before the old connections are
+/// Enough for four connections from each node of each other cluster, and for reconnects before the old connections are
 /// closed.
 const CONNECTIONS_MAX: usize = 4_096;
 /// Requests under way on one of them.

@@ -7,12 +7,12 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk, status,
-    two_shards, two_with_line, wait_for,
+    Line, Mirrored, ORDERS, create, create_mirror, eventually, follows, grows, has_role, links_are, publish_bulk,
+    status, two_shards, two_with_line, wait_for,
 };
 use crate::gateways::spec;
 use crate::harness::net::{Flow, Link};
-use crate::harness::{Node, seed};
+use crate::harness::{Node, TIMEOUT, seed};
 
 /// Longer than the 10 seconds of silence after which a mirror gives up its call.
 const LONG_CUT: Duration = Duration::from_secs(12);
@@ -158,4 +158,24 @@ async fn mirrors_and_sources_catch_up_over_a_narrow_link() {
     us.says("gateway resume eu");
     us.has(ORDERS, 8).await;
     us.has("all", 8).await;
+}
+
+/// No window update reaches the origin, so the reader receives only what fits into the initial window.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_read_has_several_mebibytes_in_flight() {
+    let (eu, us, line) = two_with_line().await;
+    create(&eu.node, spec(ORDERS)).await;
+    let client = us.client().of_cluster("eu").unwrap();
+    let mut reader = client.reader(ORDERS).open().await.unwrap();
+    line.set_each(Flow::Open.into(), Flow::Held.into());
+    let receive = async {
+        for _ in 0..12 {
+            reader.next().await.unwrap().unwrap();
+        }
+    };
+    let ((), received) = tokio::join!(
+        publish_bulk(&eu.node, ORDERS, 3),
+        tokio::time::timeout(TIMEOUT, receive)
+    );
+    received.expect("the window is smaller than 3 MiB");
 }
