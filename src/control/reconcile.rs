@@ -26,6 +26,9 @@ const AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 /// The pause while streams wait for a leader here that has no answer from a quorum yet.
 const SOON: Duration = Duration::from_millis(5);
 
+/// The most replicas that one round deletes. Each takes several disk syncs, and new streams wait for the round.
+const CLEARED_PER_ROUND_MAX: usize = 16;
+
 /// Looking at all streams may take this fraction of the time: with 10,000 of them that is once a second.
 const FULL_LOOK_SHARE: u32 = 100;
 
@@ -97,8 +100,8 @@ async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError>
     let all = open.gather(control);
     open.terms.begin_round(control, all);
     control.keep_meta().await;
+    let mut done = clear_out(control).await;
     if control.peers.is_some() {
-        clear_out(control).await;
         drop_left(control, (!all).then_some(&open.streams)).await;
     }
     control.start_groups(false).await?;
@@ -106,7 +109,6 @@ async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError>
     if control.peers.is_some() {
         purge_to_floors(control).await;
     }
-    let mut done = Done::Enough;
     for id in open.streams.clone() {
         let Some(stream) = control.view.stream_by_id(id) else {
             open.streams.remove(&id);
@@ -327,8 +329,13 @@ fn is_ours(control: &Control, group: &Group) -> bool {
 /// Stops replicas that were removed from their groups and deletes their data, then reports it to the catalog, after
 /// which the node may get another replica of the group. This needs a statement of the catalog that the replica was
 /// removed; a replica that the catalog merely does not know is left alone.
-async fn clear_out(control: &Control) {
+async fn clear_out(control: &Control) -> Done {
+    let (mut cleared, mut done) = (0, Done::Enough);
     for (group, owner) in control.groups.left_here() {
+        if cleared == CLEARED_PER_ROUND_MAX {
+            done = Done::NotYet;
+            break;
+        }
         if group == GroupId::META || !is_removed(control, group, owner) {
             continue;
         }
@@ -346,7 +353,10 @@ async fn clear_out(control: &Control) {
         }
         let replica = owner.map(ReplicaId::get);
         match control.groups.clear_out(group).await {
-            Ok(()) => tracing::info!(%group, replica, "what a removed replica had left here is removed"),
+            Ok(()) => {
+                cleared += 1;
+                tracing::info!(%group, replica, "what a removed replica had left here is removed");
+            }
             Err(error) => tracing::warn!(%group, replica, %error, "what a removed replica has left is not removed yet"),
         }
     }
@@ -364,6 +374,7 @@ async fn clear_out(control: &Control) {
             }
         }
     }
+    done
 }
 
 /// Removes sealed shards that no group on this node will adopt, and notes those that stay: a group cannot send its state otherwise.

@@ -16,6 +16,7 @@ mod consumer_restarts;
 mod consumer_settings;
 mod consumers;
 mod counters;
+mod dedicated;
 mod dev;
 mod faults;
 mod gateways;

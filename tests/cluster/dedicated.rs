@@ -1,0 +1,32 @@
+//! The life cycle of dedicated Raft groups.
+
+use crate::harness::{Node, Options, until};
+
+const HELD_GROUPS: &str = "mainstem_raft_held_groups";
+
+async fn holds_groups(node: &Node, count: f64) {
+    until(&format!("the node runs {count} groups"), async || {
+        node.metric(HELD_GROUPS).await == count
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
+    let mut node = Node::start(Options::plain()).await;
+    node.says("stream create kept --dedicated");
+    node.says("pub kept hello");
+    node.says("stream rm kept --yes");
+    // The meta group comes on top of the catalog's groups.
+    let before = node.api().await.report().await.unwrap().summary.unwrap().groups as f64 + 1.0;
+    node.says("stream create gone --dedicated --shards 20");
+    holds_groups(&node, before + 20.0).await;
+    node.says("stream rm gone --now --yes");
+    holds_groups(&node, before).await;
+
+    // A stream in its grace period keeps its group and its messages.
+    node.kill9().await;
+    node.restart().await;
+    node.says("stream undelete kept");
+    assert_eq!(node.api().await.read_all("kept").await.unwrap().len(), 1);
+}
