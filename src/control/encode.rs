@@ -210,6 +210,7 @@ refusals! {
     InFlight { what }
     BadChange { why }
     TooMany { what, max }
+    TooManyGroups { max }
     Differs { name, difference }
     SubjectsOverlap { ours, theirs, stream }
     NotEnoughNodes { wanted, nodes, live, usable }

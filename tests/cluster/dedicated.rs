@@ -30,3 +30,15 @@ async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
     node.says("stream undelete kept");
     assert_eq!(node.api().await.read_all("kept").await.unwrap().len(), 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_with_too_many_dedicated_groups_is_refused() {
+    let node = Node::start(Options::plain()).await;
+    let api = node.api().await;
+    until("the limit is in force", async || {
+        api.info().await.is_ok_and(|info| info.cluster_version >= 3)
+    })
+    .await;
+    let said = node.says("stream create wide --dedicated --shards 513");
+    assert!(said.contains("LIMIT_REACHED") && said.contains("512"), "{said}");
+}

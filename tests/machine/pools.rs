@@ -1,6 +1,7 @@
 //! Which groups streams share: by replicas and placement; and what becomes of a pool when nodes are lost.
 
 use mainstem::machine::{MetaOutcome, MetaRefusal};
+use mainstem::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use mainstem::model::{GroupId, StreamId};
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
 use mainstem::wire::spec::normalise;
@@ -171,4 +172,80 @@ fn pools_are_by_replicas_and_placement() {
         MetaRefusal::NotEnoughNodes { live: 2, usable: 2, .. }
     ));
     catalog.done(create(&any, &[]));
+}
+
+fn create_op(catalog: &Catalog, name: &str, shards: u32, dedicated: bool) -> Op {
+    let spec = normalise(&StreamSpec {
+        name: name.into(),
+        shards,
+        replicas: 1,
+        dedicated,
+        ..StreamSpec::default()
+    });
+    Op::CreateStream(pb::CreateStream {
+        stream_id: StreamId::new(u128::from(catalog.time_us)).to_string(),
+        spec: Some(spec.unwrap()),
+        ..pb::CreateStream::default()
+    })
+}
+
+fn set_replicas_op(catalog: &Catalog, name: &str, replicas: u32) -> Op {
+    let stream = catalog.machine.stream_by_name("default", name).unwrap();
+    Op::UpdateStream(pb::UpdateStream {
+        namespace: "default".into(),
+        name: name.into(),
+        base_revision: stream.revision,
+        spec: Some(StreamSpec {
+            replicas,
+            ..stream.spec.clone().unwrap()
+        }),
+        ..pb::UpdateStream::default()
+    })
+}
+
+#[track_caller]
+fn assert_limit_reached(catalog: &mut Catalog, op: impl Fn(&Catalog) -> Op) {
+    let refusal = catalog.refused(op(catalog));
+    assert_eq!(refusal.reason().word, "LIMIT_REACHED", "{refusal}");
+}
+
+#[test]
+fn dedicated_groups_are_limited_per_node_from_cluster_version_3() {
+    let mut catalog = Catalog::new(2);
+    catalog.raise(3);
+    let capacity = 2 * DEDICATED_GROUPS_PER_NODE_MAX;
+    catalog.done(create_op(&catalog, "wide", capacity - 1, true));
+    assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "two", 2, true));
+    catalog.done(create_op(&catalog, "one", 1, true));
+    assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "more", 1, true));
+    assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "one", 2));
+    catalog.done(create_op(&catalog, "pooled", 8, false));
+    assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "pooled", 2));
+
+    let mut old = Catalog::new(1);
+    old.raise(2);
+    old.done(create_op(&old, "wide", DEDICATED_GROUPS_PER_NODE_MAX + 1, true));
+}
+
+/// The groups do not exist yet, and the planner creates them again after an undelete.
+#[test]
+fn planned_groups_of_a_removed_stream_count_toward_the_limit() {
+    let mut catalog = Catalog::new(2);
+    catalog.raise(3);
+    catalog.done(create_op(&catalog, "first", DEDICATED_GROUPS_PER_NODE_MAX, false));
+    catalog.done(create_op(&catalog, "second", 1, false));
+    catalog.done(set_replicas_op(&catalog, "first", 2));
+    catalog.done(Op::RemoveStream(pb::RemoveStream {
+        namespace: "default".into(),
+        name: "first".into(),
+        grace_us: 1_000_000,
+        ..pb::RemoveStream::default()
+    }));
+    assert_limit_reached(&mut catalog, |catalog| set_replicas_op(catalog, "second", 2));
+    assert_limit_reached(&mut catalog, |catalog| create_op(catalog, "third", 1, true));
+    catalog.done(Op::UndeleteStream(pb::UndeleteStream {
+        namespace: "default".into(),
+        name: "first".into(),
+        stream_id: None,
+    }));
 }

@@ -73,6 +73,7 @@ limits! {
     REMOTES_MAX: usize = 16, "remotes_max", "Clusters that one is linked to: each node keeps a connection to each.";
     REMOTE_ADDRESSES_MAX: usize = 8, "remote_addresses_max", "Of a linked cluster: one is enough to find the others.";
     POOL_GROUPS_MAX: u32 = 256, "pool_groups_max", "Groups shared by ordinary streams; each costs tasks and memory.";
+    DEDICATED_GROUPS_PER_NODE_MAX: u32 = 512, "dedicated_groups_per_node_max", "Raft groups of a single shard on one node: those of dedicated streams, and of streams whose replicas or placement were changed. An idle group uses up to 2 MiB and some CPU time.";
     MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Below 100 ms expiry would be proposed without pause.";
     DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Two minutes, as users of other systems expect.";
     DUPLICATE_WINDOW_MAX_US: u64 = 86_400_000_000, "duplicate_window_max_us", "A day; ids are kept in memory.";

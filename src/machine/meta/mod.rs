@@ -2,6 +2,7 @@
 //! version of the view.
 
 mod copies;
+mod dedicated;
 mod groups;
 mod loosened;
 mod moves;

@@ -128,6 +128,13 @@ pub enum MetaRefusal {
     /// The maximum number exists already.
     #[error("there are {max} {what} already, which is the most there may be")]
     TooMany { what: &'static str, max: u64 },
+    /// A node would exceed its limit of dedicated Raft groups.
+    #[error(
+        "a node would hold more than {max} dedicated Raft groups (`dedicated_groups_per_node_max`). Each shard needs one if its \
+         stream is dedicated, or if its replicas or placement are changed. Use fewer shards, add nodes, or remove such \
+         streams; a removed stream counts until its grace period ends"
+    )]
+    TooManyGroups { max: u32 },
     /// A stream with that name exists, with another spec.
     #[error("stream {name:?} exists and differs in {difference}")]
     Differs { name: String, difference: String },
@@ -209,7 +216,7 @@ impl MetaRefusal {
             MetaRefusal::StaleEpoch { .. } => reason::STALE_EPOCH,
             MetaRefusal::InFlight { .. } => reason::IN_FLIGHT,
             MetaRefusal::BadChange { .. } => reason::BAD_CHANGE,
-            MetaRefusal::TooMany { .. } => reason::LIMIT_REACHED,
+            MetaRefusal::TooMany { .. } | MetaRefusal::TooManyGroups { .. } => reason::LIMIT_REACHED,
             MetaRefusal::Differs { .. } => reason::STREAM_DIFFERS,
             MetaRefusal::SubjectsOverlap { .. } => reason::SUBJECTS_OVERLAP,
             MetaRefusal::NotEnoughNodes { .. } => reason::NOT_ENOUGH_NODES,

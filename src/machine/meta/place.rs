@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::dedicated::{DedicatedLoad, limit_reached};
 use super::{MetaMachine, MetaRefusal};
 use crate::machine::placement::{
     NodeShape, Nodes, Request, is_lost, may_have_changed, place, voters_after, voters_of, wanted_replicas,
@@ -52,6 +53,7 @@ impl MetaMachine {
             spec,
             absent,
             nodes: None,
+            dedicated: if spec.dedicated { self.dedicated_load() } else { None },
         };
         let mut chosen: BTreeMap<GroupId, pb::GroupRecord> = BTreeMap::new();
         if !spec.dedicated {
@@ -62,6 +64,12 @@ impl MetaMachine {
             let group_id = match spec.dedicated {
                 true => {
                     let group = maker.make(cluster, false);
+                    let is_incomplete = group.replicas.len() < spec.replicas as usize;
+                    let exceeds_limit =
+                        |load: &DedicatedLoad| is_incomplete || !load.fits(self.present_nodes().count());
+                    if maker.dedicated.as_ref().is_some_and(exceeds_limit) {
+                        return Err(limit_reached());
+                    }
                     let id = GroupId::new(group.group_id);
                     chosen.insert(id, group);
                     id
@@ -204,6 +212,8 @@ struct Maker<'a> {
     /// Includes the replicas on them, also those of the groups created so far. Only computed when a group has to be
     /// created.
     nodes: Option<Nodes>,
+    /// Set if the new groups count toward the limit of dedicated groups. Includes the groups created so far.
+    dedicated: Option<DedicatedLoad>,
 }
 
 impl Maker<'_> {
@@ -250,9 +260,13 @@ impl Maker<'_> {
         let nodes = self
             .nodes
             .get_or_insert_with(|| node_shapes(self.machine, self.absent.nodes));
+        let full = self.dedicated.iter().flat_map(DedicatedLoad::full_nodes);
         let request = Request {
             replicas: self.spec.replicas,
             placement: self.spec.placement.as_ref(),
+            exclude: full
+                .map(|node| (node, "it has too many dedicated groups".into()))
+                .collect(),
             or_in_maintenance: true,
             ..Request::default()
         };
@@ -260,6 +274,9 @@ impl Maker<'_> {
         for id in &chosen {
             if let Some(node) = nodes.get_mut(id) {
                 node.replicas += 1;
+            }
+            if let Some(load) = &mut self.dedicated {
+                load.add(*id);
             }
         }
         let group_id = cluster.next_group_id;

@@ -158,6 +158,7 @@ impl MetaMachine {
         if new.replicas > old.replicas || new.placement != old.placement {
             self.check_nodes(new, &update.unreachable_nodes, false)?;
         }
+        self.check_dedicated_groups(&stream, new)?;
         self.retarget_groups(sink, &stream, new);
         let (publish_revision, former_subjects) = self.lose_subjects(&stream, new);
         let loosened_revision = self.loosen(&stream, old, new);

@@ -1,0 +1,117 @@
+//! The limit on dedicated Raft groups per node.
+//!
+//! A shard gets a dedicated group if its stream is created with `dedicated`, or when an update gives the stream other replicas or
+//! another placement than the shard's pooled group has. The limit applies when a stream is created or updated. It does not
+//! apply to the planner: replacing a lost replica matters more. A removed stream counts until it is forgotten, so restoring a
+//! stream never exceeds the limit.
+
+use std::collections::BTreeMap;
+
+use super::{MetaMachine, MetaRefusal, spec_of};
+use crate::machine::placement::{NodeShape, wanted_replicas};
+use crate::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
+use crate::model::{GroupId, NodeId};
+use crate::wire::internal::v1::{self as pb, NodeState};
+use crate::wire::v1::StreamSpec;
+
+/// The first cluster version that enforces the limit.
+const LIMITED_FROM: u32 = 3;
+
+/// Replicas of dedicated groups, including those of groups that the planner has yet to create.
+#[derive(Debug, Default)]
+pub(super) struct DedicatedLoad {
+    per_node: BTreeMap<NodeId, u32>,
+    /// Replicas for which the planner has yet to choose a node.
+    unplaced: u32,
+}
+
+impl DedicatedLoad {
+    pub fn add(&mut self, node: NodeId) {
+        *self.per_node.entry(node).or_default() += 1;
+    }
+
+    /// The nodes that have reached the limit.
+    pub fn full_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.per_node.keys().copied().filter(|node| self.free(*node) == 0)
+    }
+
+    /// Whether this many nodes can hold all replicas, including the unplaced ones.
+    pub fn fits(&self, nodes: usize) -> bool {
+        self.unplaced == 0 || self.total() as usize <= nodes * DEDICATED_GROUPS_PER_NODE_MAX as usize
+    }
+
+    fn count(&self, node: NodeId) -> u32 {
+        self.per_node.get(&node).copied().unwrap_or(0)
+    }
+
+    fn free(&self, node: NodeId) -> u32 {
+        DEDICATED_GROUPS_PER_NODE_MAX.saturating_sub(self.count(node))
+    }
+
+    fn total(&self) -> u32 {
+        self.per_node.values().sum::<u32>() + self.unplaced
+    }
+}
+
+pub(super) fn limit_reached() -> MetaRefusal {
+    MetaRefusal::TooManyGroups {
+        max: DEDICATED_GROUPS_PER_NODE_MAX,
+    }
+}
+
+impl MetaMachine {
+    /// The current load; `None` if the cluster version has no limit.
+    pub(super) fn dedicated_load(&self) -> Option<DedicatedLoad> {
+        (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
+    }
+
+    /// Refuses an update whose replicas or placement would exceed the limit.
+    pub(super) fn check_dedicated_groups(
+        &self,
+        stream: &pb::StreamRecord,
+        new: &StreamSpec,
+    ) -> Result<(), MetaRefusal> {
+        let old = spec_of(stream);
+        if old.replicas == new.replicas && old.placement == new.placement {
+            return Ok(());
+        }
+        let Some(before) = self.dedicated_load() else {
+            return Ok(());
+        };
+        let after = self.load_with(Some((&stream.stream_id, new)));
+        let overloads_node = (after.per_node.iter())
+            .any(|(node, count)| *count > DEDICATED_GROUPS_PER_NODE_MAX && *count > before.count(*node));
+        let eligible = self.present_nodes().filter(|node| {
+            node.state() == NodeState::Active && NodeShape::of(node).allowed_by(new.placement.as_ref()).is_ok()
+        });
+        let free: u32 = eligible.map(|node| after.free(NodeId::new(node.node_id))).sum();
+        if overloads_node || (after.total() > before.total() && after.unplaced > free) {
+            return Err(limit_reached());
+        }
+        Ok(())
+    }
+
+    /// The load if the stream with the given id had the given spec.
+    fn load_with(&self, update: Option<(&str, &StreamSpec)>) -> DedicatedLoad {
+        let mut load = DedicatedLoad::default();
+        for stream in self.streams.values() {
+            let updated = update.filter(|(id, _)| *id == stream.stream_id);
+            let spec = updated.map_or_else(|| spec_of(stream), |(_, spec)| spec);
+            for shard in &stream.shards {
+                let group_id = shard.moving.as_ref().map_or(shard.group_id, |moving| moving.to_group);
+                let Some(group) = self.groups.get(&GroupId::new(group_id)) else {
+                    continue;
+                };
+                if group.pooled && wanted_replicas(group) == spec.replicas && group.placement == spec.placement {
+                    continue;
+                }
+                // A shard that leaves a pooled group first gets a dedicated group on the same nodes.
+                for replica in &group.replicas {
+                    load.add(NodeId::new(replica.node_id));
+                }
+                load.unplaced += spec.replicas.saturating_sub(group.replicas.len() as u32);
+            }
+        }
+        load
+    }
+}
