@@ -13,6 +13,8 @@ pub(super) enum Fate {
     Stays,
     /// On a node that the placement does not allow.
     Misplaced,
+    /// Behind, on a node without enough free space for the snapshot that it needs.
+    OutOfSpace,
     /// On a node that is drained.
     Drained,
     /// On a node that is gone, or damaged itself.
@@ -65,6 +67,7 @@ impl Planner<'_> {
                 let fate = match self.nodes.get(&replica.node).filter(|_| !lost) {
                     None => Fate::Lost,
                     Some(node) if node.state == NodeState::Draining && !node.leaders_only => Fate::Drained,
+                    Some(_) if self.is_out_of_space(group, replica) => Fate::OutOfSpace,
                     Some(node) if node.allowed_by(group.placement.as_ref()).is_err() => Fate::Misplaced,
                     Some(_) => Fate::Stays,
                 };
@@ -78,6 +81,16 @@ impl Planner<'_> {
             live,
             leader: leader.filter(|leader| group.voters().any(|replica| replica.id == *leader)),
         }
+    }
+
+    /// Whether a voter cannot catch up, because its node has rejected a snapshot for lack of space. The replicas of a node in
+    /// maintenance are never rebuilt elsewhere.
+    fn is_out_of_space(&self, group: &GroupShape, replica: &ReplicaShape) -> bool {
+        let node = self.reports.nodes.get(&replica.node);
+        let leader = self.reports.groups.get(&group.id);
+        self.is_active(replica.node)
+            && node.is_some_and(|report| report.without_room.contains(&group.id))
+            && leader.is_some_and(|report| !report.current.contains(&replica.id))
     }
 
     pub(super) fn plan_groups(&mut self) {
@@ -285,13 +298,15 @@ impl Planner<'_> {
         remove
     }
 
-    /// Moves replicas away from drained nodes, and from those that the placement does not allow. True: the group needs
-    /// nothing else now.
+    /// Moves replicas away from nodes that are drained, have no space for a snapshot, or are not allowed by the placement. True:
+    /// the group needs nothing else now.
     fn relocate(&mut self, standing: &Standing<'_>) -> bool {
-        let (fate, reason) = if standing.count(Fate::Drained) > 0 {
-            (Fate::Drained, ChangeReason::Drain)
+        let (fate, reason, cause) = if standing.count(Fate::Drained) > 0 {
+            (Fate::Drained, ChangeReason::Drain, "is drained")
+        } else if standing.count(Fate::OutOfSpace) > 0 {
+            (Fate::OutOfSpace, ChangeReason::Move, "has no space for a snapshot")
         } else if standing.count(Fate::Misplaced) > 0 {
-            (Fate::Misplaced, ChangeReason::Move)
+            (Fate::Misplaced, ChangeReason::Move, "is not where its stream may be")
         } else {
             return false;
         };
@@ -302,10 +317,7 @@ impl Planner<'_> {
             .filter(|(_, found)| *found == fate)
             .map(|(replica, _)| self.name(replica.node))
             .collect();
-        let why = match reason == ChangeReason::Drain {
-            true => format!("{} is drained", names.join(", ")),
-            false => format!("{} is not where its stream may be", names.join(", ")),
-        };
+        let why = format!("{} {cause}", names.join(", "));
         let full = self.full();
         // The node that gives a replica away also needs a free slot.
         let free = standing

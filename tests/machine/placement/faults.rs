@@ -121,3 +121,37 @@ fn wanted_voters_of_the_catalog_that_cannot_come_are_given_up() {
         world.meta_voters
     );
 }
+
+#[test]
+fn a_voter_without_space_for_a_snapshot_is_replaced_on_another_node() {
+    let mut world = World::new(1);
+    for id in 1..=4 {
+        world.join(id, "a");
+    }
+    world.settle().unwrap();
+    world.create(3, 1, true);
+    world.settle().unwrap();
+    let group = world.machine.groups().next_back().unwrap().clone();
+    let id = GroupId::new(group.group_id);
+    let (shape, mut reports) = (world.machine.shape(), world.reports());
+    let leader = reports.groups[&id].leader.get();
+    let stuck = group.replicas.iter().find(|r| r.replica_id != leader).unwrap();
+    let (replica, node) = (ReplicaId::new(stuck.replica_id), NodeId::new(stuck.node_id));
+    let planned_change = |reports: &Reports| {
+        let mut actions = plan(&shape, reports, TimeUs::new(world.now)).into_iter();
+        actions.find_map(|action| match action.step {
+            Step::ChangeReplicas { group, add, remove, .. } if group == id => Some((add, remove)),
+            _ => None,
+        })
+    };
+    reports.nodes.get_mut(&node).unwrap().without_room.insert(id);
+    assert_eq!(planned_change(&reports), None, "it has caught up since");
+
+    reports.groups.get_mut(&id).unwrap().current.remove(&replica);
+    let spare = (1..=4).find(|node| group.replicas.iter().all(|r| r.node_id != *node));
+    let spare = NodeId::new(spare.unwrap());
+    assert_eq!(planned_change(&reports), Some((vec![spare], vec![replica])));
+
+    reports.nodes.get_mut(&spare).unwrap().without_room.insert(id);
+    assert_eq!(planned_change(&reports), None, "it stays until it has a successor");
+}
