@@ -498,7 +498,14 @@ impl Group {
         let metrics = self.metrics();
         self.must_lead(&metrics)?;
         if to == self.replica {
-            return Ok(());
+            // A leader that is cut off does not know that it was deposed: only a quorum can confirm that it leads.
+            return match tokio::time::timeout(timeout, self.read_barrier()).await {
+                Ok(Ok(())) => Ok(()),
+                Ok(Err(_)) | Err(_) => Err(ChangeError::NotLeader {
+                    group: self.id,
+                    leader: self.status().leader.filter(|leader| *leader != self.replica),
+                }),
+            };
         }
         if !members_of(&metrics).voters.contains(&to) {
             return Err(ChangeError::Refused {

@@ -1,10 +1,12 @@
-//! A leader whose process is killed is replaced before its lease ends.
+//! Changes of leaders.
 
 use std::time::{Duration, Instant};
 
 use mainstem::client::proto::StreamSpec;
 use mainstem::client::{Client, Message};
+use mainstem::wire::v1;
 
+use crate::harness::net::Flow;
 use crate::harness::{self, Cluster, Options};
 
 /// The timings of these clusters: nobody asks for votes by time before a leader was silent for the lease (800 ms) and the
@@ -59,4 +61,25 @@ async fn a_killed_leader_is_replaced_before_its_lease_ends() {
     }
     println!("from kill -9 of a leader to the next acknowledged publish: {taken:?}");
     assert!(taken.iter().any(|taken| *taken < BY_TIME), "{taken:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_isolated_leader_does_not_confirm_a_transfer_to_itself() {
+    let mut cluster = Cluster::networked(3, Options::plain()).await;
+    cluster.wait().settled().await;
+    let meta = cluster[0].api().await.report().await.unwrap().meta.unwrap();
+    let leader = meta.leader_node.unwrap();
+    let request = v1::StepDownRequest {
+        target: Some(v1::step_down_request::Target::GroupId(meta.group_id)),
+        to_node: leader.to_string(),
+    };
+    let api = cluster[leader as usize - 1].api().await;
+    harness::until("the node leads", async || {
+        let response = api.cluster().step_down(request.clone()).await;
+        response.is_ok_and(|response| response.get_ref().to_node == leader)
+    })
+    .await;
+    cluster.isolate(leader as usize - 1, Flow::Held);
+    let response = api.cluster().step_down(request).await;
+    assert!(response.is_err(), "{response:?}");
 }

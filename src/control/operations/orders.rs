@@ -90,7 +90,7 @@ impl Operations {
                 None => None,
                 Some(node) => Some(replica_on(&record, node)?),
             };
-            match self.hand_over_once(&record, to_replica, to.as_ref()).await {
+            match self.hand_over_once(&record, to_replica).await {
                 Ok(mut response) => {
                     response.took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
                     return Ok(response);
@@ -108,18 +108,9 @@ impl Operations {
         &self,
         record: &pb::GroupRecord,
         to_replica: Option<u64>,
-        to: Option<&pb::NodeRecord>,
     ) -> Result<v1::StepDownResponse, OrderError> {
         let group = GroupId::new(record.group_id);
         let leader = self.find_leader(record).await?;
-        if to.is_some_and(|to| to.node_id == leader.get()) {
-            return Ok(v1::StepDownResponse {
-                group_id: record.group_id,
-                from_node: leader.get(),
-                to_node: leader.get(),
-                ..v1::StepDownResponse::default()
-            });
-        }
         let transfer = pb::TransferLeader {
             to_replica,
             timeout_us: HAND_OVER.as_micros() as u64,

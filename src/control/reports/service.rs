@@ -89,7 +89,9 @@ pub(in crate::control) async fn hand_over(
         Some(replica) => group.transfer_leader(ReplicaId::new(replica), timeout).await?,
         None => group.step_down(timeout).await?,
     }
-    group.record_order();
+    if transfer.to_replica != Some(group.replica.get()) {
+        group.record_order();
+    }
     let now = group.status();
     Ok(pb::GroupAdminAnswer {
         leader_replica: now.leader.map(|r| r.get()),
