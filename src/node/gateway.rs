@@ -141,6 +141,7 @@ pub async fn renew(
             peers: address,
             clients: None,
         },
+        serves_clients: false,
     };
     // Links that were refused for the former certificate need not wait for their next attempt.
     watch(certificates, watched, alarms, || gateway.try_links_again(), stop).await;

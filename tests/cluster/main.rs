@@ -39,4 +39,5 @@ mod schedules;
 mod sources;
 mod succession;
 mod timed;
+mod tls_keys;
 mod transforms;

@@ -184,6 +184,8 @@ pub struct Own {
     pub validity: (SystemTime, SystemTime),
     /// Whether it is valid for servers, and for clients.
     purposes: (bool, bool),
+    /// Whether its key is an Ed25519 key, which the Python client cannot use.
+    pub is_ed25519: bool,
 }
 
 impl Own {
@@ -197,6 +199,7 @@ impl Own {
         let usage = parsed.extended_key_usage().map_err(|error| unread(&error))?;
         Ok(Self {
             chain: chain.to_vec(),
+            is_ed25519: parsed.public_key().algorithm.algorithm == x509_parser::oid_registry::OID_SIG_ED25519,
             validity: (time(parsed.validity().not_before), time(parsed.validity().not_after)),
             purposes: usage.map_or((true, true), |usage| (usage.value.server_auth, usage.value.client_auth)),
         })

@@ -28,6 +28,8 @@ pub struct Watched {
     pub named: fn(String) -> String,
     pub expiry_metric: &'static str,
     pub called: CalledAt,
+    /// Whether clients are shown the certificate, and not only other nodes.
+    pub serves_clients: bool,
 }
 
 impl Watched {
@@ -38,6 +40,7 @@ impl Watched {
             named: |text| text,
             expiry_metric: names::NODE_CERTIFICATE_EXPIRY_SECONDS,
             called,
+            serves_clients: true,
         }
     }
 }
@@ -60,6 +63,7 @@ pub async fn watch(
     let mut ticks = interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut renewal = Renewal::default();
+    warn_of_key_type(&certificates, &watched);
     loop {
         let requested = tokio::select! {
             () = stop.cancelled() => return,
@@ -74,6 +78,7 @@ pub async fn watch(
         let before = certificates.current();
         renewal.look(&certificates, &watched, seen, requested);
         if !Arc::ptr_eq(&before, &certificates.current()) {
+            warn_of_key_type(&certificates, &watched);
             renewed();
         }
         let expired = renewal.expiry(&certificates, &watched);
@@ -83,6 +88,15 @@ pub async fn watch(
             Some(reason) => alarms.raise_for(AlarmKind::Certificate, watched.subject, (watched.named)(reason)),
             None => alarms.clear_for(AlarmKind::Certificate, watched.subject),
         }
+    }
+}
+
+fn warn_of_key_type(certificates: &Certificates, watched: &Watched) {
+    if watched.serves_clients && certificates.current().own.is_ed25519 {
+        tracing::warn!(
+            "tls.cert has an Ed25519 key, which grpcio does not support: Python clients will fail the TLS handshake. Use an \
+             ECDSA P-256 or RSA key"
+        );
     }
 }
 
