@@ -55,6 +55,10 @@ impl Broker {
         let mut group = known;
         let begun = Instant::now();
         while begun.elapsed() < ELECTION {
+            // The group of a removed stream may be gone, and a copy that follows another cluster rejects every purge.
+            if !self.is_written_here(shard) {
+                return Err(PublishError::Removed);
+            }
             // The shard may be moving to another group.
             group = self.view().owner_of(shard).unwrap_or(known);
             let unknown = || PublishError::from(ProposeError::Unknown { group });
@@ -95,9 +99,8 @@ impl Broker {
             match reply {
                 Some(Reply::Done(done)) => return Ok(done),
                 Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
-                // So says a shard that has just begun to follow another cluster, too.
-                Some(Reply::Denied(denied))
-                    if denied == pb::RelayPurgeDenied::Removed as i32 && self.is_active(shard) => {}
+                // The shard and this node's catalog disagree. One of them is about to catch up.
+                Some(Reply::Denied(denied)) if denied == pb::RelayPurgeDenied::Removed as i32 => {}
                 Some(Reply::Denied(denied)) => return Err(denied_as(denied).unwrap_or_else(unknown)),
                 Some(Reply::Elsewhere(_)) | None => {}
             }
@@ -107,9 +110,12 @@ impl Broker {
         Err(PublishError::NoLeader { group, waited })
     }
 
-    fn is_active(&self, shard: ShardId) -> bool {
+    /// Whether the shard belongs to a stream that exists, and that this cluster writes.
+    fn is_written_here(&self, shard: ShardId) -> bool {
         let stream = self.view().stream_of(shard);
-        stream.is_some_and(|stream| stream.state == crate::wire::v1::StreamState::Active)
+        stream.is_some_and(|stream| {
+            stream.state != crate::wire::v1::StreamState::Removed && stream.written_elsewhere().is_none()
+        })
     }
 
     /// Proposes one entry of a purge to the local replica.

@@ -9,6 +9,7 @@ use prost::{Message, length_delimiter_len};
 use super::outgoing::ANSWER_BYTES;
 use super::{Refusal, Service};
 use crate::base::reason;
+use crate::broker::error::PublishError;
 use crate::broker::lookup::Consistency;
 use crate::broker::{ShardAccess, namespace_or_default};
 use crate::control::PurgeUpto;
@@ -60,6 +61,18 @@ impl Service {
                 Err(error) => self.look_again(error.into(), &mut looks).await?,
             }
         }
+    }
+
+    /// A shard reports that it was removed also if another cluster has just become the writer of its stream.
+    fn purge_refusal(&self, access: &ShardAccess, error: PublishError) -> Refusal {
+        if matches!(error, PublishError::Removed)
+            && let Some(stream) = self.broker.view().stream_of(access.place.shard)
+            && stream.state == v1::StreamState::Active
+            && let Err(refusal) = self.check_writes(&stream)
+        {
+            return refusal;
+        }
+        error.into()
     }
 
     /// A stream with the figures of its shards.
@@ -334,7 +347,8 @@ impl Service {
             let shard = access.place.shard;
             let purge = upto.of_shard(shard, &request.filter, *tail).map_err(Refusal::from)?;
             let purging = self.broker.purge_at_leader(access, purge);
-            purged += purging.await.map_err(Refusal::from).map_err(|refusal| match done {
+            let result = purging.await.map_err(|error| self.purge_refusal(access, error));
+            purged += result.map_err(|refusal| match done {
                 0 => refusal,
                 // Done again, it would take from the first shards what was published since.
                 _ => refusal.half_done(),

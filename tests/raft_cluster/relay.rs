@@ -546,3 +546,23 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
     }
     end(lab, planes).await;
 }
+
+/// A dedicated group ends with its stream, so no leader is left to reject the purge.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_of_a_stream_that_was_just_removed_says_so() {
+    let (lab, planes) = lab().await;
+    let plane = planes[OUTSIDER].as_ref().unwrap();
+    let access = plane.access();
+    let forgotten = [
+        MetaChange::StreamForgotten(plane.stream().id),
+        MetaChange::GroupForgotten(GROUP),
+    ];
+    plane.broker.view().changed(&forgotten);
+    let purge = pb::Purge {
+        shard_id: access.place.shard.get(),
+        ..pb::Purge::default()
+    };
+    let result = plane.broker.purge_at_leader(&access, purge).await;
+    assert!(matches!(result, Err(PublishError::Removed)), "{result:?}");
+    end(lab, planes).await;
+}
