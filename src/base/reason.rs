@@ -139,7 +139,7 @@ reasons! {
     STREAM_CREATING: Unavailable, DidNotHappen, "retry";
     STREAM_DIFFERS: AlreadyExists, CannotWork, "a stream of that name has another spec; the text tells the difference";
     STREAM_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "the limit is reached and the stream discards new messages; `may_have_happened` if an earlier attempt of the batch may still be stored";
-    STREAM_IS_MIRROR: FailedPrecondition, CannotWork, "another cluster writes the stream, the one in `cluster`: publish there, or promote the mirror";
+    STREAM_IS_MIRROR: FailedPrecondition, CannotWork, "the cluster named in `cluster` writes the stream: publish there, or promote the mirror. If that cluster has taken the stream over, read and consume there too, until this copy rejoins";
     STREAM_NOT_FOUND: NotFound, CannotWork, "no such stream; `cluster` has the linked cluster that has one of that name, if it is a single one";
     STREAM_REMOVED: NotFound, CannotWork, "the stream was removed meanwhile";
     STREAM_SEALED: FailedPrecondition, CannotWork, "the stream is sealed, for good: no message is added or removed; publish to another stream";

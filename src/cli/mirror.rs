@@ -112,7 +112,7 @@ enum MirrorCommand {
     },
 }
 
-fn role_name(role: MirrorRole) -> &'static str {
+pub(super) fn role_name(role: MirrorRole) -> &'static str {
     match role {
         MirrorRole::Writer => "written here",
         MirrorRole::Mirror => "mirror",

@@ -436,6 +436,12 @@ impl MetaObserver for View {
                                     // Its former shards were set aside.
                                     false => known.removal.cancel(),
                                 }
+                                if !known.takeover.is_cancelled() {
+                                    stream.takeover = known.takeover.clone();
+                                }
+                            }
+                            if stream.taken_over_by().is_some() {
+                                stream.takeover.cancel();
                             }
                             if stream.state == v1::StreamState::Removed {
                                 stream.removal.cancel();

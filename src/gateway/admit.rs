@@ -111,7 +111,8 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         Ok(guest) => guest,
         Err(why) => return refusal(why).into_status().into_http(),
     };
-    if needed(request.uri().path()) == RemoteRight::Publish && !gateway.has_asked.load(Ordering::Acquire) {
+    let uses_messages = matches!(needed(request.uri().path()), RemoteRight::Publish | RemoteRight::Read);
+    if uses_messages && !gateway.has_asked.load(Ordering::Acquire) {
         let why = "this node has just started, and asks whether its streams were taken over";
         return Refusal::new(reason::NOT_READY, why).into_status().into_http();
     }

@@ -84,6 +84,9 @@ pub(super) async fn follow(
     let part = parts.next().await?;
     let common = Epochs::of(request.epochs).common(from, &part.epochs, tail.max(part.at.tail));
     let is_over = common != Some(from) && !request.gathers;
+    if !is_over && from == part.at.tail {
+        check_not_taken_over(&stream)?;
+    }
     // A mirror may have more than it says: entries of its last call may still be in flight.
     let may_have_some = from > part.at.floor || !request.gathers;
     let mut feed = Feed {
@@ -132,6 +135,15 @@ fn may_be_mirrored(stream: &StreamView) -> Result<(), Refusal> {
         stream.spec.name
     );
     Err(Refusal::new(reason::MIRROR_FAILED, what))
+}
+
+/// Refuses a caller that has everything of a copy that was taken over. A heartbeat would tell it that it is up to date.
+fn check_not_taken_over(stream: &StreamView) -> Result<(), Refusal> {
+    let Some(writer) = stream.taken_over_by() else {
+        return Ok(());
+    };
+    let message = format!("the copy there is out of date: cluster {writer:?} has taken the stream over");
+    Err(Refusal::new(reason::MIRROR_FAILED, message))
 }
 
 impl Feed {
@@ -233,6 +245,9 @@ impl Feed {
             }
             if has_trimmed || !frame.batches.is_empty() || !frame.deleted.is_empty() || frame.ids.is_some() {
                 return Ok(Some(frame));
+            }
+            if let Some(stream) = self.broker.view().stream_of(self.access.place.shard) {
+                check_not_taken_over(&stream)?;
             }
             tokio::select! {
                 () = self.parts.changed() => {}

@@ -3,8 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::sync::CancellationToken;
+
 use super::{Input, Refusal, Service};
 use crate::base::reason;
+use crate::broker::error::ReadError;
+use crate::broker::lookup::Consistency;
 use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 
@@ -46,7 +50,63 @@ fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), Refusal> 
     }
 }
 
+/// A token that is cancelled when a read with this consistency must stop using this cluster's copy of the stream.
+pub(super) fn outdated(stream: &StreamView, consistency: Consistency) -> CancellationToken {
+    match consistency {
+        Consistency::Linearizable => stream.takeover.clone(),
+        Consistency::Local => CancellationToken::new(),
+    }
+}
+
 impl Service {
+    /// Refuses to serve a copy that another cluster has taken over. The refusal names that cluster, and clients repeat reads
+    /// there. Only local state is consulted, so that no read ever waits for another cluster.
+    pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), Refusal> {
+        let writer = stream.taken_over_by().map(str::to_owned);
+        let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
+            return Ok(());
+        };
+        let name = &stream.spec.name;
+        let message = format!(
+            "cluster {writer:?} has taken over stream {name:?}, and the copy here is out of date until `mainstem mirror \
+             rejoin {name}`"
+        );
+        Err(Refusal {
+            cluster: (!writer.is_empty()).then(|| writer.into()),
+            ..Refusal::new(reason::STREAM_IS_MIRROR, message)
+        })
+    }
+
+    /// Finds a stream for a read. Only a local read, which accepts stale data, may use a copy that was taken over.
+    pub(super) async fn stream_to_read(
+        &self,
+        namespace: &str,
+        name: &str,
+        consistency: Consistency,
+    ) -> Result<Arc<StreamView>, Refusal> {
+        let stream = self.stream(namespace, name).await?;
+        if consistency == Consistency::Linearizable {
+            self.check_current(&stream)?;
+        }
+        Ok(stream)
+    }
+
+    /// Completes, with the refusal of [`check_current`](Self::check_current), when another cluster takes the stream over.
+    pub(super) async fn taken_over(&self, stream: &StreamView) -> Refusal {
+        let mut takeover = stream.takeover.clone();
+        loop {
+            takeover.cancelled().await;
+            let Some(now) = self.broker.view().stream_by_id(stream.id) else {
+                return ReadError::Removed.into();
+            };
+            if let Err(refusal) = self.check_current(&now) {
+                return refusal;
+            }
+            // The copy has rejoined in the meantime.
+            takeover = now.takeover.clone();
+        }
+    }
+
     /// Refuses to change the messages of a stream that this cluster does not write.
     pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), Refusal> {
         let name = &stream.spec.name;

@@ -53,8 +53,10 @@ impl Service {
     }
 
     async fn get_one(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Refusal> {
-        let stream = self.stream(&request.namespace, &request.stream).await?;
         let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
         let (access, wanted) = self.wanted(&stream, request.by.as_ref().ok_or_else(none_named)?)?;
         let found = self.broker.get(&stream, &access, wanted, consistency).await;
         let found = found.map_err(|error| self.broker.record_damage(access.place.shard, error))?;
@@ -100,8 +102,10 @@ impl Service {
     }
 
     async fn get_all(&self, request: &v1::GetManyRequest) -> Result<v1::GetManyResponse, Refusal> {
-        let stream = self.stream(&request.namespace, &request.stream).await?;
         let consistency = consistency_of(request.consistency)?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
         // By shard, with the places in the answer.
         let mut shards = BTreeMap::new();
         let mut results = vec![v1::GetResult::default(); request.messages.len()];

@@ -230,7 +230,9 @@ impl Service {
         let wait = Duration::from_micros(request.wait_us).min(FETCH_WAIT_MAX);
         let filters = filters_of(&request.filters)?;
         let consistency = consistency_of(request.consistency)?;
-        let stream = self.stream(&request.namespace, &request.stream).await?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
         let mut accesses = broker.shards_of(&stream, &request.shards)?;
         let bytes_max = match request.max_bytes {
             0 => FETCH_BYTES,
@@ -281,6 +283,7 @@ impl Service {
             tokio::select! {
                 _ = changes.next() => {}
                 () = stream.removal.cancelled() => {}
+                refusal = self.taken_over(&stream), if consistency == Consistency::Linearizable => return Err(refusal),
                 () = tokio::time::sleep_until(deadline) => break,
                 () = super::drained(&mut draining) => break,
             }

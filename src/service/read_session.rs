@@ -132,7 +132,9 @@ async fn open(
     let consistency = consistency_of(open.consistency)?;
     let mut looks = 0;
     let (stream, accesses, starts) = loop {
-        let stream = service.stream(&open.namespace, &open.stream).await?;
+        let stream = service
+            .stream_to_read(&open.namespace, &open.stream, consistency)
+            .await?;
         let mut accesses = service.broker.shards_of(&stream, &open.shards).map_err(Refusal::from)?;
         match begin(service, &stream, &mut accesses, open.start.clone(), consistency).await {
             Ok(starts) => break (stream, accesses, starts),
@@ -191,12 +193,16 @@ impl Session {
     async fn try_serve(&mut self, input: &mut Input<v1::ReadSessionRequest>, output: &Output) -> Result<(), End> {
         let mut draining = self.service.draining.clone();
         let removal = self.stream.removal.clone();
+        let outdated = super::elsewhere::outdated(&self.stream, self.consistency);
         let mut addresses = self.service.broker.view().watch_addresses();
         let mut reported_caught_up = false;
         let mut confirm = Confirm::new(self.consistency);
         loop {
             if *draining.borrow() {
                 return Err(self.go_away(STOPPING));
+            }
+            if outdated.is_cancelled() {
+                return Err(self.go_away("another cluster has taken over the stream"));
             }
             if removal.is_cancelled() {
                 return Err(Refusal::from(ReadError::Removed).into());
@@ -274,6 +280,7 @@ impl Session {
                 () = tokio::time::sleep_until(wake_at) => {}
                 () = super::drained(&mut draining) => {}
                 () = removal.cancelled() => {}
+                () = outdated.cancelled() => {}
                 Ok(()) = addresses.changed(), if output.has_place() => {
                     drop(changes);
                     self.send_nodes(output).await?;

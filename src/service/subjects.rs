@@ -28,7 +28,9 @@ impl Service {
             Some(_) => request.filters,
             None => Vec::new(),
         };
-        let stream = self.stream(&request.namespace, &request.stream).await?;
+        let stream = self
+            .stream_to_read(&request.namespace, &request.stream, consistency)
+            .await?;
         let mut shards = self.broker.shards_of(&stream, &[])?;
         self.broker.all_ready(&mut shards, consistency).await?;
         let max = match request.page_size {

@@ -8,11 +8,12 @@ use super::{json, may_pass, show};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units;
-use crate::client::proto::GetReportResponse;
+use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
 
 /// Advice for an unhealthy cluster, and for one without a report.
 const LOOK_CLOSER: &str = "`mainstem cluster report --problems` shows the shards concerned";
+const SEE_MIRRORS: &str = "`mainstem mirror ls` shows the streams concerned; --ignore-mirrors checks only this cluster";
 const LOOK_ELSEWHERE: &str = "look whether the servers run; --server ADDRESS names others";
 
 /// Check the cluster's health: exits with 0, or with 10 and a list of problems
@@ -24,9 +25,12 @@ pub(super) struct HealthArgs {
     /// Keep checking, and exit when the cluster is healthy; may be started before any server
     #[arg(long)]
     exit_when_healthy: bool,
-    /// With --exit-when-healthy: also wait for at least this many nodes
-    #[arg(long, value_name = "N", requires = "exit_when_healthy")]
+    /// Also require at least this many live nodes
+    #[arg(long, value_name = "N")]
     nodes: Option<u32>,
+    /// Ignore mirrors and sources that cannot advance, and streams that another cluster has taken over
+    #[arg(long)]
+    ignore_mirrors: bool,
     /// How often to check
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
@@ -35,6 +39,10 @@ pub(super) struct HealthArgs {
     within: Option<Duration>,
     #[command(flatten)]
     format: FormatArg,
+}
+
+fn is_about_mirrors(problem: &Problem) -> bool {
+    problem.kind() == ProblemKind::Alarm && problem.node_id.is_none()
 }
 
 impl HealthArgs {
@@ -46,9 +54,13 @@ impl HealthArgs {
         let mut last_text = String::new();
         loop {
             let (well, text, next) = match client.cluster_health().await {
-                Ok(report) => {
+                Ok(mut report) => {
+                    if self.ignore_mirrors {
+                        report.problems.retain(|problem| !is_about_mirrors(problem));
+                    }
                     let (well, text) = self.describe(&report);
-                    (well, text, LOOK_CLOSER)
+                    let only_mirrors = !report.problems.is_empty() && report.problems.iter().all(is_about_mirrors);
+                    (well, text, if only_mirrors { SEE_MIRRORS } else { LOOK_CLOSER })
                 }
                 // A server that is starting, or has no leader at the moment, is not healthy yet.
                 Err(e) if repeats && may_pass(&e) => (false, self.silent(&e), LOOK_ELSEWHERE),

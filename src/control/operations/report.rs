@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use super::status::is_live;
 use super::{Operations, OrderError};
-use crate::control::reports::{Gathered, Picture};
+use crate::control::reports::problems::PROBLEMS_MAX;
+use crate::control::reports::{Gathered, Picture, replication};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::GroupId;
 use crate::wire::{internal as pb, v1};
@@ -115,7 +116,11 @@ impl Operations {
             return Ok(self.page_alone(&page, &moving_ids, query.timeout).await);
         }
         let first_page = query.after.is_empty();
-        let gathered = self.gatherer.all(&page.call(), query.timeout).await;
+        let call = pb::NodeReportCall {
+            links: true,
+            ..page.call()
+        };
+        let gathered = self.gatherer.all(&call, query.timeout).await;
         let picture = Picture::of(&gathered);
         let names = self.names();
         let all = self.reports(&picture, &names);
@@ -137,7 +142,9 @@ impl Operations {
         summary.draining_nodes = self.nodes_in(v1::NodeState::Draining).len() as u32;
         let meta = self.meta_report(&picture, &names);
         relevant.push(&meta);
-        let problems = self.problems(&gathered, &relevant, &names);
+        let mut problems = self.problems(&gathered, &relevant, &names);
+        problems.extend(replication::problems(&gathered, &streams));
+        problems.truncate(PROBLEMS_MAX);
         relevant.pop();
         let on_page = page.groups();
         relevant.retain(|g| on_page.contains(&g.group_id) || (first_page && of_stream.is_none() && g.shards == 0));

@@ -8,6 +8,7 @@
 //! | `gather.rs` | the reports of all nodes that answer |
 //! | `picture.rs` | the state of groups and shards, from the catalog and those reports |
 //! | `problems.rs` | the problems |
+//! | `replication.rs` | the problems of mirrors and sources |
 //! | `events.rs` | the difference between two pictures |
 
 pub(super) mod events;
@@ -15,6 +16,7 @@ mod gather;
 mod group_bytes;
 mod picture;
 pub(super) mod problems;
+pub(super) mod replication;
 pub(super) mod service;
 
 use std::collections::{HashMap, HashSet};

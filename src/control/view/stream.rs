@@ -54,6 +54,8 @@ pub struct StreamView {
     pub rescued_revision: u64,
     /// Cancelled when the stream is removed; long-running readers wait for it.
     pub removal: CancellationToken,
+    /// Cancelled when another cluster takes the stream over, which makes this copy out of date.
+    pub takeover: CancellationToken,
 }
 
 impl StreamView {
@@ -109,12 +111,19 @@ impl StreamView {
             copy_revision: Revision::new(record.copy_revision),
             rescued_revision: record.rescued_revision,
             removal: CancellationToken::new(),
+            takeover: CancellationToken::new(),
         })
     }
 
     /// The cluster that writes the stream, if it is not this one.
     pub fn written_elsewhere(&self) -> Option<&pb::StreamCopy> {
         self.copy.as_ref().filter(|copy| !takes_messages(Some(copy)))
+    }
+
+    /// The cluster that has taken the stream over, if this copy has not rejoined it yet. Such a copy receives no messages.
+    pub fn taken_over_by(&self) -> Option<&str> {
+        let copy = self.copy.as_ref().filter(|copy| copy.role() == pb::CopyRole::Fenced)?;
+        Some(&copy.cluster)
     }
 
     /// Why a mirror takes neither messages nor settings from its origin. A rescue may have forgotten that it became a stream of its

@@ -240,6 +240,9 @@ impl Service {
             let what = "an exclusive or keyed consumer delivers to sessions only";
             return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
+        if request.max_messages > 0 {
+            self.check_current(&known.stream)?;
+        }
         self.settle(&known, request.acks).await?;
         if request.max_messages == 0 {
             return Ok((v1::ConsumeResponse::default(), None));
@@ -307,6 +310,7 @@ impl Service {
             });
             tokio::select! {
                 (waited, ..) = select_all(waits) => drop(waited?),
+                refusal = self.taken_over(&known.stream) => return Err(refusal),
                 () = super::super::drained(&mut draining) => {}
             }
         }

@@ -192,6 +192,7 @@ impl Session {
             end = self.beat() => end,
             () = drained(&mut draining) => End::GoAway("the node is stopping"),
             () = self.known.stream.removal.cancelled() => End::Refused(ReadError::Removed.into()),
+            refusal = self.service.taken_over(&self.known.stream) => End::Refused(refusal),
             () = self.output.closed() => End::Gone,
         };
         end

@@ -7,6 +7,7 @@
 //! | `lines.rs` | lines that are cut one way, slow, or flapping |
 //! | `pitfalls.rs` | mistakes that are easy to make in mirrors and promotions |
 //! | `retention.rs` | promotions of streams whose consumers decide what is retained |
+//! | `takeover.rs` | reads, consumers and health in a region that was taken over or cut off |
 //! | `calls.rs` | where calls go, who may make them, and the metrics |
 
 mod calls;
@@ -15,6 +16,7 @@ mod nodes;
 mod paused;
 mod pitfalls;
 mod retention;
+mod takeover;
 
 use std::fmt::Debug;
 use std::sync::Arc;

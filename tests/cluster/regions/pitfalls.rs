@@ -8,10 +8,11 @@ use tonic::Streaming;
 use tonic::transport::Endpoint;
 
 use super::{
-    ORDERS, catches_up, create, create_mirror, describe, ends_equal, has_role, links, publish, publish_bulk, read,
-    rejoin, status, until_it_says, wait_for,
+    ORDERS, catches_up, create, create_mirror, describe, ends_equal, eventually, has_role, links, publish,
+    publish_bulk, read, rejoin, status, until_it_says, wait_for,
 };
 use crate::gateways::{Region, link_named, spec};
+use crate::harness::api::Event;
 use crate::harness::copies::{Kept, kept_after_promotion};
 use crate::harness::net::Flow;
 use crate::harness::{History, Node};
@@ -136,8 +137,20 @@ async fn nothing_expires_in_a_copy_that_is_fenced_or_set_aside() {
     force(us).await;
     publish(&history, eu, ORDERS, 19).await.unwrap();
     let unmirrored = async |stream: &str| {
-        let mut messages = read(eu, stream).await;
-        messages.retain(|m| m.sequence > 10);
+        // A copy that was taken over serves only local reads.
+        let open = v1::ReadOpen {
+            stream: stream.into(),
+            stop_at_tail: true,
+            consistency: v1::Consistency::Local.into(),
+            ..Default::default()
+        };
+        let mut reader = eventually("the stream is read", async || eu.api().await.read(open.clone()).await).await;
+        let mut messages = Vec::new();
+        while let Some(event) = reader.next().await.unwrap() {
+            if let Event::Messages(batch) = event {
+                messages.extend(batch.into_iter().filter(|m| m.sequence > 10));
+            }
+        }
         messages
     };
     let only_eu = unmirrored(ORDERS).await;

@@ -26,5 +26,6 @@ pub(super) async fn open(
         return Err(End::Refused(Refusal::new(reason::BAD_REQUEST, what)));
     }
     let known = service.consumer(&open.namespace, &open.stream, &open.consumer).await?;
+    service.check_current(&known.stream)?;
     Ok((known, open))
 }

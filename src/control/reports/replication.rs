@@ -1,0 +1,60 @@
+//! Problems of replication between streams: copies that were taken over, and mirrors and sources that cannot advance.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::Gathered;
+use crate::control::view::StreamView;
+use crate::wire::internal::CopyRole;
+use crate::wire::v1;
+
+/// The replication problems of these streams: one for each copy, and one for each source.
+pub(in crate::control) fn problems(gathered: &Gathered, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
+    let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
+    let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
+    for report in gathered.reports.values() {
+        for mirrored in &report.mirrored {
+            if let Some(shard) = mirrored.shard.as_ref().filter(|shard| !shard.problem.is_empty()) {
+                stalled_mirrors.entry(&mirrored.stream_id).or_insert(&shard.problem);
+            }
+        }
+        for source in report.gathered.iter().filter(|source| !source.problem.is_empty()) {
+            let stream = (source.namespace.as_str(), source.name.as_str());
+            stalled_sources.entry(stream).or_default().push(source);
+        }
+    }
+    let mut problems = Vec::new();
+    for stream in streams {
+        let name = &stream.spec.name;
+        let see_status = || format!("`mainstem mirror status {name}` and `mainstem gateway ls` show the details");
+        if let Some(writer) = stream.taken_over_by() {
+            problems.push(problem(
+                format!("stream {name} was taken over by cluster {writer}: the copy here is out of date"),
+                format!("run `mainstem mirror rejoin {name}` to follow {writer}, or `mainstem mirror failback {name}`"),
+            ));
+        } else if let Some(copy) = stream.copy.as_ref().filter(|copy| copy.role() == CopyRole::Mirror)
+            && let Some(reason) = stalled_mirrors.get(stream.id.to_string().as_str())
+        {
+            let text = format!("mirror {name} cannot follow cluster {}: {reason}", copy.cluster);
+            problems.push(problem(text, see_status()));
+        }
+        let sources = stalled_sources.get(&(stream.spec.namespace.as_str(), name.as_str()));
+        for stalled in sources.into_iter().flatten() {
+            let source = stalled.source.clone().unwrap_or_default();
+            let text = format!("stream {name} cannot read its source {source}: {}", stalled.problem);
+            problems.push(problem(text, see_status()));
+        }
+    }
+    problems
+}
+
+/// An alarm without a node. `ProblemKind` is an exhaustive enum in the released Rust client, so it cannot get a new variant.
+fn problem(text: String, next: String) -> v1::Problem {
+    v1::Problem {
+        kind: v1::ProblemKind::Alarm.into(),
+        text,
+        next,
+        node_id: None,
+        group_id: None,
+    }
+}
