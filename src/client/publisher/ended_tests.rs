@@ -86,3 +86,22 @@ async fn messages_that_went_with_a_panic_of_a_hook_fail_the_close() {
     let lost = within(publisher.close()).await.unwrap_err();
     assert_eq!(lost.retry, RetryClass::MayHaveHappened);
 }
+
+#[tokio::test]
+async fn flush_reports_that_a_later_batch_may_be_stored() {
+    let peer = Peer::start(1).await;
+    let faults = [Fault::Reject { reason: "BAD_MESSAGE" }];
+    let unknown = std::iter::repeat_n(Fault::StoreAndDoubt, 1_000);
+    peer.state.lock().faults.extend(faults.into_iter().chain(unknown));
+    let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(200));
+    let publisher = publisher.open().await.unwrap();
+    for retry in [RetryClass::CannotWork, RetryClass::MayHaveHappened] {
+        let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();
+        assert_eq!(within(ack).await.unwrap_err().retry, retry);
+    }
+    let error = within(publisher.flush()).await.unwrap_err();
+    assert_eq!(
+        (error.reason.as_str(), error.retry),
+        ("BAD_MESSAGE", RetryClass::MayHaveHappened)
+    );
+}

@@ -439,25 +439,28 @@ impl Publisher {
         }
     }
 
-    /// Sends what is gathered and waits until everything given before is answered. Fails with the first failure since
-    /// the last flush.
+    /// Sends the queued messages and waits until all earlier messages are acknowledged or have failed.
+    ///
+    /// The error has the reason of the first failure since the last flush. Its retry class covers all failures: `MayHaveHappened` if
+    /// any failed batch may be stored, otherwise `CannotWork` if any cannot work.
     pub async fn flush(&self) -> Result<(), ClientError> {
-        let mut failed = None;
+        let mut of_tickets = None;
         for ticket in self.queue.flush() {
-            let outcome = ticket.wait().await;
-            failed = failed.or(outcome.err());
+            if let Err(error) = ticket.wait().await {
+                queue::add_failure(&mut of_tickets, &error);
+            }
         }
         // The queue keeps failures in order, including those of batches that were answered before. A failure that only
         // a ticket has means that the session ended without reporting it.
-        match (self.queue.take_failure(), failed) {
-            (Some(failure), _) => Err(failure),
-            (None, Some(failure)) => Err(ClientError::clone(&failure)),
-            (None, None) => Ok(()),
+        let mut failure = self.queue.take_failure();
+        if let Some(error) = of_tickets {
+            queue::add_failure(&mut failure, &error);
         }
+        failure.map_or(Ok(()), Err)
     }
 
-    /// Takes no more messages, waits until all are answered, and ends the session. Fails with the first failure since the last
-    /// flush.
+    /// Takes no more messages, waits until all are answered, and ends the session. Fails as
+    /// [`flush`](Self::flush) does.
     ///
     /// Cancelling this call, as a timeout does, drops the publisher and loses what it has not sent yet.
     /// [`finish`](Self::finish) can be cancelled and called again.

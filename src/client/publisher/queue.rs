@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use super::flight::Encoded;
 use super::split::Splitter;
 use super::ticket::{Ticket, closed_error};
-use crate::error::{ClientError, reason};
+use crate::error::{ClientError, RetryClass, reason};
 use crate::message::Message;
 use crate::model::batch::{BuildError, RECORD_PREFIX_BYTES, RecordFields, content_bytes};
 use crate::model::{BatchBuilder, Codec};
@@ -60,7 +60,7 @@ struct Inner {
     flush_below: u64,
     /// Set when no more messages are taken, with the reason.
     closed: Option<ClientError>,
-    /// The first failure since the last `take_failure`.
+    /// The failures since the last `take_failure`, combined by [`add_failure`].
     failure: Option<ClientError>,
 }
 
@@ -86,6 +86,21 @@ pub(super) struct Queued {
     pub(super) ticket: Arc<Ticket>,
     /// Position in its batch.
     pub(super) position: u32,
+}
+
+/// Combines the failures of several batches. The result has the first failure's reason, and the retry class that is safe for all of
+/// them: a retry can duplicate messages if any batch may be stored, and cannot succeed if any batch cannot work.
+pub(super) fn add_failure(combined: &mut Option<ClientError>, next: &ClientError) {
+    let severity = |error: &ClientError| match error.retry {
+        RetryClass::DidNotHappen => 0,
+        RetryClass::CannotWork => 1,
+        RetryClass::MayHaveHappened => 2,
+    };
+    let first = combined.get_or_insert_with(|| next.clone());
+    if severity(next) > severity(first) {
+        first.retry = next.retry;
+        first.message = format!("{}; another batch also failed: {next}", first.message);
+    }
 }
 
 impl Queue {
@@ -196,17 +211,16 @@ impl Queue {
     /// Records a batch's failure. Must be called before its ticket is resolved, because a caller that waits for the
     /// ticket checks for a failure at once. `ordinals` are those of its messages, as inclusive ranges.
     pub(super) fn failed(&self, failure: &ClientError, ordinals: &[(u64, u64)]) {
-        self.inner.lock().failure.get_or_insert_with(|| {
-            let which = match (ordinals.first(), ordinals.last()) {
-                (Some((first, _)), Some((_, last))) if first == last => format!("message {first}"),
-                (Some((first, _)), Some((_, last))) => format!("a batch of messages {first} to {last}"),
-                (None, _) | (_, None) => return failure.clone(),
-            };
-            ClientError {
-                message: format!("{which} of this publisher, counted from 0: {}", failure.message),
-                ..failure.clone()
-            }
-        });
+        let which = match (ordinals.first(), ordinals.last()) {
+            (Some((first, _)), Some((_, last))) if first == last => Some(format!("message {first}")),
+            (Some((first, _)), Some((_, last))) => Some(format!("a batch of messages {first} to {last}")),
+            (None, _) | (_, None) => None,
+        };
+        let mut failure = failure.clone();
+        if let Some(which) = which {
+            failure.message = format!("{which} of this publisher, counted from 0: {}", failure.message);
+        }
+        add_failure(&mut self.inner.lock().failure, &failure);
     }
 
     /// A batch was answered: frees its memory.
@@ -228,7 +242,7 @@ impl Queue {
         waiting
     }
 
-    /// The first failure since the last call.
+    /// The combined failures since the last call.
     pub(super) fn take_failure(&self) -> Option<ClientError> {
         self.inner.lock().failure.take()
     }
