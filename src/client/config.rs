@@ -1,7 +1,9 @@
 //! Where the servers are and how to talk to them.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use rustls::RootCertStore;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
 use super::error::{ClientError, reason};
@@ -18,6 +20,17 @@ const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// HTTP/2 frames that this side accepts, in bytes.
 const FRAME_BYTES: u32 = 1 << 20;
+
+/// The system's root certificates, loaded on first use.
+static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
+    let loaded = rustls_native_certs::load_native_certs();
+    for error in &loaded.errors {
+        tracing::warn!(%error, "cannot load some of the system's root certificates");
+    }
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(loaded.certs);
+    roots
+});
 
 /// How to reach a cluster.
 ///
@@ -53,7 +66,8 @@ pub struct ClientConfig {
 /// Certificates, all as PEM.
 #[derive(Clone, Default)]
 pub struct TlsConfig {
-    /// Certificate authorities that vouch for the server.
+    /// The certificate authorities to trust. `None`: the system's root certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`
+    /// if either is set.
     pub ca_pem: Option<Vec<u8>>,
     /// This client's certificate chain and private key, where the server asks for one.
     pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
@@ -120,6 +134,9 @@ impl ClientConfig {
             .or_else(|| address.strip_prefix("https://"))
             .unwrap_or(address)
             .trim_end_matches('/');
+        if let Some((scheme, _)) = bare.split_once("://") {
+            return Err(bad(format!("the scheme {scheme}:// is not supported")));
+        }
         if !bare
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
@@ -148,10 +165,10 @@ impl ClientConfig {
             .map_err(|e| bad(e.to_string()))?;
         if scheme == "https" {
             let given = self.tls.clone().unwrap_or_default();
-            let mut tls = ClientTlsConfig::new();
-            if let Some(ca) = &given.ca_pem {
-                tls = tls.ca_certificate(Certificate::from_pem(ca));
-            }
+            let mut tls = match &given.ca_pem {
+                Some(ca) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)),
+                None => ClientTlsConfig::new().trust_anchors(SYSTEM_ROOTS.roots.iter().cloned()),
+            };
             if let Some((certificate, key)) = &given.identity_pem {
                 tls = tls.identity(Identity::from_pem(certificate, key));
             }
