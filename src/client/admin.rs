@@ -297,7 +297,7 @@ impl Client {
         messages: Vec<Message>,
         expect: Option<Expect>,
     ) -> Result<Vec<PubAck>, ClientError> {
-        let repeat = if expect.is_none() && messages.iter().all(|m| m.message_id.is_some()) {
+        let repeat = if messages.iter().all(|m| m.message_id.is_some()) {
             Repeat::ById
         } else {
             Repeat::Unsafe
