@@ -144,7 +144,7 @@ reasons! {
     STREAM_REMOVED: NotFound, CannotWork, "the stream was removed meanwhile";
     STREAM_SEALED: FailedPrecondition, CannotWork, "the stream is sealed, for good: no message is added or removed; publish to another stream";
     SUBJECTS_OVERLAP: AlreadyExists, CannotWork, "another stream takes some of these subjects; the text names it";
-    SUBJECT_EXPECTATION_UNSUPPORTED: InvalidArgument, CannotWork, "the stream is partitioned by key: expect the shard's last sequence";
+    SUBJECT_EXPECTATION_UNSUPPORTED: InvalidArgument, CannotWork, "the stream is partitioned by key, or the expected wildcard filters cover more than 1,000 subjects: use a more specific filter, or expect the shard's last sequence";
     SUBJECT_FULL: ResourceExhausted, CannotWork | DidNotHappen, "the subject has `max_per_subject` messages, and the stream discards new ones (`discard_new_per_subject`); `did_not_happen` if the other messages of the batch can still be stored in its place";
     SUBJECT_NOT_IN_STREAM: InvalidArgument, CannotWork, "the stream does not take this subject";
     TIMED_OUT: DeadlineExceeded, MayHaveHappened, "the time that the client gave the call was over first";
@@ -157,6 +157,7 @@ reasons! {
     UNKNOWN_PRODUCER: FailedPrecondition, MayHaveHappened, "the producer was forgotten, or its first batch never came: open a session without a producer id";
     VERSION_DOWN: FailedPrecondition, CannotWork, "the cluster version never goes down";
     VERSION_NOT_KNOWN: FailedPrecondition, DidNotHappen, "some nodes do not know that cluster version: install a newer version there first";
+    WATCH_EXPIRED: OutOfRange, CannotWork, "a removal marker may have expired before the watch read it: open a new watch, and drop the keys that its snapshot does not have";
     WOULD_BREAK_QUORUM: FailedPrecondition, DidNotHappen, "too few live voters would be left; the text has the numbers";
     WRONG_SHARD: InvalidArgument, CannotWork, "split by the stream's shard map";
     WRONG_STATE: FailedPrecondition, CannotWork, "the stream is removed, or is not";

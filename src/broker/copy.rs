@@ -24,6 +24,8 @@ pub struct Part {
     pub epochs: Epochs,
     /// As of before the batches were read.
     pub at: Positions,
+    /// The highest sequence of an expired removal marker, as of after the batches were read.
+    pub expired_marker: u64,
 }
 
 /// Reads a shard as it is stored.
@@ -45,6 +47,7 @@ impl PartReader {
                 return Err(ReadError::Removed);
             }
             let (found, epochs, below) = self.reader.whole(at.floor).await?;
+            let expired_marker = self.reader.last_expired_marker()?;
             let mut batches: Vec<_> = found
                 .into_iter()
                 .map(|(batch, deleted)| mirrored(batch, deleted))
@@ -56,10 +59,20 @@ impl PartReader {
                 if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
                     continue;
                 }
-                return Ok(Part { batches, epochs, at });
+                return Ok(Part {
+                    batches,
+                    epochs,
+                    at,
+                    expired_marker,
+                });
             };
             self.reader.go_back(Sequence::new(last.base).plus(stored_count(last)));
-            return Ok(Part { batches, epochs, at });
+            return Ok(Part {
+                batches,
+                epochs,
+                at,
+                expired_marker,
+            });
         }
     }
 

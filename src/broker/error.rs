@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
+use crate::machine::shard::WILDCARD_SUBJECTS_MAX;
 use crate::machine::{PurgeRefusal, Refusal};
 use crate::model::{GroupId, Sequence};
 use crate::raft::ProposeError;
@@ -236,6 +237,14 @@ pub enum ReadError {
         floor: Sequence,
         tail: Sequence,
     },
+    #[error(
+        "the watch fell behind and may have missed a removal whose marker has expired; read the current values again"
+    )]
+    WatchExpired,
+    #[error(
+        "more than {WILDCARD_SUBJECTS_MAX} subjects begin like the filter before its first wildcard; use a more specific filter"
+    )]
+    FilterTooBroad,
     #[error("sequence {0} was deleted")]
     Deleted(Sequence),
     #[error("no message found {0}")]
@@ -278,7 +287,8 @@ impl ReadError {
     pub fn reason(&self) -> Reason {
         match self {
             ReadError::Stream(e) => e.reason(),
-            ReadError::BadRequest(_) => reason::BAD_REQUEST,
+            ReadError::BadRequest(_) | ReadError::FilterTooBroad => reason::BAD_REQUEST,
+            ReadError::WatchExpired => reason::WATCH_EXPIRED,
             ReadError::BadCursor(_) => reason::BAD_CURSOR,
             ReadError::NotRetained { .. } => reason::NOT_RETAINED,
             ReadError::Deleted(_) => reason::DELETED,

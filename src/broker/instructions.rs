@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::buckets::delete_marker_ttl;
 use super::error::PublishError;
 use super::renaming::stored_subject;
 use super::replacing::Replacing;
@@ -58,7 +59,8 @@ fn ttl_of(record: &RecordView<'_>) -> Result<Option<u64>, PublishError> {
 impl Asked {
     /// Reads the headers of the next record, which the stream must allow.
     pub fn add(&mut self, stream: &StreamView, record: &RecordView<'_>, clock: &Clock) -> Result<(), PublishError> {
-        if !may_ask(record.headers) {
+        let default_ttl = delete_marker_ttl(stream, record.headers);
+        if default_ttl.is_none() && !may_ask(record.headers) {
             return Ok(());
         }
         self.replacing.add(stream, record)?;
@@ -70,7 +72,7 @@ impl Asked {
                 setting,
             })
         };
-        let ttl = ttl_of(record)?;
+        let ttl = ttl_of(record)?.or(default_ttl);
         if ttl.is_some() && !stream.spec.allow_ttl {
             return not_allowed(TTL, "--allow-ttl");
         }
@@ -128,10 +130,12 @@ pub fn of_accepted(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> O
     let view = BatchView::trusted(batch.clone()).ok()?;
     let mut asked = Asked::default();
     for record in view.records().map_while(Result::ok) {
-        if !may_ask(record.headers) {
+        let default_ttl = delete_marker_ttl(stream, record.headers);
+        if default_ttl.is_none() && !may_ask(record.headers) {
             continue;
         }
-        let ttl = ttl_of(&record).ok().flatten().filter(|_| stream.spec.allow_ttl);
+        let ttl = ttl_of(&record).ok().flatten().or(default_ttl);
+        let ttl = ttl.filter(|_| stream.spec.allow_ttl);
         let wait = wait_of(stream, &record, record.subject).ok().flatten();
         asked.push(ttl, wait.filter(|_| has_schedules), record.position);
     }

@@ -10,10 +10,11 @@ use super::reader::{ShardReader, damaged, storage};
 use super::route::{READ_PAUSE, READ_TIMEOUT};
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
-use crate::machine::shard::last_of_subject_now;
+use crate::machine::shard::{WILDCARD_SUBJECTS_MAX, last_of_subject_now, matching_subjects, wildcard_filter};
 use crate::model::subject::{FilterSet, validate_subject};
-use crate::model::{GroupId, LogIndex, NodeId, Sequence, TimeUs};
+use crate::model::{GroupId, LogIndex, NodeId, Sequence, ShardId, TimeUs};
 use crate::raft::{BarrierError, Freshness, Group, Positions, ShardHandle};
+use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
 /// Groups through which a shard may move during one barrier.
@@ -289,8 +290,12 @@ impl Broker {
         Ok(found.map(|batch| batch.base.max(at.floor)))
     }
 
-    /// The shard that holds a subject's messages.
+    /// The shard that holds the messages of a subject, or of all subjects that match a wildcard filter.
     pub fn shard_of_subject(&self, stream: &StreamView, subject: &str) -> Result<ShardAccess, ReadError> {
+        if let Some(filter) = wildcard_filter(subject) {
+            let index = self.shard_of_filter(stream, &filter).map_err(ReadError::BadRequest)?;
+            return Ok(self.shard(stream, index)?);
+        }
         validate_subject(subject).map_err(|e| ReadError::BadRequest(e.to_string()))?;
         if !stream.partitioning.keeps_subject_together() {
             return Err(ReadError::BadRequest(format!(
@@ -305,7 +310,7 @@ impl Broker {
         Ok(self.shard(stream, stream.map.shard(slot))?)
     }
 
-    /// The sequence of the newest retained message of a subject, in the local replica.
+    /// The sequence of the newest retained message of a subject or a wildcard filter, in the local replica.
     pub(super) async fn last_by_subject_here(
         &self,
         shared: &ShardHandle,
@@ -313,10 +318,10 @@ impl Broker {
     ) -> Result<Option<Sequence>, ReadError> {
         let state = self.groups().state().clone();
         let (of, subject) = ((shared.shard, shared.positions().floor), subject.to_owned());
-        let found = tokio::task::spawn_blocking(move || last_of_subject_now(&state, of, &subject));
+        let found = tokio::task::spawn_blocking(move || last_matching(&state, of, &subject));
         let found = found.await.map_err(|e| ReadError::Storage(e.to_string()))?;
         self.still_here(shared)?;
-        found.map_err(damaged)
+        found
     }
 
     /// The last sequence that a producer's epoch has used, as far as the local replica has applied. For nodes of
@@ -347,6 +352,20 @@ impl Broker {
         indexes.dedup();
         indexes.into_iter().map(|index| self.shard(stream, index)).collect()
     }
+}
+
+/// The newest retained message of a subject, or of any subject that matches a wildcard filter.
+fn last_matching(state: &StateDb, place: (ShardId, Sequence), subject: &str) -> Result<Option<Sequence>, ReadError> {
+    let Some(filter) = wildcard_filter(subject) else {
+        return last_of_subject_now(state, place, subject).map_err(damaged);
+    };
+    let mut budget = WILDCARD_SUBJECTS_MAX;
+    let subjects = matching_subjects(state, place, &filter, &mut budget).map_err(damaged)?;
+    let mut last = None;
+    for subject in subjects.ok_or(ReadError::FilterTooBroad)? {
+        last = last.max(last_of_subject_now(state, place, &subject).map_err(damaged)?);
+    }
+    Ok(last)
 }
 
 /// The shard's state after a barrier decides, whatever this node's view of its stream is.

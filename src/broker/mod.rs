@@ -1,5 +1,6 @@
 //! The data plane: brings requests to the shard that serves them, publishes into the log, and reads from it.
 
+pub mod buckets;
 pub mod consumers;
 pub mod copy;
 pub mod counting;
@@ -24,6 +25,7 @@ mod route;
 mod schedules;
 pub mod subjects;
 pub mod validate;
+mod wildcard;
 mod worker;
 
 use std::collections::{HashMap, HashSet};

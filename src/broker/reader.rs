@@ -8,18 +8,21 @@ mod history;
 mod scan;
 mod source;
 mod waiting;
+mod watch;
 mod whole;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::watch::Receiver;
 
 use scan::Scan;
 use source::Source;
+use watch::Watch;
 
 pub use delivery::{Delivery, OwnedRecord};
+pub(super) use watch::expired_marker;
 
 use super::error::ReadError;
 use super::lookup::{Consistency, left};
@@ -111,7 +114,7 @@ pub struct ShardReader {
     source: Source,
     /// Finds another replica when the one that is read leaves this node.
     broker: Weak<Broker>,
-    positions: watch::Receiver<Positions>,
+    positions: Receiver<Positions>,
     /// Next sequence to examine. Advanced by this reader.
     next: Sequence,
     /// See [`ahead`](Self::ahead).
@@ -142,6 +145,7 @@ pub struct ShardReader {
     /// The caller decodes what is delivered: its size is that of its records, not of the batch that contained them.
     decoding: bool,
     consistency: Consistency,
+    watch: Option<Box<Watch>>,
 }
 
 impl ShardReader {
@@ -169,6 +173,7 @@ impl ShardReader {
             but_waiting: false,
             decoding: false,
             consistency: Consistency::Linearizable,
+            watch: None,
         }
     }
 
@@ -307,6 +312,14 @@ impl ShardReader {
     /// Takes one step. `messages` and `bytes` bound what is delivered, except that one message is always delivered
     /// whole.
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
+        match self.snapshot_end() {
+            // Boxed, so that the futures of other readers stay small.
+            Some(end) => Box::pin(self.step_watch(end, messages, bytes)).await,
+            None => self.step_stored(messages, bytes).await,
+        }
+    }
+
+    async fn step_stored(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         self.find_replica().await?;
         let mut at = *self.positions.borrow_and_update();
         if at.removed {

@@ -356,6 +356,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
             gathered: gathered.to_vec(),
             gathered_at: gathered_at.get(),
             has_schedules: had_schedules || here.shared.positions().has_schedules,
+            expired_marker: super::reader::expired_marker(groups.state(), here.shared.shard)?,
         });
         Ok(pb::RelayFetched { result: Some(result) }.encode_to_vec())
     });
@@ -462,9 +463,11 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         | pb::relay_lookup::What::Subjects(_)
         | pb::relay_lookup::What::KnownIds(_) => Ok(None),
     };
-    let number = number.map_err(|e| unread(&e))?;
+    let filter_too_broad = matches!(number, Err(ReadError::FilterTooBroad));
+    let number = if filter_too_broad { Ok(None) } else { number };
     answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
-        number,
+        number: number.map_err(|e| unread(&e))?,
+        filter_too_broad,
         ..pb::RelayFound::default()
     }))
 }

@@ -1,6 +1,7 @@
 //! A shard without a local replica, as readers on this node see it. Its positions are followed by long polling while it
 //! has readers; its batches are fetched from a node that has them.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -62,6 +63,8 @@ pub struct RemoteShard {
     gathered: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
     /// When a replica last answered that reports deletions immediately.
     deletions_reported: Mutex<Option<Instant>>,
+    /// The highest sequence of an expired removal marker that a fetch has reported.
+    expired_marker: AtomicU64,
 }
 
 /// Whether `at` has anything new compared with `known`. A replica that is behind has nothing new.
@@ -84,6 +87,7 @@ impl RemoteShard {
             epochs: Mutex::default(),
             gathered: Mutex::new((Arc::default(), Sequence::FIRST)),
             deletions_reported: Mutex::new(None),
+            expired_marker: AtomicU64::new(0),
         })
     }
 
@@ -128,6 +132,11 @@ impl RemoteShard {
     pub(super) fn is_current(&self, as_of: AsOf) -> bool {
         let last = self.positions().last_deletion;
         as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
+    }
+
+    /// The highest sequence of an expired removal marker, as of the last fetch; 0 if there is none.
+    pub(super) fn expired_marker(&self) -> u64 {
+        self.expired_marker.load(Ordering::Acquire)
     }
 
     /// The epochs of what was fetched.
@@ -263,6 +272,7 @@ impl RemoteShard {
             .router
             .ask(group, Ask::AnyReplica, PeerMethod::Fetch, payload, READ_TIMEOUT, parse)
             .await?;
+        self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
         let epochs = Epochs::of(answer.epochs);
         {
             // The answer to another reader may have overtaken this one.
@@ -288,7 +298,11 @@ impl RemoteShard {
 
     /// Runs a lookup for a number; `None` if it finds nothing.
     pub(super) async fn look_up(&self, what: pb::relay_lookup::What) -> Result<Option<u64>, ReadError> {
-        Ok(self.find(what).await?.number)
+        let found = self.find(what).await?;
+        if found.filter_too_broad {
+            return Err(ReadError::FilterTooBroad);
+        }
+        Ok(found.number)
     }
 
     /// Runs a lookup.

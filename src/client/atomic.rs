@@ -34,6 +34,8 @@ impl Expectations {
     }
 
     /// Expects this to be the sequence of the last message with this subject; 0: none is retained. At most 1,000 subjects.
+    ///
+    /// A filter such as `order.17.*` stands for the last message of any matching subject. All those subjects must be in one shard.
     #[must_use]
     pub fn subject(mut self, subject: impl Into<String>, last_sequence: u64) -> Self {
         self.subjects.push((subject.into(), last_sequence));

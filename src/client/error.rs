@@ -58,6 +58,8 @@ pub mod reason {
     pub const SESSION_REPLACED: &str = "SESSION_REPLACED";
     /// Messages were trimmed before they were read. The text names them; reading can go on.
     pub const TRUNCATED: &str = "TRUNCATED";
+    /// A watch fell behind and may have missed the removal of a key.
+    pub const WATCH_EXPIRED: &str = "WATCH_EXPIRED";
     /// The stream's shard map has changed since the batch was made.
     pub const MAP_CHANGED: &str = "MAP_CHANGED";
 }

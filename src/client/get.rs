@@ -46,7 +46,8 @@ impl Client {
         Ok(self.get(stream, by).await?.0)
     }
 
-    /// The last message with this subject (without wildcards).
+    /// The last message with this subject, or with any subject that matches a filter such as `order.17.*`. All subjects that a filter
+    /// matches must be in one shard.
     pub async fn get_last_by_subject(&self, stream: &str, subject: &str) -> Result<StoredMessage, ClientError> {
         let subject = subject.to_owned();
         let by = v1::get_request::By::LastBySubject(v1::GetLastBySubject { subject });

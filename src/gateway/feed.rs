@@ -149,7 +149,12 @@ fn check_not_taken_over(stream: &StreamView) -> Result<(), Refusal> {
 impl Feed {
     /// The next part, with what was removed before it was read, if that can be sent by now.
     fn frame(&mut self, part: Part, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
-        let Part { batches, epochs, at } = part;
+        let Part {
+            batches,
+            epochs,
+            at,
+            expired_marker,
+        } = part;
         if self.removed.is_none() && (at.floor > self.floor || !deleted.is_empty()) {
             self.removed = Some(Removed {
                 floor: at.floor,
@@ -179,6 +184,7 @@ impl Feed {
             bytes: at.bytes,
             last_time_us: at.last_time.map_or(0, |time| time.get()),
             has_schedules: at.has_schedules,
+            expired_marker,
             ..pb::FollowFrame::default()
         }
     }

@@ -81,8 +81,11 @@ pub enum Refusal {
     /// The batch has more new message ids than the shard may remember in total.
     #[error("the batch carries more message ids than the stream remembers ({max})")]
     TooManyIds { max: u32 },
-    /// The stream is partitioned by key.
-    #[error("the last sequence of a subject cannot be expected on a stream partitioned by key")]
+    /// The stream is partitioned by key, or wildcard filters exceed their work limit.
+    #[error(
+        "the last sequence of a subject cannot be expected on a stream partitioned by key, or if more than 1000 subjects begin like \
+         the expected filters before their first wildcards"
+    )]
     SubjectExpectationUnsupported,
     /// The shard's last sequence is not the expected one.
     #[error("the shard's last sequence is {actual}")]

@@ -44,6 +44,10 @@ pub trait ShardView {
         below: Sequence,
     ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
+    /// The first subject after `after`, in byte order, that begins with `prefix` and has a posting. Subjects whose postings are all
+    /// below the floor may or may not be returned.
+    fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError>;
+
     /// The first record of what is due, from this time and sequence on: its time, the sequence of its first message, and the
     /// encoded record.
     fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError>;

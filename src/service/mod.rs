@@ -6,6 +6,7 @@
 mod acks;
 mod begun;
 mod brief;
+mod buckets;
 mod claims;
 mod cluster;
 mod confirm;

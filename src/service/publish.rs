@@ -16,7 +16,7 @@ use crate::broker::counting::increments;
 use crate::broker::error::PublishError;
 use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, Wishes};
 use crate::broker::renaming::{expectation_of, renamed, slot_of};
-use crate::broker::validate::{check_expectation, check_subject, validate_batch};
+use crate::broker::validate::{check_subject, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::Revision;
@@ -226,7 +226,7 @@ impl Service {
                 .map(|expect| expectation_of(stream, &batch, expect))
                 .transpose()?;
             if let Some(expect) = &expect {
-                check_expectation(stream, part.shard, expect)?;
+                broker.check_expectation(stream, part.shard, expect)?;
             }
             let batch = renamed(stream, &batch)?.unwrap_or(batch);
             ready.push(Ready {

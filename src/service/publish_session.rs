@@ -24,7 +24,7 @@ use crate::broker::counting::increments;
 use crate::broker::error::{PublishError, StreamError};
 use crate::broker::ingest::{Item, Outcome, ReplyTo, Wishes};
 use crate::broker::renaming::{expectation_of, renamed};
-use crate::broker::validate::{check_expectation, is_larger_than_stream, validate_batch};
+use crate::broker::validate::{is_larger_than_stream, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
 use crate::model::batch::BatchHeader;
@@ -342,7 +342,7 @@ impl Session {
         let expect = expect.map(|expect| expectation_of(&self.stream, &batch.batch, expect));
         let expect = expect.transpose()?;
         if let Some(expect) = &expect {
-            check_expectation(&self.stream, batch.shard, expect)?;
+            broker.check_expectation(&self.stream, batch.shard, expect)?;
         }
         if batch.producer_sequence == 0 {
             return Err(Refusal::new(

@@ -1,6 +1,8 @@
 //! One read session: credit in, batches out. It takes the next step only if there is credit, the frames before have
 //! been sent and the node has memory for another. So nothing is read ahead for a client that does not read.
 
+mod linger;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +48,7 @@ struct Session {
     turn: usize,
     credit: Credit,
     stop_at_tail: bool,
+    keep_open: bool,
     /// The client has closed its side: there will be no more credit.
     input_ended: bool,
     /// When a frame was last sent to the client, or a heartbeat last had no place in the queue.
@@ -70,13 +73,15 @@ impl From<Refusal> for End {
 
 /// Serves one session until either side ends it.
 pub async fn run(service: Arc<Service>, mut input: Input<v1::ReadSessionRequest>, output: Output) {
-    let end = match open(&service, &mut input, &output).await {
-        Ok(mut session) => session.serve(&mut input, &output).await,
-        Err(end) => end,
+    let (end, keep_open) = match open(&service, &mut input, &output).await {
+        Ok(mut session) => (session.serve(&mut input, &output).await, session.keep_open),
+        Err(end) => (end, false),
     };
     // If the client is gone, the last frame is not needed.
     match end {
+        End::Quiet if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
         End::Quiet => {}
+        End::GoAway(away) if keep_open => linger::until_closed(&service, &mut input, &output, Some(away)).await,
         End::GoAway(away) => output.send_last(Ok(response(Out::GoAway(away)))),
         End::Refused(refusal) => output.send_last(Err(*refusal)),
     }
@@ -146,7 +151,11 @@ async fn open(
         .zip(&starts)
         .map(|(access, next)| {
             let reader = service.broker.reader(access, *next, filters.clone()).with(consistency);
-            let reader = reader.ahead(read_ahead(open.start.as_ref(), access, *next));
+            let mut reader = reader.ahead(read_ahead(open.start.as_ref(), access, *next));
+            if let Some(watch) = &open.watch {
+                let end = snapshot_end(watch, open.start.as_ref(), access, *next);
+                reader = reader.watching(&stream, access.place, end, watch.history);
+            }
             (access.place.index, reader.among(accesses.len()))
         })
         .collect();
@@ -160,12 +169,17 @@ async fn open(
         turn: 0,
         credit: Credit::new(credit),
         stop_at_tail: open.stop_at_tail,
+        keep_open: open.keep_open,
         input_ended: false,
         last_sent: Instant::now(),
         ahead: None,
     };
     let readers = session.readers.iter();
+    let ends = readers
+        .clone()
+        .filter_map(|(shard, r)| Some(position(*shard, r.snapshot_end()?)));
     let opened = v1::ReadOpened {
+        snapshot_end: ends.collect(),
         stream_id: session.stream.id.to_string(),
         epoch: session.stream.epoch.get(),
         positions: readers.map(|(shard, r)| position(*shard, r.next())).collect(),
@@ -173,6 +187,21 @@ async fn open(
     };
     send(output, Out::Opened(opened)).await?;
     Ok(session)
+}
+
+/// Where the snapshot of a watch ends in a shard that is read from `next` on.
+fn snapshot_end(
+    watch: &v1::ReadWatch,
+    start: Option<&v1::StartPosition>,
+    access: &ShardAccess,
+    next: Sequence,
+) -> Sequence {
+    let resumed = watch.snapshot_end.iter().find(|end| end.shard == access.place.index);
+    match (resumed, start.and_then(|start| start.at.as_ref())) {
+        (Some(end), _) => Sequence::new(end.sequence),
+        (None, None | Some(v1::start_position::At::Beginning(_))) => access.positions().tail,
+        (None, Some(_)) => next,
+    }
 }
 
 fn position(shard: u32, sequence: Sequence) -> v1::ShardPosition {
@@ -568,27 +597,4 @@ pub(super) fn frame_of(shard: u32, delivery: Delivery, cursor: bytes::Bytes) -> 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::base::budget::ByteBudget;
-    use crate::service::SessionPlace;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_does_not_keep_its_memory_while_a_frame_waits() {
-        let memory = ByteBudget::new("test", 32 << 20);
-        let (output, _frames) = outgoing::outgoing(memory.clone(), SessionPlace::for_test());
-        let heartbeat = || Out::Heartbeat(v1::Heartbeat::default());
-        let room = output.room().await.expect("open");
-        let room = output.fit(room, 1_000).await.expect("open");
-        output.send(Ok(response(heartbeat())), Some(room)).await.expect("open");
-        while output.has_place() {
-            assert!(send(&output, heartbeat()).await.is_ok());
-        }
-        let _rest = memory.try_acquire(memory.free()).expect("free");
-        let mut other = Box::pin(memory.acquire(1_000));
-        assert!(futures_util::poll!(&mut other).is_pending());
-        let end = tokio::time::timeout(outgoing::STALLED * 2, send(&output, heartbeat())).await;
-        assert!(matches!(end, Ok(Err(End::Refused(_)))), "it waits for ever");
-        assert!(other.await.is_ok());
-    }
-}
+mod tests;

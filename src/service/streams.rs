@@ -199,6 +199,7 @@ impl Service {
         let spec = request
             .spec
             .ok_or_else(|| Refusal::new(reason::BAD_SPEC, "a stream needs a spec with at least a name"))?;
+        let spec = self.with_bucket_defaults(spec).await?;
         let (stream, existed) = self
             .control
             .create_stream(spec, known_as(request.request_id)?)

@@ -50,6 +50,22 @@ impl StateDb {
         self.0.shared.note(result)
     }
 
+    /// The first subject after `after` that begins with `prefix` and has a posting.
+    pub(super) fn find_subject_after(
+        &self,
+        shard: ShardId,
+        prefix: &str,
+        after: &str,
+    ) -> Result<Option<String>, StorageError> {
+        let (lowest, end) = keys::postings_of(shard, prefix.as_bytes());
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(lowest.clone());
+        options.set_iterate_upper_bound(end);
+        let mut iter = self.0.db.raw_iterator_opt(options);
+        iter.seek(keys::postings_of_subject(shard, after.as_bytes()).1.max(lowest));
+        subject_here(&iter)
+    }
+
     fn find_subjects(
         &self,
         shard: ShardId,

@@ -452,6 +452,10 @@ impl ShardView for StateDb {
         self.view(self.posting_below(shard, subject, below))
     }
 
+    fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {
+        self.view(self.find_subject_after(shard, prefix, after))
+    }
+
     fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError> {
         let (_, to) = match what {
             Awaited::End => keys::due_of(shard),

@@ -21,7 +21,7 @@ impl ShardReader {
         bytes: u64,
     ) -> Result<Option<(Delivery, Sequence)>, ReadError> {
         let (batch, selected) = (&ahead.batch, ahead.offsets.as_deref());
-        if selected.is_some_and(<[u32]>::is_empty) {
+        if selected.is_some_and(<[u32]>::is_empty) || holes.len() as u64 == batch.stored_count() {
             return Ok(None);
         }
         let from = self.next;
@@ -34,7 +34,7 @@ impl ShardReader {
         let may_pass = self.may_pass();
         let is_whole =
             !may_pass && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
-        let whole = is_whole && wanted <= messages && size as u64 <= bytes;
+        let whole = is_whole && !self.is_in_snapshot() && wanted <= messages && size as u64 <= bytes;
         let delivery = Delivery {
             base: batch.base,
             append_time: batch.append_time,
@@ -73,6 +73,7 @@ impl ShardReader {
                 || !self.is_meant(sequence)
                 || (may_pass && waits(record.headers))
                 || self.filters.as_ref().is_some_and(|f| !f.matches(record.subject))
+                || self.omits(sequence, &record)
             {
                 continue;
             }

@@ -22,7 +22,7 @@ impl ShardReader {
             Source::There(remote) => remote.reports_deletions(),
         };
         // Behind a leap there may be a single message.
-        let has_leapt = self.filters.is_some() && self.next != self.read_to;
+        let has_leapt = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
         let fill_bytes = match self.frugal || !is_kept || has_leapt {
             true => FILL_BYTES_MIN,
             false => self.fill_bytes,

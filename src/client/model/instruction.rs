@@ -12,6 +12,14 @@ pub const MARKER_BYTES: u32 = 512;
 pub const EXPIRED: &str = "Expired";
 /// Of keys and values: the message removes the key.
 pub const KV_OPERATION: &str = "KV-Operation";
+/// The metadata key of a bucket whose delete markers expire, with the value `true`.
+pub const EXPIRE_DELETE_MARKERS: &str = "mainstem.expire-delete-markers";
+
+/// Whether a message with these headers is a removal marker: its key was deleted, or has expired.
+pub fn is_removal(headers: Headers<'_>) -> bool {
+    let mut headers = headers.into_iter();
+    headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
+}
 
 /// Headers that ask something begin with this, in whatever case.
 const PREFIX: &str = "Mainstem-";

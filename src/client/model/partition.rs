@@ -3,6 +3,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::limits::{PARTITION_TOKENS_MAX, SHARDS_MAX, SLOTS, SUBJECT_BYTES_MAX};
+use super::subject::Filter;
 
 /// One of the 4,096 slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,6 +78,23 @@ impl Partitioning {
     pub fn keeps_subject_together(&self) -> bool {
         match self {
             Partitioning::Subject | Partitioning::SubjectTokens(_) => true,
+            Partitioning::Key => false,
+        }
+    }
+
+    /// Whether all subjects that match the filter have the same slot, which is then the [slot](Self::slot) of the filter's text.
+    pub fn keeps_matches_together(&self, filter: &Filter) -> bool {
+        match self {
+            Partitioning::Subject => filter.is_literal(),
+            Partitioning::SubjectTokens(positions) => {
+                positions
+                    .get()
+                    .iter()
+                    .all(|position| match filter.tokens().nth(*position as usize - 1) {
+                        Some(token) => token != "*" && token != ">",
+                        None => filter.tokens().last() != Some(">"),
+                    })
+            }
             Partitioning::Key => false,
         }
     }

@@ -178,6 +178,12 @@ impl Reader {
         }
     }
 
+    /// Whether the server has opened this reader as a watch. Older servers ignore that option.
+    pub(crate) fn has_snapshot(&self) -> bool {
+        let watch = self.config.watch.as_ref();
+        watch.is_some_and(|watch| !watch.snapshot_end.is_empty())
+    }
+
     /// Next sequence to be returned, per shard.
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         match &self.partly {
@@ -428,6 +434,8 @@ impl Reader {
             credit: Some(credit),
             stop_at_tail: self.config.stop_at_tail,
             consistency: self.config.consistency.into(),
+            watch: self.config.watch.clone(),
+            keep_open: false,
         };
         let opening = async {
             let (requests, receiver) = mpsc::channel(4);
@@ -483,6 +491,9 @@ impl Reader {
             None => self.identity = Some((opened.stream_id, opened.epoch)),
             Some((id, epoch)) if *id == opened.stream_id && *epoch == opened.epoch => {}
             Some((id, _)) => return Err(replaced(id, &format!("it is {}", opened.stream_id))),
+        }
+        if let Some(watch) = self.config.watch.as_mut().filter(|_| self.cursor.is_none()) {
+            watch.snapshot_end = opened.snapshot_end;
         }
         for position in &opened.positions {
             if self.config.start == Start::Beginning && !self.next.contains_key(&position.shard) {

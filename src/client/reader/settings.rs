@@ -55,6 +55,8 @@ pub(super) struct ReaderConfig {
     /// As set by the caller.
     pub(super) retry_for: Option<Duration>,
     pub(super) consistency: v1::Consistency,
+    /// Set for the reader of a watch. The first session fills in `snapshot_end`.
+    pub(super) watch: Option<v1::ReadWatch>,
 }
 
 /// Settings of a [`Reader`], made by [`Client::reader`](crate::Client::reader).
@@ -79,6 +81,7 @@ impl ReaderBuilder {
                 credit_bytes: 16 << 20,
                 retry_for: None,
                 consistency,
+                watch: None,
             },
         }
     }
@@ -120,6 +123,15 @@ impl ReaderBuilder {
     /// ([`ClientConfig::retry_for`](crate::ClientConfig::retry_for)).
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.config.retry_for = Some(time.min(super::super::config::FOREVER));
+        self
+    }
+
+    /// Reads the stream as a bucket: see [`v1::ReadWatch`].
+    pub(crate) fn watch(mut self, history: bool) -> Self {
+        self.config.watch = Some(v1::ReadWatch {
+            snapshot_end: Vec::new(),
+            history,
+        });
         self
     }
 

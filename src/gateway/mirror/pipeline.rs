@@ -71,6 +71,7 @@ impl<'a> Pipeline<'a> {
                 epochs: part.epochs.clone(),
                 clock_us: part.last_time_us,
                 floor: part.floor,
+                expired_marker: part.expired_marker,
                 batches: part.batches.clone(),
                 ..pb::Mirror::default()
             };

@@ -74,6 +74,7 @@ impl Gateway {
                 gathered: frame.gathered.clone(),
                 gathered_at: frame.gathered_at,
                 ids: frame.ids.clone(),
+                expired_marker: frame.expired_marker,
             };
             match self.store_one((group, shared), origin, mirror).await? {
                 MirrorOutcome::Stored { more: false, .. } if batches.peek().is_none() => return Ok(()),

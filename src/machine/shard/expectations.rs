@@ -4,10 +4,11 @@ use super::ShardMachine;
 use super::last::last_of_subject;
 use super::publish::Entry;
 use super::subjects::Subjects;
+use super::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 use crate::machine::outcome::Refusal;
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::Sequence;
-use crate::wire::v1::{Expectation, SubjectExpectation};
+use crate::wire::v1::Expectation;
 
 impl ShardMachine {
     pub(super) fn check_expectation(
@@ -28,33 +29,55 @@ impl ShardMachine {
         if subject_is_wanted && !self.config.subject_in_one_shard {
             return Ok(Some(Refusal::SubjectExpectationUnsupported));
         }
-        if let Some(expected) = &expect.subject
-            && let Some(actual) = self.differs(entry, expected, subjects)?
-        {
-            return Ok(Some(Refusal::SubjectLastSequence { actual }));
-        }
-        for (index, expected) in (0..).zip(others) {
-            if let Some(actual) = self.differs(entry, expected, subjects)? {
-                return Ok(Some(Refusal::OneOfSubjects { index, actual }));
+        let mut budget = WILDCARD_SUBJECTS_MAX;
+        let single = expect.subject.iter().map(|expected| (None, expected));
+        for (index, expected) in single.chain((0..).map(Some).zip(others)) {
+            let Some(actual) = self.last_expected(entry, &expected.subject, subjects, &mut budget)? else {
+                return Ok(Some(Refusal::SubjectExpectationUnsupported));
+            };
+            if actual.get() != expected.last_sequence {
+                return Ok(Some(match index {
+                    Some(index) => Refusal::OneOfSubjects { index, actual },
+                    None => Refusal::SubjectLastSequence { actual },
+                }));
             }
         }
         Ok(None)
     }
 
-    /// The last sequence of a subject, if it is not the expected one; 0: no message of it is retained.
-    fn differs(
+    /// The last sequence of a subject or, from level 3 on, of a wildcard filter; 0 if no such message is retained. Returns `None` if
+    /// the filter would examine more subjects than `budget` allows.
+    fn last_expected(
         &self,
         entry: &Entry<'_>,
-        expected: &SubjectExpectation,
+        subject: &str,
         subjects: &Subjects,
+        budget: &mut usize,
     ) -> Result<Option<Sequence>, ViewError> {
-        // The postings of this entry are not written yet.
-        let last = match subjects.last(&expected.subject) {
-            Some(offset) => Some(entry.base.plus(u64::from(offset))),
-            None => self.last_by_subject(entry.view, &expected.subject)?,
+        let filter = if entry.level >= 3 {
+            wildcard_filter(subject)
+        } else {
+            None
         };
-        let actual = last.unwrap_or(Sequence::new(0));
-        Ok((actual.get() != expected.last_sequence).then_some(actual))
+        // The postings of this entry are not written yet.
+        let in_entry = match &filter {
+            Some(filter) => subjects.last_matching(filter),
+            None => subjects.last(subject),
+        };
+        let mut last = None;
+        if let Some(offset) = in_entry {
+            last = Some(entry.base.plus(u64::from(offset)));
+        } else if let Some(filter) = &filter {
+            let Some(matching) = matching_subjects(entry.view, (self.shard, self.floor), filter, budget)? else {
+                return Ok(None);
+            };
+            for subject in matching {
+                last = last.max(self.last_by_subject(entry.view, &subject)?);
+            }
+        } else {
+            last = self.last_by_subject(entry.view, subject)?;
+        }
+        Ok(Some(last.unwrap_or(Sequence::new(0))))
     }
 
     /// The last retained message of exactly this subject, as of the entries applied before.

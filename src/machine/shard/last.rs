@@ -217,6 +217,10 @@ mod tests {
             Ok((below.get() > 1).then(|| (Sequence::new(below.get() - 1), vec![0])))
         }
 
+        fn subject_after(&self, _: ShardId, _: &str, _: &str) -> Result<Option<String>, ViewError> {
+            Ok(None)
+        }
+
         fn due_from(&self, _: ShardId, _: Awaited, _: TimeUs, _: Sequence) -> Result<Option<DueAt>, ViewError> {
             Ok(None)
         }

@@ -132,6 +132,9 @@ impl ShardMachine {
         }
         // Of the other copy's later epochs, only those count of which something is here.
         self.epochs = epochs.below(self.tail);
+        if level >= 3 {
+            self.expired_marker = self.expired_marker.max(mirror.expired_marker);
+        }
         self.forget_mirrored(sink);
         self.write(sink);
         Ok(MirrorOutcome::Stored {

@@ -14,6 +14,7 @@ mod guards;
 mod ids;
 mod known;
 mod last;
+mod markers;
 mod mirror;
 mod moving;
 mod newest;
@@ -28,6 +29,7 @@ mod timed;
 mod trim;
 mod unchecked;
 mod waiting;
+mod wildcard;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -51,6 +53,7 @@ pub use last::{last_of_subject_now, messages_of_subject};
 pub use moving::AdoptFault;
 pub use producers::batch_digest;
 pub use waiting::Wait;
+pub use wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 
 use ids::IdWindow;
 use newest::Newest;
@@ -137,6 +140,8 @@ pub struct ShardMachine {
     next_delivery: Option<TimeUs>,
     /// Repeated messages that were due by then were delivered by another cluster, which wrote the stream.
     repeated_until: TimeUs,
+    /// The highest sequence of a removal marker that has expired; 0 if there is none.
+    expired_marker: u64,
     /// By id.
     consumers: BTreeMap<u64, ConsumerState>,
     /// Ids of those that were removed last, oldest first.
@@ -193,6 +198,7 @@ impl ShardMachine {
             next_due: None,
             next_delivery: None,
             repeated_until: TimeUs::new(0),
+            expired_marker: 0,
             consumers: BTreeMap::new(),
             removed_consumers: Vec::new(),
             unchecked: 0..0,
@@ -267,6 +273,7 @@ impl ShardMachine {
             next_due: record.next_due_us.map(TimeUs::new),
             next_delivery: record.next_delivery_us.map(TimeUs::new),
             repeated_until: TimeUs::new(record.repeated_until_us),
+            expired_marker: record.expired_marker,
             consumers: BTreeMap::new(),
             removed_consumers: record.removed_consumers,
             unchecked: record.unchecked_from..record.unchecked_upto,
@@ -391,7 +398,7 @@ impl ShardMachine {
             sink.drop_producer(shard, id);
         });
         let mut work = Work::of(level, &self.config);
-        let mut emptied = Emptied::new();
+        let mut emptied = Emptied::default();
         // Uses the entry's own time, not the shard's clock: if an earlier leader's clock was ahead, no message expires
         // early.
         let is_meant = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
@@ -401,6 +408,7 @@ impl ShardMachine {
         };
         let before = self.messages;
         let more_timed = self.expire_timed(view, sink, expire, &mut work, &mut emptied)?;
+        self.finish_markers(view, sink, level, std::mem::take(&mut emptied.markers))?;
         let over = self.trim(view, sink, Rule::Limits, &mut work)?;
         if self.is_unchecked() && !work.spent() {
             self.check_next(view, sink, &mut work)?;
@@ -553,6 +561,7 @@ impl ShardMachine {
             next_due_us: self.next_due.map(TimeUs::get),
             next_delivery_us: self.next_delivery.map(TimeUs::get),
             repeated_until_us: self.repeated_until.get(),
+            expired_marker: self.expired_marker,
             ids_purged: self.ids_purged,
             window_us: if self.window == self.clock {
                 0

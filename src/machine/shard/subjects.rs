@@ -5,6 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::model::subject::Filter;
+
 /// The most groups kept between publishes, so that a burst of subjects does not occupy memory for ever.
 const GROUPS_KEPT: usize = 4_096;
 const OFFSETS_KEPT: usize = 1_024;
@@ -136,6 +138,13 @@ impl Subjects {
     /// Drops the records before this offset from all groups.
     pub fn drop_before(&mut self, offset: u32) {
         (0..self.used as u32).for_each(|group| drop(self.take_before(group, offset)));
+    }
+
+    /// The last offset of any subject that matches the filter.
+    pub fn last_matching(&self, filter: &Filter) -> Option<u32> {
+        let groups = self.groups[..self.used].iter();
+        let matching = groups.filter(|group| filter.matches(&group.subject));
+        matching.filter_map(|group| group.offsets.last().copied()).max()
     }
 
     /// The last offset of a subject.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use prost::Message as _;
 
 use super::ShardMachine;
+use super::markers::ExpiredMarkers;
 use super::trim::{Rule, Trimmed, Work};
 use super::waiting::OWN_REVISION;
 use crate::machine::port::{Awaited, ShardSink, ShardView, ViewError};
@@ -53,8 +54,13 @@ pub(super) fn early_by(early: &[pb::EarlyStamp], stamped_us: u64) -> u64 {
     of.map_or(0, |early| early.by_us)
 }
 
-/// Subjects that have lost messages, with the newest one that does not tell of a removal itself.
-pub(super) type Emptied = BTreeMap<String, Sequence>;
+/// The subjects whose messages an entry has expired.
+#[derive(Default)]
+pub(super) struct Emptied {
+    /// Each subject with its newest expired message that is not a removal marker.
+    values: BTreeMap<String, Sequence>,
+    pub markers: ExpiredMarkers,
+}
 
 /// Whether whoever knows the message knows that its subject has nothing any more.
 fn tells_of_removal(record: &RecordView<'_>) -> bool {
@@ -63,8 +69,9 @@ fn tells_of_removal(record: &RecordView<'_>) -> bool {
 }
 
 fn note(emptied: &mut Emptied, sequence: Sequence, record: &RecordView<'_>) {
+    emptied.markers.note(sequence, record);
     if !tells_of_removal(record) {
-        let newest = emptied.entry(record.subject.to_owned()).or_default();
+        let newest = emptied.values.entry(record.subject.to_owned()).or_default();
         *newest = sequence.max(*newest);
     }
 }
@@ -297,7 +304,7 @@ impl ShardMachine {
         ];
         let mut items = Vec::new();
         let mut markers = BatchBuilder::new();
-        for (subject, removed) in emptied {
+        for (subject, removed) in emptied.values {
             if !self.needs_marker(view, &subject, removed)? {
                 continue;
             }

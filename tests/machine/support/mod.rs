@@ -167,6 +167,13 @@ impl ShardView for Store {
             .map(|((_, base), offsets)| (*base, offsets.clone())))
     }
 
+    fn subject_after(&self, _: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {
+        let state = self.0.borrow();
+        let mut subjects = state.postings.keys().map(|(subject, _)| subject);
+        let found = subjects.find(|subject| subject.starts_with(prefix) && subject.as_str() > after);
+        Ok(found.cloned())
+    }
+
     fn due_from(&self, _: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError> {
         let state = self.0.borrow();
         let found = state.due.range((what, at, first)..).next();

@@ -1,0 +1,79 @@
+//! Wildcards in `last_by_subject` and in expectations. Sequences are per shard, so a filter has a last message only if all subjects
+//! that it matches are in one shard.
+
+use super::Broker;
+use super::error::PublishError;
+use super::validate::check_expectation;
+use crate::control::view::StreamView;
+use crate::machine::shard::wildcard_filter;
+use crate::model::limits::PUBLISH_MESSAGES_MAX;
+use crate::model::subject::Filter;
+use crate::wire::v1;
+
+/// The maximum number of wildcard subjects in one expectation: each is compared with every subject of its log entry.
+const EXPECTED_FILTERS_MAX: usize = 16;
+
+impl Broker {
+    /// The index of the shard that holds every subject matched by the filter. The error explains why there is none.
+    pub(super) fn shard_of_filter(&self, stream: &StreamView, filter: &Filter) -> Result<u32, String> {
+        let (name, text) = (&stream.spec.name, filter.as_str());
+        if self.view().feature_level() < 3 {
+            return Err(format!(
+                "the wildcard in {text:?} needs cluster version 3; `mainstem cluster info` lists the nodes to upgrade"
+            ));
+        }
+        let partitioning = &stream.partitioning;
+        if !partitioning.keeps_subject_together() {
+            return Err(format!(
+                "stream {name:?} is partitioned by key, so {text:?} has no single last message"
+            ));
+        }
+        if stream.shards.len() > 1 && !partitioning.keeps_matches_together(filter) {
+            return Err(format!(
+                "the subjects that match {text:?} can be in several shards of stream {name:?}, so they have no single last \
+                 message; use a stream with one shard, or partition it by subject tokens that are not wildcards in the filter"
+            ));
+        }
+        let slot = partitioning.slot(text, None).map_err(|error| error.to_string())?;
+        Ok(stream.map.shard(slot))
+    }
+
+    /// Checks that an expectation, whose subjects may contain wildcards, can be evaluated by this shard of the stream.
+    pub fn check_expectation(
+        &self,
+        stream: &StreamView,
+        shard: u32,
+        expect: &v1::Expectation,
+    ) -> Result<(), PublishError> {
+        let expected = || expect.subject.iter().chain(&expect.subjects);
+        let filters: Vec<Filter> = expected().filter_map(|one| wildcard_filter(&one.subject)).collect();
+        if filters.is_empty() || expect.subjects.len() > PUBLISH_MESSAGES_MAX {
+            return check_expectation(stream, shard, expect);
+        }
+        if filters.len() > EXPECTED_FILTERS_MAX {
+            return Err(PublishError::BadExpectation(format!(
+                "{} expected subjects have wildcards; at most {EXPECTED_FILTERS_MAX} may",
+                filters.len()
+            )));
+        }
+        for filter in &filters {
+            let (name, text) = (&stream.spec.name, filter.as_str());
+            if !stream.subjects.filters().iter().any(|own| own.overlaps(filter)) {
+                let why = format!("{text:?} matches no subject of stream {name:?}");
+                return Err(PublishError::BadExpectation(why));
+            }
+            let home = self.shard_of_filter(stream, filter);
+            let home = home.map_err(PublishError::BadExpectation)?;
+            if home != shard {
+                let why =
+                    format!("the subjects that match {text:?} are in shard {home}, but the batch is for shard {shard}");
+                return Err(PublishError::BadExpectation(why));
+            }
+        }
+        let is_literal = |one: &v1::SubjectExpectation| wildcard_filter(&one.subject).is_none();
+        let mut literals = expect.clone();
+        literals.subject = literals.subject.filter(is_literal);
+        literals.subjects.retain(is_literal);
+        check_expectation(stream, shard, &literals)
+    }
+}

@@ -1,0 +1,48 @@
+//! Finds the subjects of a shard that match a wildcard filter, with a bound on the work.
+
+use crate::machine::port::{ShardView, ViewError};
+use crate::model::subject::Filter;
+use crate::model::{Sequence, ShardId};
+
+/// The maximum number of retained subjects that a read, or the expectations of one publish, may examine. A filter examines the
+/// subjects that begin with its tokens before the first wildcard.
+pub const WILDCARD_SUBJECTS_MAX: usize = 1_000;
+
+/// The subject as a filter, if it is a valid filter with a wildcard.
+pub fn wildcard_filter(subject: &str) -> Option<Filter> {
+    if !subject.contains(['*', '>']) {
+        return None;
+    }
+    Filter::parse(subject).ok()
+}
+
+/// The matching subjects that may have a message from `floor` on. Each examined subject is deducted from `budget`; returns `None` if
+/// the budget is too small.
+pub fn matching_subjects(
+    view: &dyn ShardView,
+    (shard, floor): (ShardId, Sequence),
+    filter: &Filter,
+    budget: &mut usize,
+) -> Result<Option<Vec<String>>, ViewError> {
+    let prefix = match filter.literal_prefix() {
+        "" => String::new(),
+        tokens => format!("{tokens}."),
+    };
+    let (mut matching, mut after) = (Vec::new(), String::new());
+    while let Some(subject) = view.subject_after(shard, &prefix, &after)? {
+        let posting = view.last_posting(shard, &subject)?;
+        let last = posting.and_then(|(base, offsets)| Some(base.plus(u64::from(*offsets.last()?))));
+        // Replicas drop postings below the floor at different times, so counting those would not be deterministic.
+        if last.is_some_and(|last| last >= floor) {
+            let Some(left) = budget.checked_sub(1) else {
+                return Ok(None);
+            };
+            *budget = left;
+            if filter.matches(&subject) {
+                matching.push(subject.clone());
+            }
+        }
+        after = subject;
+    }
+    Ok(Some(matching))
+}
