@@ -1,0 +1,31 @@
+//! Typed builders for the settings of streams and consumers.
+
+/// Defines builder methods. Each one changes the spec and records the path of its field, so that an edit changes nothing else.
+macro_rules! setters {
+    ($($(#[$doc:meta])* $path:literal: fn $name:ident($spec:ident $(, $arg:ident: $type:ty)*) $body:block)*) => {$(
+        $(#[$doc])*
+        #[must_use]
+        pub fn $name(mut self $(, $arg: $type)*) -> Self {
+            let $spec = &mut self.spec;
+            $body
+            self.paths.insert($path);
+            self
+        }
+    )*};
+}
+
+mod consumer;
+mod stream;
+
+use std::time::Duration;
+
+pub use consumer::{AckMode, ConsumerConfig, Replay, Sharing};
+pub use stream::{Discard, PartitionBy, Retention, Source, StreamConfig};
+
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+fn strings(items: impl IntoIterator<Item = impl Into<String>>) -> Vec<String> {
+    items.into_iter().map(Into::into).collect()
+}
