@@ -1,11 +1,18 @@
-//! Keys and values: the last message of a key's subject is its value.
+//! Key-value buckets: the last message of a key's subject is its value. See docs/reference/buckets.md for the format.
 
-use std::collections::BTreeMap;
+mod compact;
+mod names;
+mod settings;
+mod watch;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+
+pub use settings::BucketSettings;
+pub use watch::{Watch, WatchEvent, WatchFrom};
 
 use super::error::{ClientError, RetryClass, reason};
 use super::gather::Gather;
@@ -15,7 +22,7 @@ use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
 use super::repeat::Repeat;
 use super::{Client, Purge, proto};
-use crate::model::instruction::{KV_OPERATION, MARKER_BYTES, MARKER_REASON};
+use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL, span_us};
 use crate::model::rollup::Rollup;
 
 const DELETED: &str = "DEL";
@@ -23,30 +30,6 @@ const DELETED: &str = "DEL";
 const GETS_TOGETHER: usize = 1_000;
 const PUTS_TOGETHER: usize = 1_000;
 const PUT_BYTES_TOGETHER: usize = 1 << 20;
-/// A watcher that was away for no longer learns of keys that have expired.
-const MARKER_TTL: Duration = Duration::from_secs(3_600);
-/// Retries are recognised for so long: longer than a call is retried.
-const REMEMBERED: Duration = Duration::from_secs(60);
-/// Writes to one shard in that time.
-const REMEMBERED_MAX: u32 = 1_000_000;
-
-/// Settings of a bucket.
-#[derive(Debug, Clone, Default)]
-pub struct BucketSettings {
-    /// Values that are kept of each key, 1–64; 0 means 1.
-    pub history: u32,
-    /// Replicas; 0 means 1.
-    pub replicas: u32,
-    /// Shards, over which the keys are distributed; 0 means 1.
-    pub shards: u32,
-    /// Values go after this time.
-    pub max_age: Option<Duration>,
-    /// For so long it can be seen that a key has expired, also by watchers that were away; at least a second. `None`: an hour, or never if
-    /// values are limited to less than 512 bytes, which such a mark needs.
-    pub marker_ttl: Option<Duration>,
-    /// Bytes of a value with its key, at most.
-    pub max_value_bytes: Option<u32>,
-}
 
 /// A value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,6 +42,16 @@ pub struct Entry {
     pub revision: u64,
     /// When it was written, in microseconds since the Unix epoch.
     pub time_us: u64,
+}
+
+/// A revision of a key, with the details that an [`Entry`] does not have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EntryDetails {
+    /// The revision.
+    pub entry: Entry,
+    /// The TTL with which it was written, counted from [`Entry::time_us`].
+    pub ttl: Option<Duration>,
 }
 
 /// Keys and values, kept in a stream of its own.
@@ -80,6 +73,7 @@ pub struct Entry {
 #[derive(Debug, Clone)]
 pub struct Bucket {
     client: Client,
+    name: String,
     stream: String,
     prefix: String,
     ttl: Option<Duration>,
@@ -88,61 +82,24 @@ pub struct Bucket {
     puts: Arc<Gather<Message, u64>>,
 }
 
-fn stream_of(bucket: &str) -> String {
-    format!("KV_{bucket}")
+/// Whether the message marks its key as deleted or expired.
+fn is_removal(message: &StoredMessage) -> bool {
+    let mut headers = message.headers.iter();
+    headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
 }
 
 impl Client {
-    /// Creates a bucket. Creating the identical one again succeeds.
-    pub async fn create_bucket(&self, name: &str, settings: BucketSettings) -> Result<(), ClientError> {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let has_room = settings.max_value_bytes.is_none_or(|max| max >= MARKER_BYTES);
-        let marker_ttl = settings.marker_ttl.or(has_room.then_some(MARKER_TTL));
-        let spec = proto::StreamSpec {
-            name: stream_of(name),
-            subjects: vec![format!("$KV.{name}.>")],
-            replicas: settings.replicas,
-            shards: settings.shards,
-            max_per_subject: settings.history.max(1),
-            duplicate_window_us: Some(micros(REMEMBERED)),
-            duplicate_ids_max: Some(REMEMBERED_MAX),
-            allow_ttl: true,
-            allow_rollup: true,
-            delete_marker_ttl_us: marker_ttl.map(micros),
-            limits: Some(proto::Limits {
-                max_age_us: settings.max_age.map(micros),
-                max_message_bytes: settings.max_value_bytes,
-                ..proto::Limits::default()
-            }),
-            ..proto::StreamSpec::default()
-        };
-        self.create_stream(spec).await.map(drop)
-    }
-
     /// A bucket, which must exist when it is used.
     pub fn bucket(&self, name: &str) -> Bucket {
         Bucket {
             client: self.clone(),
-            stream: stream_of(name),
-            prefix: format!("$KV.{name}."),
+            name: name.to_owned(),
+            stream: names::stream_of(name),
+            prefix: names::prefix_of(name),
             ttl: None,
             gets: Arc::new(Gather::new(GETS_TOGETHER, usize::MAX)),
             puts: Arc::new(Gather::new(PUTS_TOGETHER, PUT_BYTES_TOGETHER)),
         }
-    }
-
-    /// The names of the buckets.
-    pub async fn buckets(&self) -> Result<Vec<String>, ClientError> {
-        let streams = self.list_streams("KV_").await?;
-        let names = streams.into_iter().filter_map(|stream| stream.spec);
-        Ok(names
-            .filter_map(|spec| Some(spec.name.strip_prefix("KV_")?.to_owned()))
-            .collect())
-    }
-
-    /// Removes a bucket with all its values.
-    pub async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
-        self.delete_stream(&stream_of(name), None).await.map(drop)
     }
 }
 
@@ -177,8 +134,7 @@ impl Bucket {
     }
 
     fn entry(&self, message: StoredMessage) -> Entry {
-        let mut headers = message.headers.iter();
-        let is_deleted = headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON);
+        let is_deleted = is_removal(&message);
         let key = message.subject.strip_prefix(&self.prefix).unwrap_or(&message.subject);
         Entry {
             key: key.to_owned(),
@@ -188,13 +144,18 @@ impl Bucket {
         }
     }
 
+    fn explain(&self, error: ClientError) -> ClientError {
+        names::about_bucket(&self.name, error)
+    }
+
     async fn last(&self, key: &str) -> Result<Option<StoredMessage>, ClientError> {
+        names::check_key(&self.prefix, key, "BAD_REQUEST")?;
         let (client, stream) = (self.client.clone(), self.stream.clone());
         let send = move |subjects| last_of_each(client.clone(), stream.clone(), subjects);
         match self.gets.call(self.subject(key), 0, send).await {
             Ok(message) => Ok(Some(message)),
             Err(error) if error.reason == "NO_MESSAGE" => Ok(None),
-            Err(error) => Err(error),
+            Err(error) => Err(self.explain(error)),
         }
     }
 
@@ -208,30 +169,56 @@ impl Bucket {
         Ok(self.last_entry(key).await?.filter(|entry| entry.value.is_some()))
     }
 
+    /// A retained revision of a key, or its last revision if `revision` is `None`. It can be a removal.
+    pub async fn details(&self, key: &str, revision: Option<u64>) -> Result<Option<EntryDetails>, ClientError> {
+        let mut found = self.last(key).await?;
+        if let (Some(revision), Some(last)) = (revision, &found)
+            && last.sequence != revision
+        {
+            found = match self.client.get_by_sequence(&self.stream, last.shard, revision).await {
+                Ok(message) => Some(message).filter(|message| message.subject == last.subject),
+                Err(error) if matches!(error.reason.as_str(), "NOT_RETAINED" | "DELETED") => None,
+                Err(error) => return Err(self.explain(error)),
+            };
+        }
+        Ok(found.map(|message| {
+            let header = message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(TTL));
+            let ttl_us = header.and_then(|(_, value)| span_us(std::str::from_utf8(value).ok()?));
+            EntryDetails {
+                entry: self.entry(message),
+                ttl: ttl_us.map(Duration::from_micros),
+            }
+        }))
+    }
+
     /// Sets a value. Returns its revision.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
-        self.write(self.value(key, value), None).await
+        self.write(key, self.value(key, value), None).await
     }
 
     /// Sets a value if the key has none. Fails if it has: see [`ClientError::is_expectation_failed`].
     pub async fn create(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
         let value = value.into();
-        let first = self.update(key, value.clone(), 0).await;
-        let Err(error) = first else { return first };
-        if !error.is_expectation_failed() {
-            return Err(error);
-        }
-        // A key that was removed has none, either.
-        match self.last_entry(key).await? {
-            Some(entry) if entry.value.is_none() => self.update(key, value, entry.revision).await,
-            Some(_) | None => Err(error),
+        let mut revision = 0;
+        // The marker of a removed key can expire or be compacted between the two calls.
+        loop {
+            let error = match self.update(key, value.clone(), revision).await {
+                Err(error) if error.is_expectation_failed() => error,
+                result => return result,
+            };
+            let last = self.last_entry(key).await?;
+            let current = last.as_ref().map_or(0, |entry| entry.revision);
+            if last.is_some_and(|entry| entry.value.is_some()) || current == revision {
+                return Err(error);
+            }
+            revision = current;
         }
     }
 
-    /// Sets a value if the key still has this revision; 0: if it never had one. Otherwise it fails, with the revision that the key has
+    /// Sets a value if the key still has this revision; 0 expects that neither a value nor a marker is retained. Otherwise it fails, with the revision that the key has
     /// in [`ClientError::actual`].
     pub async fn update(&self, key: &str, value: impl Into<Bytes>, revision: u64) -> Result<u64, ClientError> {
-        self.write(self.value(key, value), Some(revision)).await
+        self.write(key, self.value(key, value), Some(revision)).await
     }
 
     /// Removes a key. With a revision: only if it still has that.
@@ -241,7 +228,7 @@ impl Bucket {
 
     async fn mark_deleted(&self, key: &str, revision: Option<u64>) -> Result<u64, ClientError> {
         let marker = Message::new(self.subject(key), Bytes::new()).with_header(KV_OPERATION, DELETED);
-        self.write(marker, revision).await
+        self.write(key, marker, revision).await
     }
 
     /// Removes a key with its history.
@@ -254,13 +241,16 @@ impl Bucket {
         };
         let purged = self.client.purge_stream(&self.stream, purge).await;
         // The key is removed, whatever becomes of its history.
-        purged.map(drop).map_err(|error| Repeat::ById.after_all(error, true))
+        purged
+            .map(drop)
+            .map_err(|error| Repeat::ById.after_all(self.explain(error), true))
     }
 
-    async fn write(&self, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
+    async fn write(&self, key: &str, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
+        names::check_key(&self.prefix, key, reason::BAD_MESSAGE)?;
         let id = format!("{:032x}", rand::random::<u128>());
         let message = message.with_message_id(id.as_str());
-        match revision {
+        let written = match revision {
             // Boxed: its state is large, and would be copied with every put.
             Some(revision) => Box::pin(self.write_at(message, id, revision)).await,
             None => {
@@ -269,7 +259,8 @@ impl Bucket {
                 let send = move |messages| publish_each(client.clone(), stream.clone(), messages);
                 self.puts.call(message, bytes, send).await
             }
-        }
+        };
+        written.map_err(|error| names::about_key(&self.name, key, error))
     }
 
     /// Writes a message with this id if its key has this revision.
@@ -290,42 +281,17 @@ impl Bucket {
         }
     }
 
-    /// The values of a key that are kept, oldest first. Those of removed keys have none.
+    /// The retained revisions of a key, including removals, oldest first.
     pub async fn history(&self, key: &str) -> Result<Vec<Entry>, ClientError> {
+        names::check_filter(&self.prefix, key)?;
         let reader = self.client.reader(&self.stream).from(Start::Beginning);
-        let mut reader = reader.filter(self.subject(key)).stop_at_tail().open().await?;
+        let opened = reader.filter(self.subject(key)).stop_at_tail().open().await;
+        let mut reader = opened.map_err(|error| self.explain(error))?;
         let mut entries = Vec::new();
-        while let Some(message) = next_kept(&mut reader).await? {
+        while let Some(message) = next_kept(&mut reader).await.map_err(|error| self.explain(error))? {
             entries.push(self.entry(message));
         }
         Ok(entries)
-    }
-
-    /// The keys that have a value. Reads the whole bucket.
-    pub async fn keys(&self) -> Result<Vec<String>, ClientError> {
-        let reader = self.client.reader(&self.stream).from(Start::Beginning);
-        let mut reader = reader.stop_at_tail().open().await?;
-        let mut keys = BTreeMap::new();
-        while let Some(message) = next_kept(&mut reader).await? {
-            let entry = self.entry(message);
-            keys.insert(entry.key, entry.value.is_some());
-        }
-        Ok(keys
-            .into_iter()
-            .filter(|(_, has_value)| *has_value)
-            .map(|(key, _)| key)
-            .collect())
-    }
-
-    /// Changes as they come: of this key, or of those that match a filter such as `shop.*` or `>`. `from_now`: not what there is
-    /// already.
-    pub async fn watch(&self, keys: &str, from_now: bool) -> Result<Watch, ClientError> {
-        let start = if from_now { Start::New } else { Start::Beginning };
-        let reader = self.client.reader(&self.stream).from(start);
-        Ok(Watch {
-            reader: reader.filter(self.subject(keys)).open().await?,
-            bucket: self.clone(),
-        })
     }
 }
 
@@ -390,20 +356,5 @@ async fn next_kept(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientE
             Err(error) if error.reason == reason::TRUNCATED => {}
             next => return next,
         }
-    }
-}
-
-/// The changes of a bucket.
-#[derive(Debug)]
-pub struct Watch {
-    reader: Reader,
-    bucket: Bucket,
-}
-
-impl Watch {
-    /// The next change; waits for it.
-    pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
-        let next = next_kept(&mut self.reader).await?;
-        Ok(next.map(|message| self.bucket.entry(message)))
     }
 }

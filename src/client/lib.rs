@@ -1,12 +1,11 @@
-//! The Rust client: [`Client`], [`Publisher`], [`Reader`], [`Consumer`], and the administration of streams.
+//! The Rust client: [`Client`], [`Publisher`], [`Reader`], [`Consumer`], [`Bucket`], [`Lock`], and the administration of streams.
 //!
 //! ```no_run
-//! use mainstem_client::{Client, ClientError, Message, Start};
-//! use mainstem_client::proto::StreamSpec;
+//! use mainstem_client::{Client, ClientError, Message, Start, StreamConfig};
 //!
 //! # async fn example() -> Result<(), ClientError> {
 //! let client = Client::connect("127.0.0.1:7411").await?;
-//! client.create_stream(StreamSpec { name: "orders".into(), ..StreamSpec::default() }).await?;
+//! client.create_stream(StreamConfig::new("orders").build()).await?;
 //!
 //! let publisher = client.publisher("orders").open().await?;
 //! publisher.publish(&Message::new("orders.eu", "hello")).await?.await?;
@@ -42,6 +41,7 @@ mod reader;
 mod repeat;
 #[doc(hidden)]
 pub mod retry;
+mod settings;
 #[cfg(test)]
 mod testing;
 #[doc(hidden)]
@@ -57,11 +57,12 @@ pub use cluster::{ClusterEvents, Target};
 pub use config::{ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 pub use consumer::{Consumer, ConsumerBuilder, Delivered};
 pub use error::{ClientError, RetryClass, reason};
-pub use kv::{Bucket, BucketSettings, Entry, Watch};
+pub use kv::{Bucket, BucketSettings, Entry, EntryDetails, Watch, WatchEvent, WatchFrom};
 pub use lock::Lock;
 pub use message::{Expect, Message, StoredMessage};
 pub use publisher::{BatchReceipt, BatchReport, PendingAck, PubAck, Publisher, PublisherBuilder, WaitReport};
 pub use reader::{Fetched, MessageBatch, Messages, ReadEvent, Reader, ReaderBuilder, Start};
+pub use settings::{AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retention, Sharing, Source, StreamConfig};
 
 pub use crate::model::Codec;
 pub use crate::model::batch::{RecordFields, RecordView};
@@ -69,6 +70,11 @@ pub use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, REPLICAS_MAX, SHARDS
 pub use crate::model::rollup::Rollup;
 /// The protocol's messages, which admin calls take and return.
 pub use crate::wire::v1 as proto;
+
+/// Compiles the examples in the README as doc tests.
+#[cfg(doctest)]
+#[doc = include_str!("README.md")]
+struct Readme;
 
 /// A connection to a cluster, for any number of addresses. Cheap to clone; clones share connections.
 ///

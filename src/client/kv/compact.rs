@@ -1,0 +1,140 @@
+//! Compaction: removes the markers and the history of removed keys.
+//!
+//! Each marker is replaced by one that rolls up the key's history and expires after a second. The replacement is conditional on the
+//! old marker's revision, so a value that is written concurrently is never removed.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use super::{Bucket, is_removal, next_kept};
+use crate::atomic::Expectations;
+use crate::error::{ClientError, reason};
+use crate::message::{Message, StoredMessage};
+use crate::model::instruction::KV_OPERATION;
+use crate::model::limits::PUBLISH_MESSAGES_MAX;
+use crate::model::rollup::Rollup;
+use crate::repeat::Repeat;
+use crate::wire::v1;
+
+const PURGED: &str = "PURGE";
+/// Long enough for connected watchers to read the new marker.
+const MARKER_TTL: Duration = Duration::from_secs(1);
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the server may take to expire the last new markers.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The subject and the sequence of a marker.
+type Marker = (String, u64);
+
+pub(super) fn is_compaction_marker(message: &StoredMessage) -> bool {
+    let mut headers = message.headers.iter();
+    headers.any(|(name, value)| name == KV_OPERATION && value == PURGED)
+}
+
+impl Bucket {
+    /// Removes the markers and the history of all removed keys, and returns the number of such keys. Keys that have a value, or get
+    /// one during the call, are not affected. Takes at least a second if there is anything to remove.
+    pub async fn compact(&self) -> Result<u64, ClientError> {
+        let mut compacted = 0;
+        let mut last_batches = Vec::new();
+        for (shard, markers) in self.markers().await.map_err(|error| self.explain(error))? {
+            let mut pending: Vec<&[Marker]> = markers.chunks(PUBLISH_MESSAGES_MAX).rev().collect();
+            let mut last_batch = Vec::new();
+            while let Some(batch) = pending.pop() {
+                match self.replace_markers(batch).await {
+                    Ok(sequences) => {
+                        compacted += batch.len() as u64;
+                        last_batch = sequences;
+                    }
+                    // Bisects the batch to find the keys that have changed.
+                    Err(error) if batch.len() > 1 && is_divisible(&error) => {
+                        let (first, second) = batch.split_at(batch.len() / 2);
+                        pending.extend([second, first]);
+                    }
+                    Err(error) if error.is_expectation_failed() => {}
+                    Err(error) => return Err(Repeat::ById.after_all(self.explain(error), compacted > 0)),
+                }
+            }
+            last_batches.extend(last_batch.into_iter().map(|sequence| (shard, sequence)));
+        }
+        let expired = self.wait_until_expired(last_batches).await;
+        expired.map_err(|error| Repeat::ById.after_all(self.explain(error), true))?;
+        Ok(compacted)
+    }
+
+    /// The markers that are the last message of their key, by shard, oldest first.
+    async fn markers(&self) -> Result<BTreeMap<u32, Vec<Marker>>, ClientError> {
+        let mut reader = self.client.reader(&self.stream).stop_at_tail().open().await?;
+        let mut last = HashMap::new();
+        while let Some(message) = next_kept(&mut reader).await? {
+            if is_removal(&message) {
+                last.insert(message.subject, (message.shard, message.sequence));
+            } else {
+                last.remove(&message.subject);
+            }
+        }
+        let mut shards: BTreeMap<u32, Vec<Marker>> = BTreeMap::new();
+        for (subject, (shard, sequence)) in last {
+            shards.entry(shard).or_default().push((subject, sequence));
+        }
+        for markers in shards.values_mut() {
+            markers.sort_unstable_by_key(|(_, sequence)| *sequence);
+        }
+        Ok(shards)
+    }
+
+    /// Replaces all of these markers, or none. Returns the sequences of the new markers.
+    async fn replace_markers(&self, markers: &[Marker]) -> Result<Vec<u64>, ClientError> {
+        let (mut messages, mut unchanged) = (Vec::new(), Expectations::new());
+        for (subject, sequence) in markers {
+            let marker = Message::new(subject.as_str(), Bytes::new()).with_header(KV_OPERATION, PURGED);
+            messages.push(marker.with_rollup(Rollup::Subject).with_ttl(MARKER_TTL).into());
+            unchanged = unchanged.subject(subject.as_str(), *sequence);
+        }
+        let request = v1::PublishRequest {
+            namespace: self.client.namespace(),
+            stream: self.stream.clone(),
+            messages,
+            expect: unchanged.into(),
+            first_sent_us_ago: None,
+            atomic: true,
+        };
+        // The expectations make a retry harmless, so the markers need no ids.
+        let acks = self.client.publish_request(request, Repeat::Safe).await?;
+        Ok(acks.iter().filter_map(|ack| ack.sequence).collect())
+    }
+
+    /// Waits until the messages with these shards and sequences are gone. Earlier markers of a shard expire before them.
+    async fn wait_until_expired(&self, mut markers: Vec<(u32, u64)>) -> Result<(), ClientError> {
+        if markers.is_empty() {
+            return Ok(());
+        }
+        sleep(MARKER_TTL).await;
+        let deadline = Instant::now() + EXPIRY_TIMEOUT;
+        while let Some(&(shard, sequence)) = markers.last() {
+            match self.client.get_by_sequence(&self.stream, shard, sequence).await {
+                // The others of its batch were due at the same time.
+                Err(error) if matches!(error.reason.as_str(), "NOT_RETAINED" | "DELETED") => {
+                    markers.retain(|(other, _)| *other != shard);
+                }
+                Err(error) => return Err(error),
+                Ok(_) if Instant::now() < deadline => sleep(EXPIRY_POLL_INTERVAL).await,
+                Ok(_) => {
+                    let message =
+                        "the history was removed and the markers were set to expire, but they have not expired yet";
+                    return Err(ClientError::local(Code::DeadlineExceeded, reason::TIMED_OUT, message));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether parts of a batch may succeed although the whole has failed with this error.
+fn is_divisible(error: &ClientError) -> bool {
+    error.is_expectation_failed() || error.reason == "ROLLUP_TOO_LARGE"
+}

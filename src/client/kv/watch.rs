@@ -1,0 +1,296 @@
+//! Watches: the current values of a bucket, and then its changes.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
+use parking_lot::Mutex;
+
+use super::compact::is_compaction_marker;
+use super::{Bucket, Entry, names};
+use crate::error::{ClientError, reason};
+use crate::message::StoredMessage;
+use crate::reader::{ReadEvent, Reader, Start};
+
+/// What a watch delivers before the live changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum WatchFrom {
+    /// The current value of each key. Removed keys are omitted.
+    #[default]
+    CurrentValues,
+    /// Every retained revision, including removals, oldest first.
+    History,
+    /// Nothing: only changes from now on.
+    Now,
+}
+
+/// An event of a [`Watch`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WatchEvent {
+    /// A value, or the removal of a key.
+    Entry(Entry),
+    /// The entries so far include every write that was acknowledged before the watch was opened. Sent once, and again each time the
+    /// watch has had to reload the current values.
+    CaughtUp,
+}
+
+/// The values and changes of a bucket, as a [`Stream`] of entries. It reconnects automatically, and never ends.
+///
+/// ```no_run
+/// use std::collections::HashMap;
+/// use mainstem_client::{Bucket, ClientError, WatchEvent};
+///
+/// # async fn example(flags: Bucket) -> Result<(), ClientError> {
+/// let mut cache = HashMap::new();
+/// let mut watch = flags.watch(">", false).await?;
+/// while let Some(event) = watch.next_event().await? {
+///     match event {
+///         WatchEvent::Entry(entry) => match entry.value {
+///             Some(value) => drop(cache.insert(entry.key, value)),
+///             None => drop(cache.remove(&entry.key)),
+///         },
+///         WatchEvent::CaughtUp => println!("ready, with {} flags", cache.len()),
+///         _ => {}
+///     }
+/// }
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A watch that falls behind by more than the bucket's marker TTL can miss a removal marker. It then reloads the current values and
+/// delivers the differences; such a removal has revision 0 and time 0. For this purpose it keeps the names of the watched keys in
+/// memory. A watch [from now](WatchFrom::Now) cannot compute the differences. It returns one error with the reason
+/// [`WATCH_EXPIRED`](reason::WATCH_EXPIRED) instead, and continues with new changes.
+pub struct Watch {
+    /// The mutex is never locked: it only makes the type `Sync`.
+    events: Mutex<BoxStream<'static, Result<WatchEvent, ClientError>>>,
+    is_caught_up: bool,
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut watch = f.debug_struct("Watch");
+        watch.field("is_caught_up", &self.is_caught_up).finish_non_exhaustive()
+    }
+}
+
+impl Watch {
+    /// Waits for the next entry. Cancel safe.
+    pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
+        stream::StreamExt::next(self).await.transpose()
+    }
+
+    /// Waits for the next entry, or for the signal that the watch has caught up. Cancel safe.
+    pub async fn next_event(&mut self) -> Result<Option<WatchEvent>, ClientError> {
+        std::future::poll_fn(|cx| self.poll_event(cx)).await.transpose()
+    }
+
+    /// Converts the watch into a stream that also has the [`CaughtUp`](WatchEvent::CaughtUp) events.
+    pub fn into_events(self) -> impl Stream<Item = Result<WatchEvent, ClientError>> + Send + Unpin {
+        self.events.into_inner()
+    }
+
+    /// Whether the watch has passed its first [`CaughtUp`](WatchEvent::CaughtUp) event.
+    pub fn is_caught_up(&self) -> bool {
+        self.is_caught_up
+    }
+
+    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<WatchEvent, ClientError>>> {
+        let event = ready!(self.events.get_mut().poll_next_unpin(cx));
+        self.is_caught_up |= matches!(event, Some(Ok(WatchEvent::CaughtUp)));
+        Poll::Ready(event)
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Entry, ClientError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            return Poll::Ready(match ready!(self.poll_event(cx)) {
+                Some(Ok(WatchEvent::CaughtUp)) => continue,
+                Some(Ok(WatchEvent::Entry(entry))) => Some(Ok(entry)),
+                Some(Err(error)) => Some(Err(error)),
+                None => None,
+            });
+        }
+    }
+}
+
+/// Turns the events of a reader into those of a watch.
+struct Watcher {
+    bucket: Bucket,
+    keys: String,
+    from: WatchFrom,
+    stop_at_tail: bool,
+    reader: Reader,
+    ready: VecDeque<WatchEvent>,
+    is_caught_up: bool,
+    /// The revision of each key that was delivered and not removed. Empty for a watch from now.
+    live: HashMap<String, u64>,
+    /// During a reload: the keys that were live before it, and have not been delivered again.
+    unconfirmed: HashMap<String, u64>,
+    /// Older servers replay the history instead of a snapshot. This holds the last message of each subject until the replay ends.
+    replayed: BTreeMap<String, StoredMessage>,
+    /// The error that ended the reader, until a new reader is open.
+    expired: Option<ClientError>,
+}
+
+impl Watcher {
+    async fn open(bucket: &Bucket, keys: &str, from: WatchFrom, stop_at_tail: bool) -> Result<Self, ClientError> {
+        names::check_filter(&bucket.prefix, keys)?;
+        Ok(Self {
+            reader: open_reader(bucket, keys, from, stop_at_tail).await?,
+            bucket: bucket.clone(),
+            keys: keys.to_owned(),
+            from,
+            stop_at_tail,
+            ready: VecDeque::new(),
+            is_caught_up: false,
+            live: HashMap::new(),
+            unconfirmed: HashMap::new(),
+            replayed: BTreeMap::new(),
+            expired: None,
+        })
+    }
+
+    async fn next(&mut self) -> Result<Option<WatchEvent>, ClientError> {
+        loop {
+            if let Some(event) = self.ready.pop_front() {
+                return Ok(Some(event));
+            }
+            if self.expired.is_some() {
+                self.restart().await?;
+            }
+            match self.reader.next_event().await {
+                Ok(Some(ReadEvent::Batch(batch))) => {
+                    for (sequence, record) in &batch {
+                        self.receive(batch.to_owned_message(sequence, &record));
+                    }
+                }
+                Ok(Some(ReadEvent::CaughtUp { .. })) if !self.is_caught_up => self.catch_up(),
+                Ok(Some(ReadEvent::CaughtUp { .. } | ReadEvent::Heartbeat { .. } | ReadEvent::Truncated { .. })) => {}
+                Ok(None) => return Ok(None),
+                Err(error) if error.reason == reason::WATCH_EXPIRED => self.expired = Some(error),
+                Err(error) => return Err(self.bucket.explain(error)),
+            }
+        }
+    }
+
+    /// Replaces a reader that may have missed a removal.
+    async fn restart(&mut self) -> Result<(), ClientError> {
+        if self.from == WatchFrom::History {
+            self.from = WatchFrom::CurrentValues;
+        }
+        // Opened before the error is returned, so that no change is lost after the caller has read the values again.
+        self.reader = open_reader(&self.bucket, &self.keys, self.from, self.stop_at_tail).await?;
+        if let Some(error) = self.expired.take().filter(|_| self.from == WatchFrom::Now) {
+            return Err(error);
+        }
+        self.unconfirmed.extend(self.live.drain());
+        self.is_caught_up = false;
+        Ok(())
+    }
+
+    fn receive(&mut self, message: StoredMessage) {
+        if self.from == WatchFrom::CurrentValues && !self.is_caught_up && !self.reader.has_snapshot() {
+            self.replayed.insert(message.subject.clone(), message);
+        } else {
+            self.deliver(message);
+        }
+    }
+
+    fn deliver(&mut self, message: StoredMessage) {
+        let is_compaction = is_compaction_marker(&message);
+        let entry = self.bucket.entry(message);
+        let is_news = if self.from == WatchFrom::Now {
+            true
+        } else if entry.value.is_some() {
+            self.live.insert(entry.key.clone(), entry.revision);
+            self.unconfirmed.remove(&entry.key) != Some(entry.revision)
+        } else {
+            let was_live = self.live.remove(&entry.key).or(self.unconfirmed.remove(&entry.key));
+            was_live.is_some() || !is_compaction
+        };
+        if is_news {
+            self.ready.push_back(WatchEvent::Entry(entry));
+        }
+    }
+
+    fn catch_up(&mut self) {
+        let mut replayed: Vec<_> = std::mem::take(&mut self.replayed).into_values().collect();
+        replayed.retain(|message| !super::is_removal(message));
+        replayed.sort_by_key(|message| (message.shard, message.sequence));
+        for message in replayed {
+            self.deliver(message);
+        }
+        for key in std::mem::take(&mut self.unconfirmed).into_keys() {
+            self.ready.push_back(WatchEvent::Entry(Entry {
+                key,
+                value: None,
+                revision: 0,
+                time_us: 0,
+            }));
+        }
+        self.ready.push_back(WatchEvent::CaughtUp);
+        self.is_caught_up = true;
+    }
+}
+
+async fn open_reader(bucket: &Bucket, keys: &str, from: WatchFrom, stop_at_tail: bool) -> Result<Reader, ClientError> {
+    let start = match from {
+        WatchFrom::CurrentValues | WatchFrom::History => Start::Beginning,
+        WatchFrom::Now => Start::New,
+    };
+    let reader = bucket.client.reader(&bucket.stream).from(start);
+    let mut reader = reader.filter(bucket.subject(keys)).watch(from == WatchFrom::History);
+    if stop_at_tail {
+        reader = reader.stop_at_tail();
+    }
+    reader.open().await.map_err(|error| bucket.explain(error))
+}
+
+impl Bucket {
+    /// Watches a key, or the keys that match a filter such as `shop.*` or `>`. Delivers the current values first, unless `from_now` is
+    /// set.
+    pub async fn watch(&self, keys: &str, from_now: bool) -> Result<Watch, ClientError> {
+        let from = if from_now {
+            WatchFrom::Now
+        } else {
+            WatchFrom::CurrentValues
+        };
+        self.watch_from(keys, from).await
+    }
+
+    /// As [`watch`](Self::watch), with a choice of what is delivered before the live changes.
+    pub async fn watch_from(&self, keys: &str, from: WatchFrom) -> Result<Watch, ClientError> {
+        let events = stream::unfold(
+            Watcher::open(self, keys, from, false).await?,
+            |mut watcher| async move {
+                let event = watcher.next().await.transpose()?;
+                Some((event, watcher))
+            },
+        );
+        Ok(Watch {
+            events: Mutex::new(events.fuse().boxed()),
+            is_caught_up: false,
+        })
+    }
+
+    /// The keys that have a value, sorted.
+    pub async fn keys(&self) -> Result<Vec<String>, ClientError> {
+        self.keys_matching(">").await
+    }
+
+    /// The keys that have a value and match a filter such as `shop.*`, sorted.
+    pub async fn keys_matching(&self, filter: &str) -> Result<Vec<String>, ClientError> {
+        let mut watcher = Watcher::open(self, filter, WatchFrom::CurrentValues, true).await?;
+        while let Some(WatchEvent::Entry(_)) = watcher.next().await? {}
+        let mut keys: Vec<String> = watcher.live.into_keys().collect();
+        keys.sort_unstable();
+        Ok(keys)
+    }
+}
