@@ -1,17 +1,20 @@
 //! `mainstem kv`.
 
-use std::io::{self, IsTerminal as _, Read as _, Write as _};
+mod bucket;
+
+use std::io::{self, IsTerminal as _, Read as _};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use self::bucket::{CreateArgs, EditArgs};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, printable};
 use super::units::{self, show_time_us};
-use crate::client::{BucketSettings, ClientError, Entry};
+use crate::client::{Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
 
 /// Key-value buckets, with a history of each key
 #[derive(Debug, Args)]
@@ -30,59 +33,110 @@ struct Which {
     key: String,
 }
 
+#[derive(Debug, Args)]
+struct GetArgs {
+    #[command(flatten)]
+    which: Which,
+    /// Print this revision from the key's history
+    #[arg(long, value_name = "N")]
+    revision: Option<u64>,
+    /// Print only the value's bytes, without a final newline on a terminal
+    #[arg(long)]
+    raw: bool,
+    #[command(flatten)]
+    format: FormatArg,
+}
+
+#[derive(Debug, Args)]
+struct PutArgs {
+    #[command(flatten)]
+    which: Which,
+    /// The value; `-` reads the standard input [default: -]
+    #[arg(allow_negative_numbers = true)]
+    value: Option<String>,
+    /// Only if the key has no value
+    #[arg(long, conflicts_with = "revision")]
+    create: bool,
+    /// Only if the key still has this revision
+    #[arg(long, value_name = "N")]
+    revision: Option<u64>,
+    /// The value expires after this time, unless it is set again
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    ttl: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+struct WatchArgs {
+    /// The bucket
+    bucket: String,
+    /// A key, or a filter such as `shop.*`
+    #[arg(default_value = ">")]
+    keys: String,
+    /// Skip the current values
+    #[arg(long, alias = "updates")]
+    new: bool,
+    /// Begin with every retained revision, including removals
+    #[arg(long, conflicts_with = "new")]
+    history: bool,
+    /// Print each change as a line of JSON
+    #[arg(long)]
+    jsonl: bool,
+    /// Report the end of the current values on the standard output: `{"caught_up":true}` with --jsonl, otherwise `caught up`
+    #[arg(long)]
+    caught_up: bool,
+}
+
 #[derive(Debug, Subcommand)]
 enum KvCommand {
-    /// Create a bucket; creating the identical one again succeeds
+    /// Create a bucket; succeeds if it exists with the same settings
     #[command(visible_alias = "add")]
-    Create {
-        /// Its name
+    Create(CreateArgs),
+    /// Show the settings and the size of a bucket
+    #[command(visible_alias = "status")]
+    Info {
+        /// The bucket
         bucket: String,
-        /// Values that are kept of each key, 1 to 64
-        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
-        history: u32,
-        /// Replicas of each value
-        #[arg(long, value_name = "N", default_value_t = 1)]
-        replicas: u32,
-        /// Shards, over which the keys are distributed
-        #[arg(long, value_name = "N", default_value_t = 1)]
-        shards: u32,
-        /// Values expire after this time [default: they stay]
-        #[arg(long, value_name = "DURATION", value_parser = units::duration)]
-        max_age: Option<Duration>,
-        /// How long a key's expiry stays visible, also to watchers that were disconnected
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = units::duration)]
-        marker_ttl: Duration,
+        #[command(flatten)]
+        format: FormatArg,
     },
+    /// Change the settings of a bucket
+    Edit(EditArgs),
     /// List the buckets, or the keys of one
     #[command(visible_alias = "list")]
     Ls {
         /// The bucket
         bucket: Option<String>,
-    },
-    /// Print a value
-    Get {
-        #[command(flatten)]
-        which: Which,
+        /// Only keys that match a filter such as `shop.*`
+        #[arg(default_value = ">")]
+        filter: String,
         #[command(flatten)]
         format: FormatArg,
     },
+    /// List the keys of a bucket
+    Keys {
+        /// The bucket
+        bucket: String,
+        /// Only keys that match a filter such as `shop.*`
+        #[arg(default_value = ">")]
+        filter: String,
+        #[command(flatten)]
+        format: FormatArg,
+    },
+    /// Print a value
+    Get(GetArgs),
     /// Set a value, and print its revision
-    Put {
+    Put(PutArgs),
+    /// Set a value if the key still has a given revision, and print the new revision
+    Update {
         #[command(flatten)]
         which: Which,
-        /// The value [default: what is on the standard input]
-        value: Option<String>,
-        /// Only if the key has no value
-        #[arg(long, conflicts_with = "revision")]
-        create: bool,
-        /// Only if the key still has this revision
-        #[arg(long, value_name = "N")]
-        revision: Option<u64>,
-        /// The value expires after this time, unless it is set again
-        #[arg(long, value_name = "DURATION", value_parser = units::duration)]
-        ttl: Option<Duration>,
+        /// The value; `-` reads the standard input
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+        /// The revision that the key must have
+        revision: u64,
     },
-    /// Show the values of a key that are kept
+    /// Show the retained revisions of a key
     History {
         #[command(flatten)]
         which: Which,
@@ -90,19 +144,7 @@ enum KvCommand {
         format: FormatArg,
     },
     /// Print the current values, then changes as they happen
-    Watch {
-        /// The bucket
-        bucket: String,
-        /// A key, or a filter such as `shop.*`
-        #[arg(default_value = ">")]
-        keys: String,
-        /// Skip the current values
-        #[arg(long)]
-        new: bool,
-        /// Print each change as a line of JSON
-        #[arg(long)]
-        jsonl: bool,
-    },
+    Watch(WatchArgs),
     /// Remove a key, or a whole bucket
     #[command(visible_aliases = ["del", "delete"])]
     Rm {
@@ -115,6 +157,22 @@ enum KvCommand {
         purge: bool,
         /// Do not ask
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
+        yes: bool,
+    },
+    /// Remove a key together with its history
+    Purge {
+        #[command(flatten)]
+        which: Which,
+        /// Accepted for compatibility with NATS; this command does not ask
+        #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
+        yes: bool,
+    },
+    /// Remove the markers and the history of all removed keys
+    Compact {
+        /// The bucket
+        bucket: String,
+        /// Accepted for compatibility with NATS; this command does not ask
+        #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
         yes: bool,
     },
 }
@@ -137,6 +195,10 @@ fn entry_text(entry: &Entry) -> String {
         Some(value) => printable(value, usize::MAX),
         None => "(removed)".to_owned(),
     };
+    // The watch has found the key missing; its marker has expired.
+    if entry.revision == 0 {
+        return format!("- - {} {value}", entry.key);
+    }
     let (time, revision) = (show_time_us(entry.time_us), entry.revision);
     format!("{time} {revision} {} {value}", entry.key)
 }
@@ -148,21 +210,148 @@ fn no_value(which: &Which) -> Failure {
     )
 }
 
-/// In the words of buckets, not of the streams that they are made of.
+/// The failure for an error, with advice about buckets instead of streams.
 fn failure(bucket: &str, error: ClientError) -> Failure {
-    let is_missing = error.reason == "STREAM_NOT_FOUND";
-    let revision = error.actual.filter(|_| error.is_expectation_failed());
-    let mut failure = Failure::from(error);
-    if is_missing {
-        failure.message = format!("there is no bucket {bucket:?} [STREAM_NOT_FOUND]");
-        return failure.hint(format!("create it: mainstem kv create {bucket}"));
-    }
-    match revision {
-        Some(revision) => {
-            failure.message = format!("the key has revision {revision} now [EXPECTATION_FAILED]");
-            failure.hint(format!("look at its value, then set it with --revision {revision}"))
+    let hint = match (error.reason.as_str(), error.actual) {
+        _ if error.cluster().is_some() => None,
+        ("STREAM_NOT_FOUND" | "STREAM_REMOVED", _) => Some(format!(
+            "`mainstem kv ls` lists the buckets; `mainstem kv create {bucket}` creates this one"
+        )),
+        (reason::EXPECTATION_FAILED, Some(0)) => Some("set it with --create".to_owned()),
+        (reason::EXPECTATION_FAILED, Some(revision)) => {
+            Some(format!("check its value, then set it with --revision {revision}"))
         }
-        None => failure,
+        ("MESSAGE_TOO_LARGE", _) => Some(format!(
+            "`mainstem kv edit {bucket} --max-value-size SIZE` raises the limit, up to 4 MiB"
+        )),
+        (reason::WATCH_EXPIRED, _) => Some("watch without --new, which reloads the values automatically".to_owned()),
+        _ => None,
+    };
+    let mut failure = Failure::from(error);
+    failure.hint = hint.or(failure.hint);
+    failure
+}
+
+fn print_names(names: Vec<String>, format: FormatArg) -> Result<(), Failure> {
+    if format.format == Format::Json {
+        return output::json(&names.into());
+    }
+    let lines: String = names.iter().flat_map(|name| [name.as_str(), "\n"]).collect();
+    output::data(lines.as_bytes())
+}
+
+async fn list_keys(client: &Client, bucket: &str, filter: &str, format: FormatArg) -> Result<(), Failure> {
+    let keys = client.bucket(bucket).keys_matching(filter).await;
+    print_names(keys.map_err(|error| failure(bucket, error))?, format)
+}
+
+async fn remove_key(client: &Client, which: Which, purge: bool) -> Result<(), Failure> {
+    let (bucket, key) = (client.bucket(&which.bucket), &which.key);
+    let failed = |error| failure(&which.bucket, error);
+    if purge {
+        // A key that was removed earlier may still have a history.
+        bucket.purge(key).await.map_err(failed)?;
+    } else {
+        bucket.get(key).await.map_err(failed)?.ok_or_else(|| no_value(&which))?;
+        bucket.delete(key, None).await.map_err(failed)?;
+    }
+    output::line(format!("{key} is removed"))
+}
+
+impl GetArgs {
+    async fn run(self, client: &Client) -> Result<(), Failure> {
+        let Which { bucket, key } = &self.which;
+        let is_json = self.format.format == Format::Json;
+        if self.raw && is_json {
+            return Err(Failure::usage(
+                "--raw prints the value's bytes, so it cannot be combined with JSON",
+            ));
+        }
+        let found = client.bucket(bucket).details(key, self.revision).await;
+        let found = found.map_err(|error| failure(bucket, error))?;
+        let Some(details) = found.filter(|details| details.entry.value.is_some()) else {
+            let mut failure = no_value(&self.which);
+            if let Some(revision) = self.revision {
+                failure.message += &format!(" at revision {revision}");
+                failure = failure.hint(format!("`mainstem kv history {bucket} {key}` lists its revisions"));
+            }
+            return Err(failure);
+        };
+        if is_json {
+            let ttl_us = details.ttl.and_then(|ttl| u64::try_from(ttl.as_micros()).ok());
+            let mut object = entry_json(&details.entry);
+            object["ttl_us"] = json!(ttl_us);
+            object["expires_us"] = json!(ttl_us.map(|ttl| details.entry.time_us.saturating_add(ttl)));
+            return output::json(&object);
+        }
+        output::data(&details.entry.value.unwrap_or_default())?;
+        if io::stdout().is_terminal() && !self.raw {
+            output::data(b"\n")?;
+        }
+        Ok(())
+    }
+}
+
+impl PutArgs {
+    async fn run(self, client: &Client) -> Result<(), Failure> {
+        let Which { bucket: name, key } = &self.which;
+        let value = match self.value.filter(|value| value != "-") {
+            Some(value) => value.into_bytes(),
+            None => read_value(key)?,
+        };
+        let mut bucket = client.bucket(name);
+        if let Some(ttl) = self.ttl {
+            bucket = bucket.with_ttl(ttl);
+        }
+        let revision = match (self.create, self.revision) {
+            (true, _) => bucket.create(key, value).await,
+            (false, Some(revision)) => bucket.update(key, value, revision).await,
+            (false, None) => bucket.put(key, value).await,
+        };
+        output::line(revision.map_err(|error| failure(name, error))?)
+    }
+}
+
+fn read_value(key: &str) -> Result<Vec<u8>, Failure> {
+    if io::stdin().is_terminal() {
+        output::status(format!("type the value of {key}, then press Ctrl-D; Ctrl-C cancels"));
+    }
+    let mut value = Vec::new();
+    io::stdin().lock().read_to_end(&mut value)?;
+    if value.is_empty() {
+        output::status(format!(
+            "warning: the standard input is empty, so {key} gets an empty value; pass '' as the value if that is intended"
+        ));
+    }
+    Ok(value)
+}
+
+impl WatchArgs {
+    async fn run(self, client: &Client) -> Result<(), Failure> {
+        let from = match (self.new, self.history) {
+            (true, _) => WatchFrom::Now,
+            (false, true) => WatchFrom::History,
+            (false, false) => WatchFrom::CurrentValues,
+        };
+        let failed = |error| failure(&self.bucket, error);
+        let watch = client.bucket(&self.bucket).watch_from(&self.keys, from).await;
+        let mut watch = watch.map_err(failed)?;
+        while let Some(event) = watch.next_event().await.map_err(failed)? {
+            if let WatchEvent::Entry(entry) = &event {
+                if self.jsonl {
+                    output::line(entry_json(entry))?;
+                } else {
+                    output::line(entry_text(entry))?;
+                }
+            } else if event == WatchEvent::CaughtUp {
+                match (self.caught_up, self.jsonl) {
+                    (true, true) => output::line(json!({ "caught_up": true }))?,
+                    (true, false) => output::line("caught up")?,
+                    (false, _) => output::status("caught up; waiting for changes"),
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -170,75 +359,33 @@ impl KvArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
         match self.command {
-            KvCommand::Create {
-                bucket,
-                history,
-                replicas,
-                shards,
-                max_age,
-                marker_ttl,
-            } => {
-                let settings = BucketSettings {
-                    history,
-                    replicas,
-                    shards,
-                    max_age,
-                    marker_ttl: Some(marker_ttl),
-                    ..BucketSettings::default()
-                };
-                client.create_bucket(&bucket, settings).await?;
-                output::line(format!("bucket {bucket} is there"))
+            KvCommand::Create(args) => args.run(&client).await,
+            KvCommand::Edit(args) => args.run(&client).await,
+            KvCommand::Info { bucket, format } => bucket::info(&client, &bucket, format.format).await,
+            KvCommand::Ls {
+                bucket: None, format, ..
+            } => print_names(client.buckets().await?, format),
+            KvCommand::Ls {
+                bucket: Some(bucket),
+                filter,
+                format,
             }
-            KvCommand::Ls { bucket } => {
-                let names = match bucket {
-                    Some(bucket) => client.bucket(&bucket).keys().await?,
-                    None => client.buckets().await?,
+            | KvCommand::Keys { bucket, filter, format } => list_keys(&client, &bucket, &filter, format).await,
+            KvCommand::Get(args) => args.run(&client).await,
+            KvCommand::Put(args) => args.run(&client).await,
+            KvCommand::Update { which, value, revision } => {
+                let args = PutArgs {
+                    which,
+                    value: Some(value),
+                    create: false,
+                    revision: Some(revision),
+                    ttl: None,
                 };
-                names.into_iter().try_for_each(output::line)
-            }
-            KvCommand::Get { which, format } => {
-                let entry = client.bucket(&which.bucket).get(&which.key).await;
-                let entry = entry.map_err(|error| failure(&which.bucket, error))?;
-                let entry = entry.ok_or_else(|| no_value(&which))?;
-                if format.format == Format::Json {
-                    return output::json(&entry_json(&entry));
-                }
-                let mut out = io::stdout().lock();
-                out.write_all(&entry.value.unwrap_or_default())?;
-                // Elsewhere the value arrives as it is.
-                if out.is_terminal() {
-                    out.write_all(b"\n")?;
-                }
-                Ok(())
-            }
-            KvCommand::Put {
-                which,
-                value,
-                create,
-                revision,
-                ttl,
-            } => {
-                let value = match value {
-                    Some(value) => value.into_bytes(),
-                    None => {
-                        let mut value = Vec::new();
-                        io::stdin().lock().read_to_end(&mut value)?;
-                        value
-                    }
-                };
-                let mut bucket = client.bucket(&which.bucket);
-                if let Some(ttl) = ttl {
-                    bucket = bucket.with_ttl(ttl);
-                }
-                let revision = match (create, revision) {
-                    (true, _) => bucket.create(&which.key, value).await,
-                    (false, Some(revision)) => bucket.update(&which.key, value, revision).await,
-                    (false, None) => bucket.put(&which.key, value).await,
-                };
-                output::line(revision.map_err(|error| failure(&which.bucket, error))?)
+                args.run(&client).await
             }
             KvCommand::History { which, format } => {
-                let history = client.bucket(&which.bucket).history(&which.key).await?;
+                let history = client.bucket(&which.bucket).history(&which.key).await;
+                let history = history.map_err(|error| failure(&which.bucket, error))?;
                 if format.format == Format::Json {
                     return output::json(&history.iter().map(entry_json).collect());
                 }
@@ -247,46 +394,27 @@ impl KvArgs {
                 }
                 history.iter().map(entry_text).try_for_each(output::line)
             }
-            KvCommand::Watch {
-                bucket,
-                keys,
-                new,
-                jsonl,
-            } => {
-                let mut watch = client.bucket(&bucket).watch(&keys, new).await?;
-                while let Some(entry) = watch.next().await? {
-                    match jsonl {
-                        true => output::line(entry_json(&entry))?,
-                        false => output::line(entry_text(&entry))?,
-                    }
-                }
-                Ok(())
-            }
+            KvCommand::Watch(args) => args.run(&client).await,
             KvCommand::Rm {
                 bucket,
-                key,
+                key: Some(key),
                 purge,
-                yes,
-            } => match key {
-                Some(key) => {
-                    let which = Which { bucket, key };
-                    let (bucket, key) = (client.bucket(&which.bucket), &which.key);
-                    // With --purge, what was removed before may still have a history.
-                    if !purge && bucket.get(key).await?.is_none() {
-                        return Err(no_value(&which));
-                    }
-                    match purge {
-                        true => bucket.purge(key).await?,
-                        false => bucket.delete(key, None).await?,
-                    }
-                    output::line(format!("{key} is removed"))
-                }
-                None => {
-                    confirm(yes, &format!("Remove bucket {bucket} with everything in it?"))?;
-                    client.delete_bucket(&bucket).await?;
-                    output::line(format!("bucket {bucket} is removed"))
-                }
-            },
+                ..
+            } => remove_key(&client, Which { bucket, key }, purge).await,
+            KvCommand::Rm {
+                bucket, key: None, yes, ..
+            } => {
+                confirm(yes, &format!("Remove bucket {bucket} with everything in it?"))?;
+                let deleted = client.delete_bucket(&bucket).await;
+                deleted.map_err(|error| failure(&bucket, error))?;
+                output::line(format!("bucket {bucket} is removed"))
+            }
+            KvCommand::Purge { which, yes: _ } => remove_key(&client, which, true).await,
+            KvCommand::Compact { bucket, yes: _ } => {
+                let compacted = client.bucket(&bucket).compact().await;
+                let keys = compacted.map_err(|error| failure(&bucket, error))?;
+                output::line(format!("bucket {bucket} is compacted; removed keys dropped: {keys}"))
+            }
         }
     }
 }

@@ -1,0 +1,243 @@
+//! `mainstem kv create`, `edit` and `info`.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+
+use super::failure;
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format};
+use crate::cli::units::{self, show_count, show_duration_us, show_size, show_time_us};
+use crate::client::proto::{Stream, StreamSpec};
+use crate::client::{BucketSettings, Client, StreamConfig};
+use crate::model::instruction::EXPIRE_DELETE_MARKERS;
+
+/// The shortest `--max-age` and `--marker-ttl` that the server accepts.
+const MAX_AGE_MIN: Duration = Duration::from_millis(100);
+const MARKER_TTL_MIN: Duration = Duration::from_secs(1);
+
+fn max_age(text: &str) -> Result<Duration, String> {
+    let age = if text == "0" {
+        Duration::ZERO
+    } else {
+        units::duration(text)?
+    };
+    if !age.is_zero() && age < MAX_AGE_MIN {
+        return Err(format!("the minimum is {MAX_AGE_MIN:?}; 0 means no limit"));
+    }
+    Ok(age)
+}
+
+fn marker_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = units::duration(text)?;
+    if ttl < MARKER_TTL_MIN {
+        return Err(format!("the minimum is {MARKER_TTL_MIN:?}"));
+    }
+    Ok(ttl)
+}
+
+fn value_size(text: &str) -> Result<u32, String> {
+    u32::try_from(units::size(text)?).map_err(|_| "the size is too large".to_owned())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct CreateArgs {
+    /// The bucket's name
+    bucket: String,
+    /// Revisions to keep of each key, 1 to 64; cannot be changed later
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    history: u32,
+    /// Replicas of each value
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    replicas: u32,
+    /// Shards over which the keys are distributed; cannot be changed later
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    shards: u32,
+    /// Values expire this long after they were written [default: never]
+    #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = max_age)]
+    max_age: Option<Duration>,
+    /// How long the marker of a removed or expired key is kept; the key's history expires with it [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = marker_ttl)]
+    marker_ttl: Option<Duration>,
+    /// The maximum size of a value together with its key
+    #[arg(long, value_name = "SIZE", value_parser = value_size)]
+    max_value_size: Option<u32>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EditArgs {
+    /// The bucket
+    bucket: String,
+    /// Replicas of each value
+    #[arg(long, value_name = "N", value_parser = units::replicas())]
+    replicas: Option<u32>,
+    /// Values expire this long after they were written, including existing values; 0: never
+    #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = max_age)]
+    max_age: Option<Duration>,
+    /// How long new markers of removed or expired keys are kept; the key's history expires with its marker
+    #[arg(long, value_name = "DURATION", value_parser = marker_ttl)]
+    marker_ttl: Option<Duration>,
+    /// The maximum size of a value together with its key; 0: the server's limit
+    #[arg(long, value_name = "SIZE", value_parser = value_size)]
+    max_value_size: Option<u32>,
+    /// Accepted only to explain that it cannot be changed
+    #[arg(long, hide = true)]
+    history: Option<u32>,
+    /// Accepted only to explain that it cannot be changed
+    #[arg(long, hide = true)]
+    shards: Option<u32>,
+}
+
+/// How to get a bucket with another `--history` or `--shards`.
+fn copy_hint(bucket: &str) -> String {
+    format!(
+        "--history and --shards cannot be changed. Create another bucket and copy the values: mainstem kv keys {bucket} | while read \
+         -r key; do mainstem kv get {bucket} \"$key\" | mainstem kv put NEW_BUCKET \"$key\"; done"
+    )
+}
+
+/// The settings of a bucket by their flags. The first two cannot be changed.
+fn flags(spec: &StreamSpec) -> [(&'static str, String); 6] {
+    let limits = spec.limits.unwrap_or_default();
+    let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
+    let max_value_size = limits.max_message_bytes.map(|bytes| show_size(bytes.into()));
+    [
+        ("--history", spec.max_per_subject.to_string()),
+        ("--shards", spec.shards.max(1).to_string()),
+        ("--replicas", spec.replicas.max(1).to_string()),
+        ("--max-age", or_none(limits.max_age_us.map(show_duration_us))),
+        ("--marker-ttl", or_none(spec.delete_marker_ttl_us.map(show_duration_us))),
+        ("--max-value-size", or_none(max_value_size)),
+    ]
+}
+
+async fn stream_of(client: &Client, bucket: &str) -> Result<Stream, Failure> {
+    let stream = client.bucket_stream(bucket).await;
+    stream.map_err(|error| failure(bucket, error))
+}
+
+impl CreateArgs {
+    pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
+        let bucket = &self.bucket;
+        let settings = BucketSettings {
+            history: self.history,
+            replicas: self.replicas,
+            shards: self.shards,
+            max_age: self.max_age.filter(|age| !age.is_zero()),
+            marker_ttl: self.marker_ttl,
+            max_value_bytes: self.max_value_size.filter(|size| *size > 0),
+        };
+        let error = match client.create_bucket(bucket, settings.clone()).await {
+            Ok(()) => return output::line(format!("bucket {bucket} is there")),
+            Err(error) if error.reason == "STREAM_DIFFERS" => error,
+            Err(error) => return Err(failure(bucket, error)),
+        };
+        let existing = flags(&stream_of(client, bucket).await?.spec.unwrap_or_default());
+        let requested = flags(&settings.stream_spec(bucket));
+        let pairs = existing.iter().zip(&requested).filter(|(is, wanted)| is != wanted);
+        let differences: Vec<String> = pairs
+            .map(|((flag, is), (_, wanted))| format!("{flag} is {is}, not {wanted}"))
+            .collect();
+        let mut failure = Failure::from(error);
+        if differences.is_empty() {
+            // Its stream was edited directly.
+            return Err(failure);
+        }
+        let differences = differences.join("; ");
+        failure.message = format!("bucket {bucket:?} exists with other settings: {differences} [STREAM_DIFFERS]");
+        if existing[..2] == requested[..2] {
+            return Err(failure.hint(format!("`mainstem kv edit {bucket}` changes them")));
+        }
+        Err(failure.hint(copy_hint(bucket)))
+    }
+}
+
+impl EditArgs {
+    pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
+        let bucket = &self.bucket;
+        let spec = stream_of(client, bucket).await?.spec.unwrap_or_default();
+        for (flag, is, wanted) in [
+            ("--history", spec.max_per_subject, self.history),
+            ("--shards", spec.shards, self.shards),
+        ] {
+            if wanted.is_some_and(|wanted| wanted != is) {
+                let message = format!("bucket {bucket:?} was created with {flag} {is}");
+                return Err(Failure::usage(message).hint(copy_hint(bucket)));
+            }
+        }
+        let unchanged = StreamConfig::new(&spec.name);
+        let mut config = unchanged.clone();
+        if let Some(replicas) = self.replicas {
+            config = config.replicas(replicas);
+        }
+        if let Some(age) = self.max_age {
+            config = config.max_age(Some(age).filter(|age| !age.is_zero()));
+        }
+        if let Some(size) = self.max_value_size {
+            config = config.max_message_bytes(Some(size).filter(|size| *size > 0));
+        }
+        if let Some(ttl) = self.marker_ttl {
+            config = config.marker_ttl(ttl);
+            // Before version 3, an expiring delete marker would uncover the key's previous value.
+            if !expires_delete_markers(&spec) && client.server_info().await?.cluster_version >= 3 {
+                for (key, value) in &spec.metadata {
+                    config = config.metadata(key, value);
+                }
+                config = config.metadata(EXPIRE_DELETE_MARKERS, "true");
+            }
+        }
+        if config == unchanged {
+            let message = "name a setting to change: --replicas, --max-age, --marker-ttl or --max-value-size";
+            return Err(Failure::usage(message));
+        }
+        let edited = client.edit_stream(config).await;
+        show(bucket, edited.map_err(|error| failure(bucket, error))?, Format::Table)
+    }
+}
+
+fn expires_delete_markers(spec: &StreamSpec) -> bool {
+    let policy = spec.metadata.get(EXPIRE_DELETE_MARKERS);
+    spec.delete_marker_ttl_us.is_some() && policy.is_some_and(|policy| policy == "true")
+}
+
+pub(super) async fn info(client: &Client, bucket: &str, format: Format) -> Result<(), Failure> {
+    show(bucket, stream_of(client, bucket).await?, format)
+}
+
+fn show(bucket: &str, stream: Stream, format: Format) -> Result<(), Failure> {
+    let revisions: u64 = stream.shards.iter().map(|shard| shard.messages).sum();
+    let bytes: u64 = stream.shards.iter().map(|shard| shard.bytes).sum();
+    let spec = stream.spec.unwrap_or_default();
+    if format == Format::Json {
+        let limits = spec.limits.unwrap_or_default();
+        return output::json(&json!({
+            "bucket": bucket,
+            "stream": spec.name,
+            "history": spec.max_per_subject,
+            "shards": spec.shards,
+            "replicas": spec.replicas,
+            "max_age_us": limits.max_age_us,
+            "marker_ttl_us": spec.delete_marker_ttl_us,
+            "delete_markers_expire": expires_delete_markers(&spec),
+            "max_value_bytes": limits.max_message_bytes,
+            "revisions": revisions,
+            "bytes": bytes,
+            "created_us": stream.created_us,
+        }));
+    }
+    let delete_markers = if expires_delete_markers(&spec) {
+        "expire after the marker TTL"
+    } else {
+        "stay until `mainstem kv compact`"
+    };
+    let mut pairs = vec![("bucket", bucket.to_owned()), ("stream", spec.name.clone())];
+    pairs.extend(flags(&spec).map(|(flag, value)| (flag.trim_start_matches('-'), value)));
+    pairs.extend([
+        ("delete markers", delete_markers.to_owned()),
+        ("revisions", format!("{}, including markers", show_count(revisions))),
+        ("size", show_size(bytes)),
+        ("created", show_time_us(stream.created_us)),
+    ]);
+    output::data(output::pairs(&pairs).as_bytes())
+}
