@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 use std::time::Duration;
 
-use mainstem::client::{BucketSettings, Client, ClientConfig};
+use mainstem::client::{BucketSettings, Client, ClientConfig, Start, proto};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
@@ -124,6 +124,81 @@ async fn a_key_that_never_rests_is_listed_everywhere() {
     writing.await.unwrap();
 }
 
+/// Two of the nodes have no replica of the bucket.
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshots_wildcards_and_expired_markers_are_the_same_at_every_node() {
+    let cluster = Cluster::start(3, Options::plain()).await;
+    let client = client_of(cluster.addresses());
+    let settings = BucketSettings::new().history(3).marker_ttl(Duration::from_secs(1));
+    client.create_bucket("b", settings).await.unwrap();
+    let bucket = client.bucket("b");
+    for key in ["a.1", "a.2", "a.1", "a.3"] {
+        bucket.put(key, "v").await.unwrap();
+    }
+    bucket.delete("a.3", None).await.unwrap();
+    let many: Vec<String> = (0..1_001).map(|n| format!("many.{n}")).collect();
+    futures_util::future::join_all(many.iter().map(|key| bucket.put(key, "v"))).await;
+    until("the marker has expired", async || {
+        bucket.history("a.3").await.unwrap().is_empty()
+    })
+    .await;
+    for node in &cluster.nodes {
+        let mut config = ClientConfig::new([node.client_addr()]);
+        config.learn_nodes = false;
+        let client = Client::new(config).unwrap();
+        assert_eq!(client.bucket("b").keys_matching("a.*").await.unwrap(), ["a.1", "a.2"]);
+        let last = client.get_last_by_subject("KV_b", "$KV.b.a.*").await;
+        assert_eq!(last.unwrap().sequence, 3);
+        let too_broad = client.get_last_by_subject("KV_b", "$KV.b.many.*").await;
+        assert_eq!(too_broad.unwrap_err().reason, "BAD_REQUEST");
+
+        // A watch that had read up to the marker.
+        let open = proto::ReadOpen {
+            stream: "KV_b".into(),
+            start: Some(Start::Sequence(5).into()),
+            watch: Some(proto::ReadWatch::default()),
+            stop_at_tail: true,
+            ..Default::default()
+        };
+        let mut reader = node.api().await.read(open).await.unwrap();
+        let failure = loop {
+            match reader.next().await {
+                Ok(event) => assert!(event.is_some(), "the watch has passed the gap"),
+                Err(failure) => break failure,
+            }
+        };
+        assert_eq!(failure.reason, "WATCH_EXPIRED");
+    }
+}
+
+/// The mirror never receives the marker.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_on_a_mirror_drops_a_key_that_was_deleted_while_the_link_was_down() {
+    let (eu, us) = crate::mirrors::two().await;
+    let settings = BucketSettings::new().marker_ttl(Duration::from_secs(1));
+    eu.client().create_bucket("b", settings).await.unwrap();
+    let bucket = eu.client().bucket("b");
+    for key in ["kept", "deleted"] {
+        bucket.put(key, "v").await.unwrap();
+    }
+    us.says("mirror create KV_b --from eu");
+    us.has("KV_b", 2).await;
+    let mut watch = us.client().bucket("b").watch(">", false).await.unwrap();
+    for key in ["kept", "deleted"] {
+        assert_eq!(watch.next().await.unwrap().unwrap().key, key);
+    }
+    us.says("gateway pause eu");
+    bucket.delete("deleted", None).await.unwrap();
+    until("the marker has expired", async || {
+        bucket.history("deleted").await.unwrap().is_empty()
+    })
+    .await;
+    us.says("gateway resume eu");
+    let entry = tokio::time::timeout(crate::harness::TIMEOUT, watch.next()).await;
+    let entry = entry.unwrap().unwrap().unwrap();
+    assert_eq!((entry.key.as_str(), entry.value), ("deleted", None));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bucket_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
@@ -162,7 +237,7 @@ async fn a_bucket_from_the_command_line() {
     let mut watch = cli(&node.client_addr(), node.place(), "kv watch settings a.>");
     let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
     let lines = BufReader::new(watch.stdout.take().unwrap()).lines();
-    let is_watched = lines.take(3).any(|line| line.unwrap().contains("four"));
+    let is_watched = lines.take(1).any(|line| line.unwrap().contains("four"));
     watch.kill().unwrap();
     watch.wait().unwrap();
     assert!(is_watched);

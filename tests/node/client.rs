@@ -1,5 +1,10 @@
 //! The Rust client against a real server that is killed, drained and cut off.
 
+mod bucket_commands;
+mod buckets;
+mod calls;
+mod released_api;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -1,0 +1,106 @@
+//! `mainstem kv`.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Node, Options, cli};
+
+fn json_of(node: &Node, line: &str) -> Value {
+    let text = node.says(&format!("{line} --format json"));
+    serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"))
+}
+
+#[track_caller]
+fn mentions(node: &Node, line: &str, parts: &[&str]) {
+    let text = node.says(line);
+    assert!(parts.iter().all(|part| text.contains(part)), "{line}: {text}");
+    let about_streams = ["KV_", "$KV", "subject", "mainstem stream"];
+    assert!(!about_streams.iter().any(|word| text.contains(word)), "{line}: {text}");
+}
+
+#[tokio::test]
+async fn errors_name_the_key_or_the_bucket() {
+    let node = Node::start(Options::plain()).await;
+    node.says("kv create b");
+    for command in [
+        "put b two\twords v",
+        "get b two\twords",
+        "rm b two\twords",
+        "history b two\twords",
+    ] {
+        mentions(&node, &format!("kv {command}"), &["invalid key", "at byte 3"]);
+    }
+    node.says("kv put b a.b v");
+    mentions(&node, "kv get b a.*", &["invalid key \"a.*\""]);
+    let commands =
+        "ls x,keys x,get x k,put x k v,history x k,rm x k,rm x -y,purge x k,watch x,info x,edit x --ttl 1h,compact x";
+    for command in commands.split(',') {
+        mentions(&node, &format!("kv {command}"), &["no bucket \"x\"", "kv create x"]);
+    }
+    mentions(&node, "kv create my.bucket", &["invalid bucket name \"my.bucket\""]);
+    mentions(&node, "kv create b --history 5", &["--history is 1, not 5", "copy"]);
+    mentions(&node, "kv edit b --history 5", &["--history 1", "copy"]);
+    mentions(&node, "kv create b --ttl 1h", &["--max-age is none", "kv edit b"]);
+    mentions(&node, "kv update b a.b v 7", &["key \"a.b\"", "--revision 1"]);
+}
+
+#[tokio::test]
+async fn the_commands_of_nats_work() {
+    let node = Node::start(Options::plain()).await;
+    node.says("kv add b --history 5 --ttl 2h");
+    assert_eq!(json_of(&node, "kv info b")["max_age_us"], 7_200_000_000u64);
+    node.says("kv edit b --ttl 0 --marker-ttl 2m");
+    let info = json_of(&node, "kv info b");
+    assert_eq!(
+        [
+            &info["history"],
+            &info["max_age_us"],
+            &info["marker_ttl_us"],
+            &info["delete_markers_expire"]
+        ],
+        [&json!(5), &Value::Null, &json!(120_000_000), &json!(true)]
+    );
+    assert_eq!(node.says("kv put b a.x -5"), "1\n");
+    assert_eq!(node.says("kv update b a.x -6 1"), "2\n");
+    assert_eq!(node.says("kv put b other v --ttl 1h"), "3\n");
+    assert_eq!(node.says("kv get b a.x --raw"), "-6");
+    assert_eq!(node.says("kv get b a.x --revision 1"), "-5");
+    assert!(
+        node.says("kv get b a.x --revision 3")
+            .contains("no value for a.x at revision 3")
+    );
+    assert_eq!(json_of(&node, "kv get b other")["ttl_us"], 3_600_000_000u64);
+    assert_eq!(json_of(&node, "kv get b a.x")["ttl_us"], Value::Null);
+    assert_eq!(node.says("kv keys b"), "a.x\nother\n");
+    assert_eq!(json_of(&node, "kv ls b a.*"), json!(["a.x"]));
+    assert_eq!(json_of(&node, "kv ls"), json!(["b"]));
+    node.says("kv purge b other -f");
+
+    let mut watch = cli(&node.client_addr(), node.place(), "kv watch b --jsonl --caught-up");
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let lines = BufReader::new(watch.stdout.take().unwrap()).lines().take(2);
+    let lines: Vec<Value> = lines.map(|line| line.unwrap().parse().unwrap()).collect();
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert_eq!(
+        (&lines[0]["value"], &lines[1]),
+        (&json!("-6"), &json!({"caught_up": true}))
+    );
+
+    assert!(node.says("kv compact b").ends_with(": 1\n"));
+    assert_eq!(json_of(&node, "kv info b")["revisions"], 2);
+}
+
+#[tokio::test]
+async fn put_reads_the_standard_input() {
+    let node = Node::start(Options::plain()).await;
+    node.says("kv create b");
+    let mut put = cli(&node.client_addr(), node.place(), "kv put b k -");
+    let mut put = put.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    put.stdin.take().unwrap().write_all(b"piped\n").unwrap();
+    assert!(put.wait().unwrap().success());
+    assert_eq!(node.says("kv get b k"), "piped\n");
+    assert!(node.says("kv put b k").contains("warning: the standard input is empty"));
+}
