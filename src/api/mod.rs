@@ -65,15 +65,45 @@ macro_rules! grpc {
     };
 }
 
-grpc!(StreamService {
-    create_stream: CreateStreamRequest -> CreateStreamResponse;
-    get_stream: GetStreamRequest -> GetStreamResponse;
-    list_streams: ListStreamsRequest -> ListStreamsResponse;
-    update_stream: UpdateStreamRequest -> UpdateStreamResponse;
-    delete_stream: DeleteStreamRequest -> DeleteStreamResponse;
-    undelete_stream: UndeleteStreamRequest -> UndeleteStreamResponse;
-    purge_stream: PurgeStreamRequest -> PurgeStreamResponse;
-});
+/// Implements the stream service. Each call names the field of its response that holds streams.
+///
+/// Clients get the default of `duplicate_ids_max` filled in, like every other default. Another cluster gets the spec as it
+/// is stored: if it runs an earlier version, it would reject the value when it creates a mirror.
+macro_rules! stream_service {
+    ($($call:ident: $request:ident -> $response:ident.$streams:ident;)*) => {
+        #[tonic::async_trait]
+        impl StreamService for Grpc {
+            $(
+                async fn $call(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>, Status> {
+                    let is_from_client = !request.metadata().contains_key(crate::wire::PASSED_ON_HEADER);
+                    let mut response = self.0.$call(request.into_inner()).await?;
+                    if is_from_client {
+                        for spec in response.$streams.iter_mut().filter_map(|stream| stream.spec.as_mut()) {
+                            spec.duplicate_ids_max = Some(crate::wire::spec::ids_max(spec));
+                        }
+                    }
+                    Ok(Response::new(response))
+                }
+            )*
+
+            async fn purge_stream(
+                &self,
+                request: Request<v1::PurgeStreamRequest>,
+            ) -> Result<Response<v1::PurgeStreamResponse>, Status> {
+                Ok(Response::new(self.0.purge_stream(request.into_inner()).await?))
+            }
+        }
+    };
+}
+
+stream_service! {
+    create_stream: CreateStreamRequest -> CreateStreamResponse.stream;
+    get_stream: GetStreamRequest -> GetStreamResponse.stream;
+    list_streams: ListStreamsRequest -> ListStreamsResponse.streams;
+    update_stream: UpdateStreamRequest -> UpdateStreamResponse.stream;
+    delete_stream: DeleteStreamRequest -> DeleteStreamResponse.stream;
+    undelete_stream: UndeleteStreamRequest -> UndeleteStreamResponse.stream;
+}
 
 grpc!(ClusterService {
     get_cluster: GetClusterRequest -> GetClusterResponse;

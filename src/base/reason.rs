@@ -86,7 +86,7 @@ reasons! {
     LEADERLESS: Unavailable, DidNotHappen, "the group has no leader: the text has the numbers; bring its nodes back, or retry if it elects one";
     LIMIT_REACHED: ResourceExhausted, CannotWork, "there are as many of these as there may be: docs/reference/limits.md. Removed streams count until their grace period ends";
     MAP_CHANGED: FailedPrecondition, DidNotHappen, "split by the map of the epoch in `actual`";
-    MESSAGE_IDS_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "too many message ids in the window: retry until it has passed (the Rust client and `mainstem pub` do), or raise `duplicate_ids_max`";
+    MESSAGE_IDS_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "the shard remembers `duplicate_ids_max` message ids: retry until the oldest expire (both clients and `mainstem pub` do), raise `duplicate_ids_max`, or shorten the duplicate window";
     MESSAGE_TOO_LARGE: InvalidArgument, CannotWork, "over the stream's or the server's limit";
     METHOD_UNKNOWN: Unimplemented, CannotWork, "there is no such service or method: the server may be older than the client";
     MIRROR_FAILED: FailedPrecondition, CannotWork, "the mirror cannot be created or changed so now; the text says why";

@@ -351,6 +351,7 @@ pub(super) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         max_age_us: None,
         removed: at.removed,
         last_deletion: 0,
+        ids: 0,
         ids_purged: at.ids_purged,
         has_schedules: at.has_schedules,
     };

@@ -227,7 +227,8 @@ impl Control {
         requested: v1::StreamSpec,
         request_id: String,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
-        let spec = spec::normalise(&requested).map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.view.feature_level()));
+        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
         self.supports(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream is created open, and sealed by an update when it has its messages";
@@ -428,7 +429,9 @@ impl Control {
             let (name, cluster) = (requested.name.clone(), copy.cluster.clone());
             return Err(AdminError::IsMirror { name, cluster });
         }
-        let spec = spec::apply_mask(&current.spec, requested, paths).map_err(|e| AdminError::Invalid(e.to_string()))?;
+        let spec = spec::apply_mask(&current.spec, requested, paths);
+        let spec = spec.and_then(|spec| spec::for_level(spec, self.view.feature_level()));
+        let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
         self.supports(&spec)?;
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),

@@ -55,6 +55,39 @@ pub trait ShardView {
     /// The last written state of a shard, whichever group holds it. A group reads a shard of another group only to
     /// adopt it.
     fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError>;
+
+    /// Only the group and the encoded `ShardRecord` of [`shard_state`](Self::shard_state), which may be very large.
+    fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
+        Ok(self.shard_state(shard)?.map(|state| (state.group, state.record)))
+    }
+}
+
+/// The messages of one subject in one log entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Posting {
+    pub base: Sequence,
+    /// Ascending, from `base`.
+    pub offsets: Vec<u32>,
+    /// Of the last message.
+    pub location: Option<Location>,
+}
+
+impl Posting {
+    /// The base and the offsets.
+    pub fn into_offsets(self) -> (Sequence, Vec<u32>) {
+        (self.base, self.offsets)
+    }
+}
+
+/// The facts needed to delete a message without reading its batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Location {
+    /// The base of the batch, as an offset from the base of the posting.
+    pub batch_offset: u32,
+    /// The number of messages that the batch was stored with.
+    pub batch_messages: u32,
+    /// The size of the message.
+    pub size: u32,
 }
 
 /// What messages wait for. Each has an index of its own: a stream may allow only one of them for a while.

@@ -46,6 +46,8 @@ pub struct Positions {
     /// The value of [`gone`](Self::gone) when messages above the floor were last deleted, or a later one. A read that
     /// was made at this value or later misses none of the deletions.
     pub last_deletion: u64,
+    /// The number of remembered message ids.
+    pub ids: u64,
     /// How many message ids were purged: other clusters' copies have to forget them as well.
     pub ids_purged: u64,
     /// Messages may wait there for their time.
@@ -71,6 +73,7 @@ impl Positions {
             producer_idle_us: 0,
             removed: false,
             last_deletion: 0,
+            ids: 0,
             ids_purged: 0,
             has_schedules: false,
         }
@@ -94,6 +97,7 @@ impl Positions {
             closed: machine.is_closed(),
             removed: false,
             last_deletion: 0,
+            ids: machine.ids() as u64,
             ids_purged: machine.ids_purged(),
             has_schedules: machine.has_schedules(),
         };

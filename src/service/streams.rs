@@ -17,7 +17,7 @@ use crate::control::reports::Picture;
 use crate::control::view::StreamView;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
-use crate::wire::v1;
+use crate::wire::{spec, v1};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
 const PAGE_MAX: u32 = PAGE_SIZE_MAX;
@@ -136,6 +136,7 @@ fn stream_of(stream: &StreamView, picture: &Picture<'_>, groups: &HashMap<GroupI
             group_id: place.group.get(),
             floor: 1,
             tail: 1,
+            message_ids_max: Some(spec::ids_max(&stream.spec).into()),
             ..v1::Shard::default()
         };
         if let Some(at) = picture.shard(place.group, place.shard.get()) {
@@ -145,6 +146,7 @@ fn stream_of(stream: &StreamView, picture: &Picture<'_>, groups: &HashMap<GroupI
             shard.bytes = at.bytes;
             shard.first_time_us = at.first_time_us;
             shard.last_time_us = at.last_time_us;
+            shard.message_ids = at.message_ids;
         }
         if let Some(group) = groups.get(&place.group) {
             shard.leader_node = group.leader_node;

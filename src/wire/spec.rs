@@ -1,5 +1,6 @@
 //! The spec with which a user creates or changes a stream: fills in defaults, validates and compares.
 
+mod ids;
 mod lasting;
 
 use std::collections::BTreeMap;
@@ -12,14 +13,15 @@ use super::v1::{
 };
 use crate::model::Filter;
 use crate::model::limits::{
-    DESCRIPTION_BYTES_MAX, DUPLICATE_IDS_DEFAULT, DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_DEFAULT_US,
-    DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX, LABEL_BYTES_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX,
-    METADATA_BYTES_MAX, METADATA_PAIRS_MAX, NAME_BYTES_MAX, NAMESPACE_BYTES_MAX, PER_SUBJECT_MAX, PLACEMENT_TAGS_MAX,
-    PLACEMENT_ZONES_MAX, PRODUCER_IDLE_US, PRODUCERS_MAX, REPLICAS_MAX, SHARDS_MAX, SOURCES_MAX, STREAM_SUBJECTS_MAX,
+    DESCRIPTION_BYTES_MAX, DUPLICATE_IDS_MAX, DUPLICATE_WINDOW_DEFAULT_US, DUPLICATE_WINDOW_MAX_US, FIRST_SEQUENCE_MAX,
+    LABEL_BYTES_MAX, MAX_AGE_MIN_US, MESSAGE_BYTES_MAX, METADATA_BYTES_MAX, METADATA_PAIRS_MAX, NAME_BYTES_MAX,
+    NAMESPACE_BYTES_MAX, PER_SUBJECT_MAX, PLACEMENT_TAGS_MAX, PLACEMENT_ZONES_MAX, PRODUCER_IDLE_US, PRODUCERS_MAX,
+    REPLICAS_MAX, SHARDS_MAX, SOURCES_MAX, STREAM_SUBJECTS_MAX,
 };
 use crate::model::partition;
 use crate::model::transform::Transform;
 
+pub use ids::{for_level, ids_max, keeping_ids_max};
 pub use lasting::{changes_rules, lasting_fault, transform_text};
 pub use mainstem_client::wire::newer_settings;
 
@@ -127,8 +129,8 @@ pub(super) fn check_range<T: PartialOrd + Debug>(field: &str, value: T, least: T
     Ok(value)
 }
 
-/// Fills in the defaults documented in types.proto, sorts unordered lists, and checks everything. Two specs mean the
-/// same exactly if they are equal after this. Idempotent.
+/// Fills in the defaults documented in types.proto (except that of `duplicate_ids_max`), sorts unordered lists, and
+/// checks everything. Idempotent.
 pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     let namespace = namespace(&spec.namespace)?;
     check_name(&spec.name)?;
@@ -144,8 +146,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     let partitioning = normalise_partitioning(spec.partitioning.as_ref())?;
     let window = spec.duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US);
     check_range("duplicate_window_us", window, 0, DUPLICATE_WINDOW_MAX_US)?;
-    let ids = spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT);
-    check_range("duplicate_ids_max", ids, 1, DUPLICATE_IDS_MAX)?;
+    check_range("duplicate_ids_max", ids_max(spec), 1, DUPLICATE_IDS_MAX)?;
     check_metadata(&spec.metadata)?;
     let durability = match Durability::try_from(spec.durability) {
         Ok(Durability::Unspecified | Durability::QuorumSynced) => Durability::QuorumSynced,
@@ -173,7 +174,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         replicas: check_range("replicas", spec.replicas.max(1), 1, REPLICAS_MAX)?,
         limits: Some(normalise_limits(&spec.limits.unwrap_or_default())?),
         duplicate_window_us: Some(window),
-        duplicate_ids_max: Some(ids),
+        duplicate_ids_max: spec.duplicate_ids_max,
         metadata: spec.metadata.clone(),
         durability: durability as i32,
         dedicated: spec.dedicated,
@@ -353,7 +354,7 @@ fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
         ),
         ("limits.discard", limits.discard().as_str_name().to_string()),
         ("duplicate_window_us", number(spec.duplicate_window_us)),
-        ("duplicate_ids_max", number(spec.duplicate_ids_max.map(u64::from))),
+        ("duplicate_ids_max", ids_max(spec).to_string()),
         ("metadata", format!("{:?}", spec.metadata)),
         ("durability", spec.durability().as_str_name().to_string()),
         ("dedicated", spec.dedicated.to_string()),
@@ -535,7 +536,7 @@ pub fn shard_config(spec: &StreamSpec, stream_id: &str, epoch: u64, shard_index:
         shard_index,
         limits: spec.limits,
         duplicate_window_us: spec.duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US),
-        duplicate_ids_max: spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT),
+        duplicate_ids_max: ids_max(spec),
         producers_max: PRODUCERS_MAX,
         producer_idle_us: PRODUCER_IDLE_US,
         subject_in_one_shard: match partitioning {

@@ -8,6 +8,7 @@ mod consumers;
 mod counters;
 mod guards;
 mod handed_out;
+mod message_ids;
 mod meta;
 mod mirror;
 mod moves;

@@ -503,7 +503,7 @@ async fn subjects_and_names_have_rules() {
         (
             "too many ids",
             v1::StreamSpec {
-                duplicate_ids_max: Some(2_000_000),
+                duplicate_ids_max: Some(8_000_001),
                 ..spec("t")
             },
         ),

@@ -77,8 +77,8 @@ limits! {
     MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Below 100 ms expiry would be proposed without pause.";
     DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Two minutes, as users of other systems expect.";
     DUPLICATE_WINDOW_MAX_US: u64 = 86_400_000_000, "duplicate_window_max_us", "A day; ids are kept in memory.";
-    DUPLICATE_IDS_DEFAULT: u32 = 200_000, "duplicate_ids_default", "About 20 MiB of memory for a busy shard.";
-    DUPLICATE_IDS_MAX: u32 = 1_000_000, "duplicate_ids_max", "Ids of a whole window are kept in memory.";
+    DUPLICATE_IDS_DEFAULT: u32 = 8_000_000, "duplicate_ids_default", "Allows 66,666 message ids a second per shard with the default window. Each remembered id takes about 24 bytes of memory.";
+    DUPLICATE_IDS_MAX: u32 = 8_000_000, "duplicate_ids_max", "The ids of a whole window are kept in memory: about 200 MiB for a shard at this limit.";
 
     // ---- producers
     PRODUCERS_MAX: u32 = 10_000, "producers_max", "Producers that one shard remembers; they are kept in memory. For another one, the one that is idle longest is forgotten, first of all those that have said that they are done.";
@@ -115,6 +115,11 @@ pub const PRODUCER_IDLE_PARTS: u64 = 12;
 /// What an entry holds besides its batches: command, stamps, expectations. For one item; an entry's maker counts this
 /// for each.
 pub const ENTRY_ITEM_OVERHEAD_BYTES: usize = 512;
+
+/// The default of `duplicate_ids_max` below feature level 3. Streams that were created then keep it.
+pub const DUPLICATE_IDS_DEFAULT_LEVEL_2: u32 = 200_000;
+/// The maximum of `duplicate_ids_max` below feature level 3.
+pub const DUPLICATE_IDS_MAX_LEVEL_2: u32 = 1_000_000;
 
 /// What a gRPC message holds besides the batch or the entry in it.
 pub const FRAME_OVERHEAD_BYTES: usize = 64 * 1_024;

@@ -118,6 +118,7 @@ impl Reporter {
                     bytes: at.bytes,
                     first_time_us: at.first_time.map(|t| t.get()),
                     last_time_us: at.last_time.map(|t| t.get()),
+                    message_ids: Some(at.ids),
                     revision: at.revision.get(),
                 });
             }

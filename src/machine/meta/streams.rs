@@ -42,7 +42,7 @@ impl MetaMachine {
                     placement: spec.placement.clone(),
                     ..current.clone()
                 },
-                false => spec.clone(),
+                false => spec::keeping_ids_max(spec, current),
             };
             return match spec::difference(current, &asked) {
                 None => Ok(MetaOutcome::StreamExisted(stream.clone())),

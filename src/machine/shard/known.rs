@@ -4,27 +4,38 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use prost::encoding::encoded_len_varint;
 use prost::{DecodeError, Message as _};
 
 use super::ShardMachine;
-use super::ids::IdWindow;
+use super::ids::{IdWindow, decode_runs, encode_runs, sequences_of};
 use crate::machine::port::ShardSink;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// The messages below `upto` whose ids are remembered, by the `IdBlock`s of the shard. `purged`: what the shard has counted before they
-/// were read.
+/// The limit of the encoded ranges, which travel in one log entry.
+const RUNS_BYTES_MAX: usize = 8 << 20;
+
+/// The messages below `upto` whose ids are remembered, according to the shard's `IdBlock`s. `purged` is the shard's count
+/// of purged ids from before the blocks were read.
+///
+/// If the ids are scattered over millions of ranges, the oldest are left out. The mirror then forgets those ids early,
+/// which can admit a duplicate after a failover, but never drops a message.
 pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> Result<pb::KnownIds, DecodeError> {
-    let (mut runs, mut end) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
     for (_, block) in blocks {
-        let ids = pb::IdBlock::decode(block.as_ref())?.ids;
-        for sequence in ids.into_iter().map(|id| id.sequence).filter(|at| *at < upto.get()) {
-            match runs.last_mut() {
-                Some(count) if sequence == end => *count += 1,
-                Some(_) | None => runs.extend([sequence.saturating_sub(end), 1]),
-            }
-            end = sequence + 1;
-        }
+        let block = pb::IdBlock::decode(block.clone())?;
+        let below = sequences_of(&block).map(|range| range.start..range.end.min(upto.get()));
+        ranges.extend(below.filter(|range| !range.is_empty()));
+    }
+    let mut runs = encode_runs(ranges);
+    let mut bytes = 0;
+    let overflow = runs.iter().rposition(|number| {
+        bytes += encoded_len_varint(*number);
+        bytes > RUNS_BYTES_MAX
+    });
+    if let Some(overflow) = overflow {
+        runs = encode_runs(decode_runs(&runs).skip(overflow / 2 + 1));
     }
     Ok(pb::KnownIds {
         upto: upto.get(),
@@ -66,16 +77,18 @@ pub(super) struct Known {
 
 impl Known {
     fn of(ids: &pb::KnownIds) -> Self {
-        let mut end = 0u64;
-        let runs = ids.runs.chunks_exact(2).map(|run| {
-            let start = end.saturating_add(run[0]);
-            end = start.saturating_add(run[1]);
-            start..end
-        });
         Self {
-            runs: runs.collect(),
+            runs: decode_runs(&ids.runs).collect(),
             upto: ids.upto,
         }
+    }
+
+    /// The messages for which the other copy remembers no id, as ascending ranges.
+    fn gaps(&self) -> Vec<Range<u64>> {
+        let starts = std::iter::once(0).chain(self.runs.iter().map(|run| run.end));
+        let ends = self.runs.iter().map(|run| run.start).chain([self.upto]);
+        let gaps = starts.zip(ends).map(|(start, end)| start..end.min(self.upto));
+        gaps.filter(|gap| !gap.is_empty()).collect()
     }
 
     /// Whether the other copy has forgotten the id of a message, if it had any.
@@ -87,6 +100,11 @@ impl Known {
 }
 
 impl ShardMachine {
+    /// The memory that the remembered message ids take, in bytes.
+    pub fn id_memory(&self) -> usize {
+        self.ids.bytes()
+    }
+
     /// How many message ids purges have made new again.
     pub fn ids_purged(&self) -> u64 {
         self.ids_purged
@@ -107,10 +125,7 @@ impl ShardMachine {
     pub(super) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> Known {
         let Some(ids) = ids else { return Known::default() };
         let known = Known::of(ids);
-        let upto = Sequence::new(known.upto);
-        self.purge_ids(sink, |window, rewrite| {
-            window.purge_where(0, |sequence| known.lacks(sequence), |block| block.at < upto, rewrite);
-        });
+        self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
         // Copies that follow this one later have to be told.
         self.ids_purged = self.ids_purged.max(ids.purged);
         known

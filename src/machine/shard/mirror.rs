@@ -13,7 +13,7 @@ use super::subjects::Subjects;
 use super::trim::{Rule, Work};
 use crate::machine::outcome::{MirrorOutcome, MirrorRefusal};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
-use crate::model::limits::DUPLICATE_IDS_MAX;
+use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -75,6 +75,16 @@ impl ShardMachine {
     /// Stores the next batches, and removes what the other copy has removed. The work is bounded: with `more`, the same
     /// floor has to be proposed again.
     pub fn apply_mirror(
+        &mut self,
+        view: &dyn ShardView,
+        sink: &mut dyn ShardSink,
+        level: u32,
+        mirror: &pb::Mirror,
+    ) -> Result<MirrorOutcome, ViewError> {
+        self.at_level(level, |shard| shard.follow(view, sink, level, mirror))
+    }
+
+    fn follow(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -258,7 +268,7 @@ impl ShardMachine {
                 && let Ok(id) = std::str::from_utf8(id)
             {
                 // A known id was forgotten by the other copy, whose window may have been shorter for a while.
-                let _ = self.ids.insert(id, next);
+                let _ = self.ids.insert(self.written.level, id, next);
             }
             next = next.plus(1);
         }
@@ -350,7 +360,12 @@ impl ShardMachine {
             oldest.is_some_and(|oldest| oldest.plus_us(time_us + time_us / SLACK) <= clock)
         };
         // The times of the messages stand still after a fast clock. No origin remembers more than this.
-        let max = DUPLICATE_IDS_MAX as usize;
+        let configured = if self.written.level >= 3 {
+            self.config.duplicate_ids_max
+        } else {
+            0
+        };
+        let max = configured.max(DUPLICATE_IDS_MAX_LEVEL_2) as usize;
         let is_full = self.ids.len() > max + max / SLACK as usize;
         if is_full {
             self.ids.forget_beyond(max);

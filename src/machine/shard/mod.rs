@@ -158,6 +158,8 @@ pub struct ShardMachine {
 
 #[derive(Debug, Default)]
 struct Written {
+    /// The entry's feature level inside [`ShardMachine::at_level`], and 0 outside.
+    level: u32,
     /// Ascending; all after the batches that existed before.
     batches: Vec<StoredBatch>,
     /// By base of the batch.

@@ -93,22 +93,22 @@ impl ShardMachine {
 
     /// Whether the shard is here as its old group left it for this move, or was adopted already.
     pub fn is_adoptable(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
-        let Some(found) = view.shard_state(ShardId::new(adopt.shard_id))? else {
+        let Some((group, record)) = view.shard_summary(ShardId::new(adopt.shard_id))? else {
             return Ok(false);
         };
-        let Ok(record) = pb::ShardRecord::decode(found.record) else {
+        let Ok(record) = pb::ShardRecord::decode(record) else {
             return Ok(false);
         };
         let sealed = record.seal.is_some_and(|seal| seal.move_id == adopt.move_id);
         let adopted = record.origin.is_some_and(|origin| origin.move_id >= adopt.move_id);
-        Ok(adopted || (sealed && found.group.get() == adopt.from_group))
+        Ok(adopted || (sealed && group.get() == adopt.from_group))
     }
 
     /// Whether the shard has moved on since: the entry then comes from a leader with an old view.
     pub fn went_on(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
-        let found = view.shard_state(ShardId::new(adopt.shard_id))?;
+        let found = view.shard_summary(ShardId::new(adopt.shard_id))?;
         // If the record cannot be read, the adoption itself reports it.
-        let record = found.and_then(|state| pb::ShardRecord::decode(state.record).ok());
+        let record = found.and_then(|(_, record)| pb::ShardRecord::decode(record).ok());
         let origin = record.and_then(|record| record.origin);
         Ok(origin.is_some_and(|origin| origin.move_id > adopt.move_id))
     }

@@ -107,6 +107,14 @@ impl ShardMachine {
         })
     }
 
+    /// Runs a part of an apply with the entry's feature level in `written.level`, for the rules that choose a storage format.
+    pub(super) fn at_level<T>(&mut self, level: u32, apply: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::replace(&mut self.written.level, level);
+        let result = apply(self);
+        self.written.level = outer;
+        result
+    }
+
     /// Stores something in an entry that begins here, with empty buffers.
     fn in_entry<T>(
         &mut self,
@@ -122,7 +130,7 @@ impl ShardMachine {
         };
         SCRATCH.with_borrow_mut(|scratch| {
             scratch.subjects.clear();
-            let stored = store(self, &entry, scratch);
+            let stored = self.at_level(level, |shard| store(shard, &entry, scratch));
             scratch.subjects.clear();
             stored
         })
@@ -357,7 +365,7 @@ impl ShardMachine {
             scratch.sizes.push(brief.size);
             if with_ids && let Some(id) = brief.message_id {
                 let id = std::str::from_utf8(id).map_err(|_| Refusal::BadBatch)?;
-                if let Err(original) = self.ids.insert(id, next) {
+                if let Err(original) = self.ids.insert(self.written.level, id, next) {
                     duplicates.push(Duplicate {
                         position: brief.position,
                         original: (original >= self.floor).then_some(original),

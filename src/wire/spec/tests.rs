@@ -25,7 +25,7 @@ fn defaults_are_as_documented() {
     assert_eq!(normal.subjects, ["orders", "orders.>"]);
     assert_eq!((normal.shards, normal.replicas), (1, 1));
     assert_eq!(normal.duplicate_window_us, Some(120_000_000));
-    assert_eq!(normal.duplicate_ids_max, Some(200_000));
+    assert_eq!((normal.duplicate_ids_max, ids_max(&normal)), (None, 8_000_000));
     assert_eq!(normal.durability(), Durability::QuorumSynced);
     assert_eq!(normal.limits.expect("filled in").discard(), DiscardPolicy::Old);
     assert_eq!(partitioning_text(&normal), "by subject");

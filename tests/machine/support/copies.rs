@@ -102,14 +102,24 @@ impl Copy {
         }
     }
 
-    /// The sequence of each message id that is stored.
+    /// The sequence of each message id that is stored. The ids must be short enough to be stored verbatim.
     pub fn ids(&self) -> BTreeMap<String, u64> {
         let state = self.store.0.borrow();
         let blocks = state.ids.values().map(|block| pb::IdBlock::decode(&block[..]).unwrap());
-        blocks
-            .flat_map(|block| block.ids)
-            .map(|id| (id.id, id.sequence))
-            .collect()
+        let mut ids = BTreeMap::new();
+        for block in blocks {
+            let texts = block
+                .fingerprints
+                .chunks(16)
+                .map(|id| id[1..=usize::from(id[0])].to_vec());
+            let mut end = 0;
+            let sequences = block.runs.chunks(2).flat_map(|run| {
+                end += run[0] + run[1];
+                end - run[1]..end
+            });
+            ids.extend(texts.map(|text| String::from_utf8(text).unwrap()).zip(sequences));
+        }
+        ids
     }
 
     /// Everything that was deleted of the batches that are retained.

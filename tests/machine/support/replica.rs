@@ -11,6 +11,8 @@ use super::{Deferred, GROUP, Record, SHARD, Store, encode};
 pub struct Replica {
     pub store: Store,
     machine: GroupMachine,
+    /// The feature level of the entries.
+    pub level: u32,
 }
 
 impl Replica {
@@ -32,11 +34,15 @@ impl Replica {
         let mut store = Store::default();
         let shard = ShardMachine::create(&mut store, SHARD, GROUP, config);
         let machine = GroupMachine::data(GROUP, [shard]);
-        Self { store, machine }
+        Self {
+            store,
+            machine,
+            level: 2,
+        }
     }
 
     pub fn apply(&mut self, op: Op) -> GroupOutcome {
-        self.apply_at(2, op)
+        self.apply_at(self.level, op)
     }
 
     pub fn apply_at(&mut self, feature_level: u32, op: Op) -> GroupOutcome {

@@ -1,0 +1,279 @@
+//! The message ids of one log entry, in memory and as an `IdBlock` record.
+
+use std::ops::Range;
+
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::model::{Sequence, TimeUs};
+use crate::wire::internal::v1 as pb;
+
+const FINGERPRINT_BYTES: usize = 16;
+
+/// A message id in 16 bytes. This is a storage format.
+///
+/// An id of up to 15 bytes is stored verbatim after its length. A longer id is represented by the first 16 bytes of its
+/// SHA-256, with the high bit of the first byte set. The hash must be a cryptographic one: a collision would drop a
+/// message, and clients choose the ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Fingerprint(u128);
+
+impl Fingerprint {
+    /// Takes the place of a purged id. No id has this fingerprint.
+    const PURGED: Self = Self(0x7f);
+
+    pub fn of(id: &str) -> Self {
+        let mut bytes = [0; FINGERPRINT_BYTES];
+        if id.len() < FINGERPRINT_BYTES {
+            bytes[0] = id.len() as u8;
+            bytes[1..=id.len()].copy_from_slice(id.as_bytes());
+        } else {
+            bytes.copy_from_slice(&Sha256::digest(id)[..FINGERPRINT_BYTES]);
+            bytes[0] |= 0x80;
+        }
+        Self(u128::from_le_bytes(bytes))
+    }
+}
+
+/// A block record that decodes, but is inconsistent.
+#[derive(Debug, thiserror::Error)]
+#[error("its ids and their sequences do not match")]
+pub(super) struct InconsistentBlock;
+
+/// The sequences of the ids in a record, as ascending ranges.
+pub(in crate::machine::shard) fn sequences_of(record: &pb::IdBlock) -> impl Iterator<Item = Range<u64>> {
+    let singles = record.ids.iter().map(|id| id.sequence..id.sequence.saturating_add(1));
+    singles.chain(decode_runs(&record.runs))
+}
+
+/// Decodes pairs of numbers: the distance from the end of the previous range, and the length of the range.
+pub(in crate::machine::shard) fn decode_runs(runs: &[u64]) -> impl Iterator<Item = Range<u64>> {
+    runs.chunks_exact(2).scan(0u64, |end, run| {
+        let start = end.saturating_add(run[0]);
+        *end = start.saturating_add(run[1]);
+        Some(start..*end)
+    })
+}
+
+/// The inverse of [`decode_runs`]. Adjacent ranges are joined.
+pub(in crate::machine::shard) fn encode_runs(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<u64> {
+    let (mut runs, mut end) = (Vec::new(), 0);
+    for range in ranges {
+        match runs.last_mut() {
+            Some(length) if range.start == end => *length += range.end - range.start,
+            Some(_) | None => runs.extend([range.start.saturating_sub(end), range.end - range.start]),
+        }
+        end = range.end;
+    }
+    runs
+}
+
+/// The texts of a block's ids, concatenated. Feature levels 1 and 2 store them, and include them in the shard's digest.
+#[derive(Debug, Default)]
+pub(super) struct Texts {
+    text: String,
+    ends: Vec<u32>,
+}
+
+impl Texts {
+    pub fn push(&mut self, id: &str) {
+        self.text.push_str(id);
+        self.ends.push(self.text.len() as u32);
+    }
+
+    pub fn truncate(&mut self, count: usize) {
+        self.ends.truncate(count);
+        self.text.truncate(self.ends.last().map_or(0, |end| *end as usize));
+    }
+
+    fn get(&self, position: usize) -> &str {
+        let start = position.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.text[start as usize..self.ends[position] as usize]
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Block {
+    /// The record's key. The ids belong to messages from here up to the key of the next block.
+    pub at: Sequence,
+    pub time: TimeUs,
+    /// The ordinal of the first id. A purged id keeps its place, so that the index stays valid.
+    pub first_ordinal: u64,
+    ids: Box<[Fingerprint]>,
+    /// The distance of each id's sequence from `at`. Empty if it equals the id's position, as it does when every
+    /// message has an id.
+    offsets: Box<[u32]>,
+    /// The number of ids that are not purged.
+    live: usize,
+    /// `None`: the block was written at feature level 3 or later.
+    texts: Option<Box<Texts>>,
+    /// The hash of the record, so that a digest of the shard need not read millions of fingerprints.
+    checksum: u64,
+}
+
+impl Block {
+    /// A block of ids with their sequences, which ascend from `at`.
+    pub fn new(
+        at: Sequence,
+        time: TimeUs,
+        first_ordinal: u64,
+        ids: &[(Fingerprint, Sequence)],
+        mut texts: Option<Box<Texts>>,
+    ) -> Self {
+        let offsets = ids.iter().map(|(_, sequence)| sequence.since(at) as u32);
+        let is_dense = offsets.clone().eq(0..ids.len() as u32);
+        if let Some(texts) = &mut texts {
+            texts.text.shrink_to_fit();
+            texts.ends.shrink_to_fit();
+        }
+        Self {
+            at,
+            time,
+            first_ordinal,
+            ids: ids.iter().map(|(id, _)| *id).collect(),
+            offsets: if is_dense { Box::default() } else { offsets.collect() },
+            live: ids.len(),
+            texts,
+            checksum: 0,
+        }
+    }
+
+    /// The block of a stored record. `encoded` is the record as it is stored.
+    pub fn load(
+        at: Sequence,
+        first_ordinal: u64,
+        record: &pb::IdBlock,
+        encoded: &[u8],
+    ) -> Result<Self, InconsistentBlock> {
+        let (fingerprints, rest) = record.fingerprints.as_chunks::<FINGERPRINT_BYTES>();
+        let fingerprints = fingerprints.iter().map(|id| Fingerprint(u128::from_le_bytes(*id)));
+        let of_texts = record.ids.iter().map(|entry| Fingerprint::of(&entry.id));
+        let count = record.ids.len() + fingerprints.len();
+        let mut sequences = sequences_of(record).flatten().map(Sequence::new);
+        let ids: Vec<_> = of_texts.chain(fingerprints).zip(&mut sequences).collect();
+        let is_mixed = !record.ids.is_empty() && count > record.ids.len();
+        let starts_early = ids.first().is_some_and(|(_, sequence)| *sequence < at);
+        if ids.len() != count || sequences.next().is_some() || !rest.is_empty() || is_mixed || starts_early {
+            return Err(InconsistentBlock);
+        }
+        let texts = (!record.ids.is_empty()).then(|| {
+            let mut texts = Box::<Texts>::default();
+            record.ids.iter().for_each(|entry| texts.push(&entry.id));
+            texts
+        });
+        Ok(Self {
+            checksum: xxh3_64(encoded),
+            ..Self::new(at, TimeUs::new(record.time_us), first_ordinal, &ids, texts)
+        })
+    }
+
+    /// The number of ids that are not purged.
+    pub fn len(&self) -> usize {
+        self.live
+    }
+
+    /// The fingerprints by ordinal.
+    pub fn fingerprints(&self) -> &[Fingerprint] {
+        &self.ids
+    }
+
+    fn sequence(&self, position: usize) -> Sequence {
+        let offset = self.offsets.get(position).map(|offset| u64::from(*offset));
+        self.at.plus(offset.unwrap_or(position as u64))
+    }
+
+    /// The position of the first id at or after a sequence.
+    fn position(&self, sequence: u64) -> usize {
+        let offset = sequence.saturating_sub(self.at.get());
+        if self.offsets.is_empty() {
+            offset.min(self.ids.len() as u64) as usize
+        } else {
+            self.offsets.partition_point(|at| u64::from(*at) < offset)
+        }
+    }
+
+    fn live_positions(&self) -> impl DoubleEndedIterator<Item = usize> {
+        (0..self.ids.len()).filter(move |position| self.ids[*position] != Fingerprint::PURGED)
+    }
+
+    /// The sequence of the last id that is not purged.
+    pub fn last_sequence(&self) -> Option<Sequence> {
+        self.live_positions().next_back().map(|last| self.sequence(last))
+    }
+
+    /// The sequence of an id, if the block has that id under this ordinal.
+    pub fn sequence_of(&self, ordinal: u64, id: Fingerprint) -> Option<Sequence> {
+        let position = usize::try_from(ordinal.checked_sub(self.first_ordinal)?).ok()?;
+        (self.ids.get(position) == Some(&id)).then(|| self.sequence(position))
+    }
+
+    /// Purges the ids of the messages in these ascending ranges. Returns the number of ids purged.
+    pub fn purge(&mut self, ranges: &[Range<u64>]) -> usize {
+        let before = self.live;
+        for range in ranges {
+            let positions = self.position(range.start)..self.position(range.end);
+            if positions.start == self.ids.len() {
+                break;
+            }
+            for id in &mut self.ids[positions] {
+                self.live -= usize::from(*id != Fingerprint::PURGED);
+                *id = Fingerprint::PURGED;
+            }
+        }
+        if self.live == 0 {
+            (self.ids, self.offsets, self.texts) = Default::default();
+        }
+        before - self.live
+    }
+
+    /// Encodes the record. Every change of the block must be followed by a call, which also updates the checksum.
+    pub fn encode(&mut self) -> Vec<u8> {
+        let mut record = pb::IdBlock {
+            time_us: self.time.get(),
+            ..pb::IdBlock::default()
+        };
+        if let Some(texts) = &self.texts {
+            let entry = |position| pb::IdEntry {
+                id: texts.get(position).to_owned(),
+                sequence: self.sequence(position).get(),
+            };
+            record.ids = self.live_positions().map(entry).collect();
+        } else {
+            let mut fingerprints = Vec::with_capacity(self.live * FINGERPRINT_BYTES);
+            for position in self.live_positions() {
+                fingerprints.extend_from_slice(&self.ids[position].0.to_le_bytes());
+            }
+            record.fingerprints = fingerprints.into();
+            let sequences = self.live_positions().map(|position| self.sequence(position).get());
+            record.runs = encode_runs(sequences.map(|sequence| sequence..sequence + 1));
+        }
+        let encoded = record.encode_to_vec();
+        self.checksum = xxh3_64(&encoded);
+        encoded
+    }
+
+    /// Adds the block to the shard's digest. For a block with texts, and for an empty block, the bytes must stay those
+    /// of feature level 2: replicas of different versions compare their digests.
+    pub fn digest(&self, hash: &mut Xxh3) {
+        hash.update(&self.at.get().to_le_bytes());
+        hash.update(&self.time.get().to_le_bytes());
+        if let Some(texts) = &self.texts {
+            for position in self.live_positions() {
+                hash.update(texts.get(position).as_bytes());
+            }
+            for position in self.live_positions() {
+                hash.update(&self.sequence(position).get().to_le_bytes());
+            }
+        } else if self.live > 0 {
+            hash.update(&self.checksum.to_le_bytes());
+        }
+    }
+
+    /// Memory in use.
+    pub fn bytes(&self) -> usize {
+        let texts = self.texts.as_ref();
+        let texts = texts.map_or(0, |texts| texts.text.len() + size_of_val(texts.ends.as_slice()));
+        size_of::<Self>() + size_of_val(&*self.ids) + size_of_val(&*self.offsets) + texts
+    }
+}
