@@ -48,6 +48,20 @@ pub trait ShardView {
     /// below the floor may or may not be returned.
     fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError>;
 
+    /// The last posting of this subject, or the last whose base is below `below`, with the location of its last message
+    /// if that was stored.
+    fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
+        let found = match below {
+            Some(below) => self.posting_before(shard, subject, below)?,
+            None => self.last_posting(shard, subject)?,
+        };
+        Ok(found.map(|(base, offsets)| Posting {
+            base,
+            offsets,
+            location: None,
+        }))
+    }
+
     /// The first record of what is due, from this time and sequence on: its time, the sequence of its first message, and the
     /// encoded record.
     fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError>;
@@ -125,6 +139,11 @@ pub trait ShardSink {
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
     /// Positions of one subject's records as ascending offsets from `base`. One per subject per applied publish.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);
+    /// As [`put_posting`](Self::put_posting), with the location of the last message. The location only saves reads, so a
+    /// sink may discard it.
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], _: Location) {
+        self.put_posting(shard, subject, base, offsets);
+    }
     /// All messages of this posting are deleted: it would only have to be skipped.
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence);
     /// Replaces the offsets of records deleted from the batch with this base.

@@ -1,7 +1,7 @@
 //! The changes of an entry, recorded while it is applied.
 
 use super::catalog::MetaChange;
-use crate::machine::port::{Awaited, MetaKind, ShardSink};
+use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::StateBatch;
 use crate::wire::internal as pb;
@@ -61,6 +61,9 @@ impl ShardSink for Recording<'_> {
     }
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]) {
         self.inner.put_posting(shard, subject, base, offsets);
+    }
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], last: Location) {
+        self.inner.put_located_posting(shard, subject, base, offsets, last);
     }
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence) {
         self.inner.drop_posting(shard, subject, base);

@@ -335,7 +335,7 @@ impl GroupStateMachine {
         };
         let outcome = self
             .machine
-            .apply(&self.context.state, &mut sink, term, command)
+            .apply(&self.context.state.apply_view(), &mut sink, term, command)
             .map_err(|e| machine_error(self.group, id, e))?;
         touched.is_adopted = matches!(outcome, GroupOutcome::Adopted { .. });
         if let GroupOutcome::Meta(outcome) = &outcome

@@ -7,7 +7,7 @@
 //! | state | index   | 0x03 | shard, producer                | producer record |
 //! | state | index   | 0x04 | shard, sequence                | id block |
 //! | state | index   | 0x05 | shard, base                    | holes: ascending offsets |
-//! | state | index   | 0x06 | shard, subject, 0x00, base     | posting: ascending offsets |
+//! | state | index   | 0x06 | shard, subject, 0x00, base     | posting: ascending offsets, optionally with the location of the last |
 //! | state | index   | 0x07 | shard                          | batch floor: base of the first batch kept |
 //! | state | index   | 0x08 | shard                          | id floor: sequence of the first id block kept |
 //! | state | index   | 0x09 | kind (1 byte), key             | record of the meta group |

@@ -2,12 +2,38 @@
 //!
 //! Layout: form (1 byte), then varints. Form 0: each number as its gap to the one before (the first to -1), less one.
 //! Form 1: pairs of gap and run length less one. A stream with one subject has one run per batch.
+//! Form 2, for postings from feature level 3 on: the three numbers of a [`Location`], then a list of form 0 or 1.
 
 use super::record::{put_varint, take_varint};
+use crate::machine::port::Location;
 use crate::model::Sequence;
 
 const GAPS: u8 = 0;
 const RUNS: u8 = 1;
+const LOCATED: u8 = 2;
+
+/// Appends a posting's list with the location of its last message.
+pub fn encode_located(out: &mut Vec<u8>, list: &[u32], location: Location) {
+    out.push(LOCATED);
+    for number in [location.batch_offset, location.batch_messages, location.size] {
+        put_varint(out, u64::from(number));
+    }
+    encode(out, list);
+}
+
+/// As [`decode`], and returns the location if there is one.
+pub fn decode_located(bytes: &[u8], max: usize) -> Option<(Vec<u32>, Option<Location>)> {
+    let Some(mut rest) = bytes.strip_prefix(&[LOCATED]) else {
+        return Some((decode_list(bytes, max)?, None));
+    };
+    let mut number = || u32::try_from(take_varint(&mut rest)?).ok();
+    let location = Location {
+        batch_offset: number()?,
+        batch_messages: number()?,
+        size: number()?,
+    };
+    Some((decode_list(rest, max)?, Some(location)))
+}
 
 /// Appends the list.
 pub fn encode(out: &mut Vec<u8>, list: &[u32]) {
@@ -45,10 +71,24 @@ fn count_runs(list: &[u32]) -> usize {
 }
 
 /// Reads a list that takes all of `bytes`. No list holds more than `max` numbers.
-pub fn decode(mut bytes: &[u8], max: usize) -> Option<Vec<u32>> {
+pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u32>> {
+    decode_located(bytes, max).map(|(list, _)| list)
+}
+
+fn decode_list(mut bytes: &[u8], max: usize) -> Option<Vec<u32>> {
     let (&form, rest) = bytes.split_first()?;
     bytes = rest;
-    let mut list = Vec::new();
+    // Overwriting a key decodes the deleted records of its batch, which are mostly gaps of a single byte.
+    if form == GAPS && bytes.len() <= max.min(OFFSETS_MAX) && bytes.is_ascii() {
+        let mut list = vec![0; bytes.len()];
+        let mut next = 0;
+        for (number, gap) in list.iter_mut().zip(bytes) {
+            *number = next + u32::from(*gap);
+            next = *number + 1;
+        }
+        return Some(list);
+    }
+    let mut list = Vec::with_capacity(bytes.len().min(max));
     let mut next = 0u64;
     while !bytes.is_empty() {
         let gap = take_varint(&mut bytes)?;

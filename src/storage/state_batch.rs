@@ -8,7 +8,7 @@ use super::keys::{self, Key, KeyRange};
 use super::offsets;
 use super::record::frame_into;
 use super::state::StateDb;
-use crate::machine::port::{Awaited, MetaKind, ShardSink};
+use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// The effects of a written batch on the values kept in memory, in order.
@@ -141,6 +141,12 @@ impl ShardSink for StateBatch {
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32]) {
         self.put(&Key::Posting(shard, subject.as_bytes(), base), |out| {
             offsets::encode(out, list);
+        });
+    }
+
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, list: &[u32], last: Location) {
+        self.put(&Key::Posting(shard, subject.as_bytes(), base), |out| {
+            offsets::encode_located(out, list, last);
         });
     }
 

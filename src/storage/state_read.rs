@@ -12,7 +12,7 @@ use super::offsets;
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::state::StateDb;
-use crate::machine::port::{Awaited, DueAt, MetaKind, ShardState, ShardView, ViewError};
+use crate::machine::port::{Awaited, DueAt, MetaKind, Posting, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// Bytes a scan reads at a time.
@@ -20,6 +20,23 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that are read from the disk at a time, if a scan takes that much. Many disks need large reads to be fast.
 const READ_MIN: usize = 64 << 10;
 const READ_MAX: usize = 2 << 20;
+/// A batch of deleted messages is stored in a few bytes, but its reader passes on an offset for each record.
+const RECORD_BYTES_MIN: usize = 3;
+
+/// Decodes a posting. `None`: all of its messages are below the floor. A posting covers all batches of its entry, so its
+/// base may be below the floor earlier.
+pub(super) fn decode_posting(key: &[u8], value: &[u8], floor: Sequence) -> Result<Option<Posting>, StorageError> {
+    let Some(Key::Posting(_, _, base)) = Key::decode(key) else {
+        return Err(corrupt(Area::State, key, "not a posting"));
+    };
+    let (list, location) = offsets::decode_located(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX)
+        .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
+    Ok((offsets::end(base, &list) > floor).then_some(Posting {
+        base,
+        offsets: list,
+        location,
+    }))
+}
 
 impl StateDb {
     /// How many damaged records were found in this store.
@@ -334,12 +351,7 @@ impl StateDb {
     }
 
     /// The last posting of exactly this subject with a base below `below`.
-    fn posting_below(
-        &self,
-        shard: ShardId,
-        subject: &str,
-        below: Sequence,
-    ) -> Result<Option<(Sequence, Vec<u32>)>, StorageError> {
+    fn posting_below(&self, shard: ShardId, subject: &str, below: Sequence) -> Result<Option<Posting>, StorageError> {
         let floor = self.batch_floor(shard);
         let Some(last) = below.get().checked_sub(1) else {
             return Ok(None);
@@ -351,25 +363,17 @@ impl StateDb {
         let mut iter = self.0.db.raw_iterator_opt(options);
         iter.seek_for_prev(Key::Posting(shard, subject.as_bytes(), Sequence::new(last)).encode());
         while let Some((key, value)) = iter.item() {
-            let Some(Key::Posting(_, found, base)) = Key::decode(key) else {
-                return Err(corrupt(Area::State, key, "not a posting"));
-            };
-            if found != subject.as_bytes() {
-                iter.prev();
-                continue;
+            if !matches!(Key::decode(key), Some(Key::Posting(_, found, _)) if found != subject.as_bytes()) {
+                return decode_posting(key, value, floor);
             }
-            let payload = unframe(Area::State, key, value)?;
-            let list = offsets::decode(payload, offsets::OFFSETS_MAX)
-                .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
-            // A posting covers all batches of its entry, so it counts until its last record is below the floor.
-            return Ok((offsets::end(base, &list) > floor).then_some((base, list)));
+            iter.prev();
         }
         iter.status()
             .map(|()| None)
             .map_err(|e| read_error(Area::State, "reading postings", &e))
     }
 
-    fn view<T>(&self, result: Result<T, StorageError>) -> Result<T, ViewError> {
+    pub(super) fn view<T>(&self, result: Result<T, StorageError>) -> Result<T, ViewError> {
         self.0.shared.note(result).map_err(|e| ViewError(e.to_string()))
     }
 }
@@ -440,7 +444,7 @@ impl ShardView for StateDb {
     }
 
     fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
-        self.view(self.posting_below(shard, subject, Sequence::new(u64::MAX)))
+        Ok(self.posting(shard, subject, None)?.map(Posting::into_offsets))
     }
 
     fn posting_before(
@@ -449,7 +453,15 @@ impl ShardView for StateDb {
         subject: &str,
         below: Sequence,
     ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError> {
-        self.view(self.posting_below(shard, subject, below))
+        Ok(self.posting(shard, subject, Some(below))?.map(Posting::into_offsets))
+    }
+
+    fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
+        self.view(self.posting_below(shard, subject, below.unwrap_or(Sequence::new(u64::MAX))))
+    }
+
+    fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
+        self.view(self.shard_record(shard))
     }
 
     fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError> {

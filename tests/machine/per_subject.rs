@@ -41,6 +41,9 @@ fn play(seed: u64) {
     let mut kept: Vec<(u64, String)> = Vec::new();
     let mut next = 1;
     for time in 1..60 {
+        // Some histories have one level, and some an upgrade.
+        replica.level = if time > seed % 90 { 3 } else { 2 };
+        cold.level = replica.level;
         let count = match rng.random_bool(0.5) {
             true => 1,
             false => rng.random_range(1..150),

@@ -76,6 +76,7 @@ fn play(seed: u64) {
         max_per_subject: per_subject,
         ..allowing()
     });
+    replica.level = 2 + (seed % 2) as u32;
     let mut kept: Vec<(u64, Record)> = Vec::new();
     let mut next = 1;
     for time in 1..60 {

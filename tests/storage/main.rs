@@ -1,6 +1,7 @@
 //! The store over real files, without a server.
 #![allow(clippy::unwrap_used)]
 
+mod apply_view;
 mod damage;
 mod failed_syncs;
 mod log;

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::machine::port::{ShardView, ViewError};
+use super::newest::Last;
+use crate::machine::port::{Posting, ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 
 /// The deleted records of a batch: its base, and their offsets from it.
@@ -30,6 +31,8 @@ pub(super) struct Found {
     pub posting: Sequence,
     /// The posting names no later one.
     pub is_last: bool,
+    /// Its batch and size, if the posting has them.
+    pub located: Option<Last>,
 }
 
 /// The same in a shard that changes meanwhile. A newer message may come, and take the place of the one that is looked at: then it is
@@ -80,6 +83,8 @@ pub(super) fn newest_of_subject(
 #[derive(Debug, Default)]
 pub(super) struct OfSubject {
     pub messages: Vec<Sequence>,
+    /// The messages whose batch and size are known.
+    pub located: Vec<Last>,
     /// The bases of its postings, also of those of which everything was deleted.
     pub postings: Vec<Sequence>,
 }
@@ -92,7 +97,7 @@ pub(super) fn all_of_subject(
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     max: usize,
 ) -> Result<Option<OfSubject>, ViewError> {
-    let (mut messages, mut postings) = (Vec::new(), Vec::new());
+    let (mut messages, mut located, mut postings) = (Vec::new(), Vec::new(), Vec::new());
     walk(
         view,
         place,
@@ -101,10 +106,15 @@ pub(super) fn all_of_subject(
         |posting| postings.push(posting),
         |message| {
             messages.push(message.sequence);
+            located.extend(message.located);
             messages.len() <= max
         },
     )?;
-    Ok((messages.len() <= max).then_some(OfSubject { messages, postings }))
+    Ok((messages.len() <= max).then_some(OfSubject {
+        messages,
+        located,
+        postings,
+    }))
 }
 
 /// Passes on the messages of a subject, newest first, until `each` returns false.
@@ -130,8 +140,13 @@ fn walk(
     let none = (Sequence::new(0), Vec::new());
     // The walk goes down, so the last list that was read is valid until the position is below its base.
     let mut holes: Option<Holes> = written.is_none().then(|| none.clone());
-    let mut posting = view.last_posting(shard, subject)?;
-    while let Some((posting_base, offsets)) = posting {
+    let mut posting = view.posting(shard, subject, None)?;
+    while let Some(Posting {
+        base: posting_base,
+        offsets,
+        location,
+    }) = posting
+    {
         let last = offsets.last().map(|last| posting_base.plus(u64::from(*last)));
         if last.is_some_and(|last| last >= floor) {
             pass(posting_base);
@@ -141,9 +156,21 @@ fn walk(
             if sequence < floor {
                 return Ok(());
             }
-            let (base, deleted) = match holes.take().filter(|(base, _)| *base <= sequence) {
-                Some(holes) => holes,
-                None => {
+            let is_last = last == Some(sequence);
+            let located = location.filter(|_| is_last).map(|location| Last {
+                sequence,
+                size: location.size,
+                stored: location.batch_messages,
+                batch: posting_base.plus(u64::from(location.batch_offset)),
+                posting: posting_base,
+            });
+            let (base, deleted) = match (holes.take().filter(|(base, _)| *base <= sequence), located) {
+                (Some(holes), _) => holes,
+                (None, Some(Last { batch, .. })) => match written.and_then(|all| all.get(&batch)) {
+                    Some(deleted) => (batch, deleted.clone()),
+                    None => (batch, view.holes(shard, batch)?),
+                },
+                (None, None) => {
                     let written = written.and_then(|all| all.range(..=sequence).next_back());
                     let written = written.map(|(base, deleted)| (*base, deleted.clone()));
                     let stored = view.holes_at_or_before(shard, sequence)?;
@@ -157,13 +184,14 @@ fn walk(
             let found = Found {
                 sequence,
                 posting: posting_base,
-                is_last: last == Some(sequence),
+                is_last,
+                located,
             };
             if !is_deleted && !each(found) {
                 return Ok(());
             }
         }
-        posting = view.posting_before(shard, subject, posting_base)?;
+        posting = view.posting(shard, subject, Some(posting_base))?;
     }
     Ok(())
 }

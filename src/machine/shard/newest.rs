@@ -9,7 +9,7 @@ use foldhash::fast::RandomState;
 use crate::model::Sequence;
 
 /// Subjects that one shard remembers: so many that were written last, and up to as many from before.
-const SUBJECTS_MAX: usize = 1 << 17;
+const SUBJECTS_MAX: usize = 1 << 18;
 /// The same for all shards of the process, about 100 bytes each. A shard that comes later remembers few.
 const ALL_MAX: usize = 1 << 19;
 const FEW: usize = 64;

@@ -7,7 +7,7 @@ use super::ShardMachine;
 use super::last::newest_of_subject;
 use super::newest::Last;
 use super::subjects::Subjects;
-use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::limits::POSTING_OFFSETS_MAX;
 
@@ -77,6 +77,7 @@ impl ShardMachine {
             }
             for old in before.into_iter().skip(max - new.len()) {
                 gone.push(one(old.sequence));
+                known.extend(old.located);
                 // Nothing before it is left, either: who looks for the last message of the subject need not pass it.
                 if old.is_last {
                     sink.drop_posting(self.shard, subject, old.posting);
@@ -91,6 +92,23 @@ impl ShardMachine {
         gone.iter()
             .for_each(|one| self.newest.replaced(Sequence::new(one.start)));
         Ok(())
+    }
+
+    /// The location to store in a posting of this entry, if later messages may replace its last message. Without it, an
+    /// entry that replaces messages all over a large shard would have to read as many batches.
+    pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
+        let config = &self.config;
+        // The stored size of a counter's message is not the size that was sent.
+        let is_replaceable = (config.max_per_subject > 0 || config.allow_rollup) && !config.counters;
+        if self.written.level < 3 || !is_replaceable || offsets.len() > POSTING_OFFSETS_MAX {
+            return None;
+        }
+        let last = self.placed(base, *offsets.last()?, size)?;
+        Some(Location {
+            batch_offset: u32::try_from(last.batch.since(base)).ok()?,
+            batch_messages: last.stored,
+            size,
+        })
     }
 
     /// Where a message of this entry is, whose posting begins at `base`.

@@ -207,7 +207,11 @@ impl ShardMachine {
 
     /// Writes one posting for each subject of an entry.
     pub(super) fn put_postings(&self, sink: &mut dyn ShardSink, subjects: &mut Subjects, base: Sequence) {
-        for (subject, offsets, _) in subjects.sorted() {
+        for (subject, offsets, size) in subjects.sorted() {
+            if let Some(location) = self.location_of_last(base, offsets, size) {
+                sink.put_located_posting(self.shard, subject, base, offsets, location);
+                continue;
+            }
             let mut parts = offsets.chunks(POSTING_OFFSETS_MAX);
             sink.put_posting(self.shard, subject, base, parts.next().unwrap_or_default());
             // Only an entry with many highly compressed batches gets here.

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use super::ShardMachine;
 use super::last::{OfSubject, all_of_subject};
+use super::newest::Last;
 use super::per_subject::one;
 use super::subjects::Subjects;
 use super::timed::positions;
@@ -21,6 +22,8 @@ pub(super) struct Replaced {
     /// What subjects had before the entry. Nothing once it is in `gone`.
     before: BTreeMap<String, OfSubject>,
     gone: Vec<Range<u64>>,
+    /// The messages of `gone` whose batches need not be read.
+    located: Vec<Last>,
 }
 
 /// Whether messages of a batch replace earlier ones.
@@ -133,6 +136,7 @@ impl ShardMachine {
             let subject = subjects.of_group(group).0;
             let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
             replaced.gone.extend(before.messages.into_iter().map(one));
+            replaced.located.extend(before.located);
             // Who looks for the last message of the subject need not pass them, and nor does the next message that replaces others.
             for posting in before.postings {
                 sink.drop_posting(self.shard, subject, posting);
@@ -143,10 +147,12 @@ impl ShardMachine {
 
     /// Removes what the items of an entry have replaced.
     pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
-        let Replaced { gone, .. } = std::mem::take(&mut self.written.rollup);
-        match gone.is_empty() {
-            true => Ok(()),
-            false => self.remove_done(view, sink, gone),
+        let Replaced { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
+        if gone.is_empty() {
+            return Ok(());
         }
+        located.sort_unstable_by_key(|last| last.sequence);
+        located.iter().for_each(|last| self.newest.forget(last.sequence));
+        self.remove_known(view, sink, gone, &located)
     }
 }

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstem::machine::ShardMachine;
-use mainstem::machine::port::{Awaited, DueAt, MetaKind, ShardSink, ShardState, ShardView, ViewError};
+use mainstem::machine::port::{
+    Awaited, DueAt, Location, MetaKind, Posting, ShardSink, ShardState, ShardView, ViewError,
+};
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
@@ -27,6 +29,7 @@ pub struct State {
     pub batches: BTreeMap<Sequence, StoredBatch>,
     pub holes: BTreeMap<Sequence, Vec<u32>>,
     pub postings: BTreeMap<(String, Sequence), Vec<u32>>,
+    pub locations: BTreeMap<(String, Sequence), Location>,
     pub ids: BTreeMap<Sequence, Vec<u8>>,
     pub producers: BTreeMap<u64, Vec<u8>>,
     pub consumers: BTreeMap<(u64, u64), Vec<u8>>,
@@ -174,6 +177,15 @@ impl ShardView for Store {
         Ok(found.cloned())
     }
 
+    fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
+        let found = self.posting_before(shard, subject, below.unwrap_or(Sequence::new(u64::MAX)))?;
+        Ok(found.map(|(base, offsets)| Posting {
+            base,
+            offsets,
+            location: self.0.borrow().locations.get(&(subject.to_string(), base)).copied(),
+        }))
+    }
+
     fn due_from(&self, _: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError> {
         let state = self.0.borrow();
         let found = state.due.range((what, at, first)..).next();
@@ -221,6 +233,11 @@ impl ShardSink for Store {
         let key = (subject.to_string(), base);
         let old = self.0.borrow_mut().postings.insert(key, offsets.to_vec());
         assert_eq!(old, None, "one posting per subject per publish");
+    }
+
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], last: Location) {
+        self.put_posting(shard, subject, base, offsets);
+        self.0.borrow_mut().locations.insert((subject.to_string(), base), last);
     }
 
     fn drop_posting(&mut self, _: ShardId, subject: &str, base: Sequence) {
@@ -407,6 +424,10 @@ impl ShardSink for Deferred {
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]) {
         let (subject, offsets) = (subject.to_string(), offsets.to_vec());
         self.push(move |store| store.put_posting(shard, &subject, base, &offsets));
+    }
+    fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], last: Location) {
+        let (subject, offsets) = (subject.to_string(), offsets.to_vec());
+        self.push(move |store| store.put_located_posting(shard, &subject, base, &offsets, last));
     }
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence) {
         let subject = subject.to_string();
