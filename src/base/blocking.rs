@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
+use std::time::{Duration, Instant};
 
 use tokio::task::JoinError;
 
@@ -52,5 +53,37 @@ struct Unpark(Thread);
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
+    }
+}
+
+/// Lets a task that works through a queue without ever waiting give its thread to other tasks. The tasks that it has
+/// woken may not run on another thread before that.
+pub struct TimeSlice {
+    started: Instant,
+    resumed: Instant,
+}
+
+impl TimeSlice {
+    const LENGTH: Duration = Duration::from_millis(2);
+
+    pub fn start() -> Self {
+        let now = Instant::now();
+        Self {
+            started: now,
+            resumed: now,
+        }
+    }
+
+    /// The time since the start, including the pauses.
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Yields if the slice is used up. A simulation never yields, because it must not depend on real time.
+    pub async fn yield_if_spent(&mut self) {
+        if !runs_in_place() && self.resumed.elapsed() >= Self::LENGTH {
+            tokio::task::yield_now().await;
+            self.resumed = Instant::now();
+        }
     }
 }

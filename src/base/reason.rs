@@ -138,7 +138,7 @@ reasons! {
     STREAM_CHANGED: Unavailable, DidNotHappen, "the stream was removed or lost subjects meanwhile: retry, with a newer view";
     STREAM_CREATING: Unavailable, DidNotHappen, "retry";
     STREAM_DIFFERS: AlreadyExists, CannotWork, "a stream of that name has another spec; the text tells the difference";
-    STREAM_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "the limit is reached and the stream discards new messages; `may_have_happened` if an earlier attempt of the batch may still be stored";
+    STREAM_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "the limit is reached and the stream discards new messages, or a divisible batch exceeds `batch_work_max` and must be divided; `may_have_happened` if an earlier attempt of the batch may still be stored";
     STREAM_IS_MIRROR: FailedPrecondition, CannotWork, "the cluster named in `cluster` writes the stream: publish there, or promote the mirror. If that cluster has taken the stream over, read and consume there too, until this copy rejoins";
     STREAM_NOT_FOUND: NotFound, CannotWork, "no such stream; `cluster` has the linked cluster that has one of that name, if it is a single one";
     STREAM_REMOVED: NotFound, CannotWork, "the stream was removed meanwhile";

@@ -1,6 +1,8 @@
 //! The entrance to a shard: a bounded mailbox in front of the task that writes batches to the log, on this node or at
 //! the one that leads the shard (`worker.rs`).
 
+pub mod work;
+
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -63,6 +65,8 @@ pub struct Wishes {
     pub increments: Vec<i64>,
     /// What the headers of its messages ask for.
     pub instructions: Option<pb::Instructions>,
+    /// The result of [`work::of_records`]; 0: assume the worst case.
+    pub work: u32,
 }
 
 impl Wishes {
@@ -73,6 +77,7 @@ impl Wishes {
             atomic: item.atomic,
             increments: item.increments.clone(),
             instructions: item.instructions.clone(),
+            work: item.work,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! One task per shard with publishes: takes batches from its mailbox, combines all that are waiting into one log entry,
 //! and returns the answers in order. While entries are in flight the mailbox fills, so entries grow with the load, and
-//! a lone batch is proposed immediately.
+//! a lone batch is proposed immediately. An entry is limited in bytes and in estimated work, and so are the entries in
+//! flight: another stream of the same group waits for all of them.
 //!
 //! If another node leads the group, the entry is sent there as one call. When the leader changes, everything in flight
 //! is answered first. Then all batches that certainly did not happen, or that a producer sequence makes safe to repeat,
@@ -19,6 +20,7 @@
 //! to the new group as soon as the catalog shows that it has the shard. Order and sequences stay correct, because the
 //! seal is in the former group's log behind everything stored there, and the producers' sequences move along.
 
+mod entry;
 mod given_up;
 mod linger;
 mod overdue;
@@ -47,21 +49,10 @@ use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
 use crate::base::mailbox::Receiver;
 use crate::machine::GroupOutcome;
-use crate::model::batch::BatchHeader;
-use crate::model::limits::ENTRY_ITEMS_MAX;
 use crate::model::{GroupId, NodeId, ShardId};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, OnTheWay, Pending, ProposeError};
 use crate::wire::internal as pb;
-
-/// An entry accepts batches until it has this many bytes; one larger batch makes an entry of its own.
-const ENTRY_BYTES: usize = 1 << 20;
-/// Limit of the decompressed size of an entry's batches: apply reads each.
-const ENTRY_BODY_BYTES: usize = 16 << 20;
-/// A batch whose messages replace earlier ones counts for so much of it: apply looks for these.
-const ROLLUP_BODY_BYTES: usize = ENTRY_BODY_BYTES / 16;
-/// Entries of one shard that may be in the log, or in flight to its leader, and not applied.
-const ENTRIES_IN_FLIGHT: usize = 3;
 
 /// How long a batch waits for a leader that accepts it …
 const ELECTION: Duration = Duration::from_secs(5);
@@ -96,6 +87,8 @@ struct Waiting {
     uncertain: bool,
     /// A call with it was never answered: the other node may still have it, and store it later.
     astray: bool,
+    /// The estimated work of applying it. Set when it joins an entry.
+    work: u32,
 }
 
 impl Waiting {
@@ -140,6 +133,7 @@ impl From<Item> for Waiting {
                 increments: item.wishes.increments,
                 instructions: item.wishes.instructions,
                 waited: None,
+                work: item.wishes.work,
             },
             submitted: item.reply.submitted,
             reply: Some((item.reply, item.permit)),
@@ -147,6 +141,7 @@ impl From<Item> for Waiting {
             until: item.until,
             uncertain: false,
             astray: false,
+            work: 0,
         }
     }
 }
@@ -244,7 +239,7 @@ impl Worker {
                 .in_flight
                 .back()
                 .and_then(|_| self.linger.waits_until(Instant::now()));
-            let full = waits_for_disk || gathers.is_some() || self.in_flight.len() >= ENTRIES_IN_FLIGHT;
+            let full = waits_for_disk || gathers.is_some() || self.is_pipeline_full();
             let held = self.resume.is_some();
             if !full && !held && !self.again.is_empty() {
                 self.send(None).await;
@@ -286,36 +281,6 @@ impl Worker {
         for waiting in std::mem::take(&mut self.failed) {
             self.conclude(waiting, Err(PublishError::Stopping));
         }
-    }
-
-    /// The batches of the next entry.
-    fn gather(&mut self, first: Option<Waiting>) -> Vec<Waiting> {
-        let (mut bytes, mut body_bytes) = (0, 0);
-        let mut gathered = Vec::new();
-        let resumed = self.clock.last_standstill();
-        let mut next = first.or_else(|| self.next());
-        while let Some(waiting) = next {
-            if waiting.is_abandoned() {
-                drop(waiting);
-            } else if resumed.is_some_and(|at| at > waiting.submitted)
-                || waiting.until.is_some_and(|until| until <= std::time::Instant::now())
-            {
-                // The process was suspended, or there was no leader for long: the client may have sent the batch elsewhere since, and
-                // the message ids may have expired.
-                let (group, waited) = (self.group(), waiting.submitted.elapsed());
-                self.conclude(waiting, Err(PublishError::NoLeader { group, waited }));
-            } else if self.is_behind(&waiting) {
-                self.refuse_behind(waiting);
-            } else {
-                bytes += waiting.item.encoded_len();
-                body_bytes += body_of(&waiting.item);
-                gathered.push(self.taken(waiting));
-            }
-            let has_room = bytes < ENTRY_BYTES && body_bytes < ENTRY_BODY_BYTES && gathered.len() < ENTRY_ITEMS_MAX;
-            next = if has_room { self.next() } else { None };
-        }
-        self.linger.sent(gathered.len(), bytes, Instant::now());
-        gathered
     }
 
     /// The next waiting batch.
@@ -537,17 +502,6 @@ impl Worker {
             Some(to) => PublishError::Moved { to },
             None => PublishError::Removed,
         }
-    }
-}
-
-/// Decompressed size of a batch's records.
-fn body_of(item: &pb::PublishItem) -> usize {
-    // An empty batch only uses up a producer sequence; all others were validated.
-    let body = BatchHeader::peek(&item.batch).map_or(0, |header| header.body_bytes as usize);
-    let replaces = |asked: &pb::Instructions| !asked.replace_subject.is_empty() || !asked.replace_all.is_empty();
-    match item.instructions.as_ref().is_some_and(replaces) {
-        true => body.max(ROLLUP_BODY_BYTES),
-        false => body,
     }
 }
 

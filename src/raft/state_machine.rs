@@ -8,7 +8,7 @@ mod builder;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -31,7 +31,7 @@ use super::recording::{Recording, Touched, shard_of};
 use super::shard::{Positions, RecentBudget, ShardDirectory, ShardHandle};
 use super::snapshot::{Content, GroupSnapshot, Pin};
 use super::types::{Applied, LogId, Mainstem, StoredMembership};
-use crate::base::blocking::{run_blocking, runs_in_place};
+use crate::base::blocking::{TimeSlice, run_blocking, runs_in_place};
 use crate::base::metric_names as names;
 use crate::machine::{self, GroupOutcome, ShardMachine};
 use crate::model::{GroupId, LogIndex, ShardId, Term};
@@ -419,7 +419,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Mainstem>, io::Error>> + Unpin + OptionalSend,
     {
-        let begun = Instant::now();
+        let mut slice = TimeSlice::start();
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let id = entry.log_id;
@@ -467,8 +467,9 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             if let Some(responder) = responder {
                 responder.send(applied);
             }
+            slice.yield_if_spent().await;
         }
-        self.apply_duration.record(begun.elapsed().as_secs_f64());
+        self.apply_duration.record(slice.elapsed().as_secs_f64());
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::counting::increments;
 use crate::broker::error::PublishError;
-use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, Wishes};
+use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, Wishes, work};
 use crate::broker::renaming::{expectation_of, renamed, slot_of};
 use crate::broker::validate::{check_subject, validate_batch};
 use crate::control::view::StreamView;
@@ -72,6 +72,7 @@ struct Ready {
     batch: Bytes,
     increments: Vec<i64>,
     instructions: Option<pb::Instructions>,
+    work: u32,
     expect: Option<v1::Expectation>,
     permit: BytePermit,
     ingest: Ingest,
@@ -233,6 +234,7 @@ impl Service {
                 permit: self.permit(batch.len())?,
                 ingest: broker.ingest(&access),
                 increments: increments(stream, &batch),
+                work: work::of_records(&stream.spec, &batch, instructions.as_ref()),
                 batch,
                 instructions,
                 expect: expect.map(Cow::into_owned),
@@ -268,6 +270,7 @@ impl Service {
                     atomic: request.atomic,
                     increments: part.increments,
                     instructions: part.instructions,
+                    work: part.work,
                 },
                 permit: part.permit,
                 relayed: false,

@@ -22,7 +22,7 @@ use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::counting::increments;
 use crate::broker::error::{PublishError, StreamError};
-use crate::broker::ingest::{Item, Outcome, ReplyTo, Wishes};
+use crate::broker::ingest::{Item, Outcome, ReplyTo, Wishes, work};
 use crate::broker::renaming::{expectation_of, renamed};
 use crate::broker::validate::{is_larger_than_stream, validate_batch};
 use crate::control::view::StreamView;
@@ -357,7 +357,8 @@ impl Session {
         });
         let renamed = renamed?;
         let stored = renamed.as_ref().unwrap_or(&batch.batch);
-        if batch.divisible && has_several && is_larger_than_stream(&self.stream, stored) {
+        let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
+        if batch.divisible && has_several && (is_larger_than_stream(&self.stream, stored) || is_too_much_work()) {
             // A part of it may fit.
             return Err(PublishError::Refused(machine::Refusal::StreamFull).into());
         }
@@ -396,6 +397,7 @@ impl Session {
             divisible: batch.divisible,
             atomic: false,
             increments: increments(&self.stream, &batch.batch),
+            work: work::of_records(&self.stream.spec, &batch.batch, instructions.as_ref()),
             instructions,
         };
         let tag = self.next_tag;

@@ -93,8 +93,10 @@ impl Story {
             trim_batches_max: rng.random_bool(0.6).then(|| rng.random_range(1..9)),
             ..pb::ShardConfig::default()
         };
+        let mut replica = Replica::new(config.clone());
+        replica.level = 2 + (seed % 2) as u32;
         Self {
-            replica: Replica::new(config.clone()),
+            replica,
             rng,
             config,
             known: Vec::new(),

@@ -16,6 +16,7 @@ mod golden_consumers;
 mod golden_data;
 mod grpc_edge;
 mod life;
+mod message_ids;
 mod metrics;
 mod process;
 mod producers;

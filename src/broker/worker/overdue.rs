@@ -106,6 +106,7 @@ impl InFlight {
                 is_query: waiting.is_query,
                 uncertain: waiting.uncertain || self.left,
                 astray: waiting.astray,
+                work: 0,
             });
         }
         taken

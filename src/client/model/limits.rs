@@ -45,6 +45,9 @@ limits! {
     // ---- entries and transport
     ENTRY_BYTES_MAX: usize = 12 * MIB, "entry_bytes_max", "A log entry holds at least one batch of the largest size and travels between nodes in one gRPC message.";
     GRPC_MESSAGE_BYTES_MAX: usize = 16 * MIB, "grpc_message_bytes_max", "The size limit of the gRPC listeners, both ways.";
+    ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "An entry accepts batches until its estimated work reaches this value. A unit is roughly a microsecond: a message id counts 1, a subject 2, a key of a bucket 10 plus its history.";
+    IN_FLIGHT_WORK_MAX: u32 = 65_536, "in_flight_work_max", "A shard proposes no entry while this much of its work is not applied, because the other streams of its Raft group wait behind it.";
+    BATCH_WORK_MAX: u32 = 150_000, "batch_work_max", "The producer of a divisible batch with more work is asked to divide it.";
     ENTRY_ITEMS_MAX: usize = 8_192, "entry_items_max", "Bounds the answers that one entry's apply produces.";
     SESSION_WINDOW_BATCHES_MAX: usize = 64, "session_window_batches_max", "Batches a publish session may have unanswered; no more than a shard remembers the answers of.";
 
@@ -96,6 +99,8 @@ limits! {
 
     // ---- work of one entry
     TRIM_BATCHES_MAX: usize = 4_096, "trim_batches_max", "Stored batches that one entry looks at to remove messages; more are left to the next entry.";
+    TRIM_RECORDS_MAX: usize = 262_144, "trim_records_max", "Records of stored batches that one entry reads to remove messages; the next entry continues.";
+    EXPIRE_SUBJECTS_MAX: usize = 2_048, "expire_subjects_max", "Subjects whose messages one entry expires or delivers, since each needs index lookups; the next entry continues.";
     TRIM_BYTES_MAX: usize = 64 * MIB, "trim_bytes_max", "Bytes of stored batches that one entry looks at to remove messages.";
     POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Records that one posting names; an entry that decompresses to more of one subject writes several.";
 

@@ -22,6 +22,7 @@ mod per_subject;
 mod producers;
 mod publish;
 mod purge;
+mod quota;
 mod rollup;
 mod sources;
 mod subjects;

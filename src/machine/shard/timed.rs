@@ -8,8 +8,9 @@ use prost::Message as _;
 
 use super::ShardMachine;
 use super::markers::ExpiredMarkers;
+use super::quota::SubjectQuota;
 use super::trim::{Rule, Trimmed, Work};
-use super::waiting::OWN_REVISION;
+use super::waiting::{OWN_REVISION, split};
 use crate::machine::port::{Awaited, ShardSink, ShardView, ViewError};
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordView};
 use crate::model::{Sequence, StoredBatch, TimeUs, instruction};
@@ -163,12 +164,28 @@ impl ShardMachine {
             }
             let ranges = self.retained_of(from, &record.runs);
             let posting = Sequence::new(record.posting);
+            let mut quota = SubjectQuota::new(work);
             self.each_record(view, &ranges, work, |sequence, record| {
-                let of_subject = postings.entry((record.subject.to_owned(), posting)).or_default();
-                of_subject.push(sequence.get());
-                note(emptied, sequence, record);
+                if quota.admits(sequence, record.subject) {
+                    let of_subject = postings.entry((record.subject.to_owned(), posting)).or_default();
+                    of_subject.push(sequence.get());
+                    note(emptied, sequence, record);
+                }
             })?;
-            gone.extend(ranges);
+            let Some(cut) = quota.finish(work) else {
+                gone.extend(ranges);
+                continue;
+            };
+            // The rest of the record stays due, for the next entry.
+            let (expired, rest) = split(&ranges, cut.get());
+            gone.extend(expired);
+            let rest = pb::DueRecord {
+                runs: runs_of(rest),
+                ..record
+            };
+            sink.put_due(self.shard, Awaited::End, at, cut, Some(&rest.encode_to_vec()));
+            next = Some(at);
+            break;
         }
         self.next_due = next.into_iter().chain(delayed).min();
         self.remove_done(view, sink, gone)?;
@@ -259,9 +276,13 @@ impl ShardMachine {
             if !self.is_unsettled() {
                 below = self.batch_at(view, self.floor)?.end();
                 let batch = self.floor.get()..below.get();
+                let mut quota = SubjectQuota::new(work);
                 self.each_record(view, std::slice::from_ref(&batch), work, |sequence, record| {
-                    note(emptied, sequence, record);
+                    if quota.admits(sequence, record.subject) {
+                        note(emptied, sequence, record);
+                    }
                 })?;
+                below = quota.finish(work).unwrap_or(below);
             }
             self.trim(view, sink, Rule::Below(below), &mut removal)?;
         }

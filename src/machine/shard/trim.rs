@@ -3,7 +3,7 @@
 use super::ShardMachine;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::{BatchHeader, BatchView};
-use crate::model::limits::{TRIM_BATCHES_MAX, TRIM_BYTES_MAX};
+use crate::model::limits::{EXPIRE_SUBJECTS_MAX, TRIM_BATCHES_MAX, TRIM_BYTES_MAX, TRIM_RECORDS_MAX};
 use crate::model::{Sequence, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
@@ -66,6 +66,10 @@ pub(super) struct Work {
     level: u32,
     batches: usize,
     bytes: usize,
+    /// The records of the batches that were read. Limited from level 3 on.
+    records: usize,
+    /// The subjects that need index lookups because a message expired or was delivered. Limited from level 3 on.
+    subjects: usize,
     batches_max: usize,
     /// Passing deleted messages can go on in another entry.
     passed_max: usize,
@@ -79,6 +83,8 @@ impl Work {
             level,
             batches: 0,
             bytes: 0,
+            records: 0,
+            subjects: 0,
             batches_max,
             passed_max: batches_max,
         }
@@ -100,6 +106,7 @@ impl Work {
     /// Counts a batch that was read. From level 2 on by its size when it is decompressed.
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
+        self.records += batch.record_count as usize;
         let header = BatchHeader::peek(&batch.batch).ok().filter(|_| self.level >= 2);
         self.bytes += batch
             .batch
@@ -112,13 +119,29 @@ impl Work {
         self.batches += 1;
     }
 
+    /// Counts subjects that will be looked up in the index.
+    pub fn add_subjects(&mut self, count: usize) {
+        self.subjects += count;
+    }
+
+    /// How many more subjects the entry may look up.
+    pub fn subjects_left(&self) -> usize {
+        if self.level >= 3 {
+            EXPIRE_SUBJECTS_MAX.saturating_sub(self.subjects)
+        } else {
+            usize::MAX
+        }
+    }
+
     /// Whether the rest has to wait for the next entry.
     pub fn spent(&self) -> bool {
-        self.batches_max < usize::MAX && self.has_passed_enough()
+        self.batches_max < usize::MAX && (self.has_passed_enough() || self.subjects_left() == 0)
     }
 
     fn has_passed_enough(&self) -> bool {
-        self.batches >= self.passed_max || self.bytes >= TRIM_BYTES_MAX
+        self.batches >= self.passed_max
+            || self.bytes >= TRIM_BYTES_MAX
+            || (self.level >= 3 && self.records >= TRIM_RECORDS_MAX)
     }
 }
 

@@ -8,6 +8,7 @@ use prost::Message as _;
 
 use super::ShardMachine;
 use super::last::newest_of_subject;
+use super::quota::SubjectQuota;
 use super::subjects::Subjects;
 use super::timed::{Postings, add_runs, early_by, push, runs_of};
 use super::trim::Work;
@@ -177,7 +178,7 @@ fn one(sequence: u64) -> Range<u64> {
 }
 
 /// The ranges up to `end`, and the others.
-fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Range<u64>>) {
+pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Range<u64>>) {
     let cut = |from: u64, to: u64| {
         let ranges = ranges.iter().map(move |range| range.start.max(from)..range.end.min(to));
         ranges.filter(|range| !range.is_empty()).collect()
@@ -274,7 +275,7 @@ impl ShardMachine {
                     None => self.open_at(view, Sequence::new(head), work)?,
                 };
                 let (here, rest) = split(&left, batch.batch.end().get());
-                let looked = self.deliver(view, &batch, (&here, wait), &mut delivery)?;
+                let looked = self.deliver(view, &batch, (&here, wait), &mut delivery, work)?;
                 opened = Some(batch);
                 for (sequence, subject) in looked.gone {
                     gone.push(one(sequence));
@@ -320,7 +321,9 @@ impl ShardMachine {
         opened: &Opened,
         (ranges, wait): (&[Range<u64>], Wait),
         delivery: &mut Delivery,
+        work: &mut Work,
     ) -> Result<Looked, ViewError> {
+        let mut quota = SubjectQuota::new(work);
         let mut looked = Looked {
             upto: u64::MAX,
             ..Looked::default()
@@ -341,7 +344,7 @@ impl ShardMachine {
             if at < next.start || opened.holes.binary_search(&offset).is_ok() {
                 continue;
             }
-            if delivery.bytes >= DELIVERED_BYTES {
+            if delivery.bytes >= DELIVERED_BYTES || !quota.admits(sequence, record.subject) {
                 looked.upto = at;
                 break;
             }
@@ -358,6 +361,7 @@ impl ShardMachine {
                 false => looked.gone.push((at, record.subject.to_owned())),
             }
         }
+        quota.finish(work);
         Ok(looked)
     }
 

@@ -1,0 +1,77 @@
+//! Combines waiting batches into a log entry, within the limits of size and work.
+
+use prost::Message;
+use tokio::time::Instant;
+
+use super::{Waiting, Worker};
+use crate::broker::error::PublishError;
+use crate::broker::ingest::work;
+use crate::model::batch::BatchHeader;
+use crate::model::limits::{ENTRY_ITEMS_MAX, ENTRY_WORK_MAX, IN_FLIGHT_WORK_MAX};
+use crate::wire::internal as pb;
+
+/// An entry accepts batches until it has this many bytes; one larger batch makes an entry of its own.
+const ENTRY_BYTES: usize = 1 << 20;
+/// Limit of the decompressed size of an entry's batches: apply reads each.
+const ENTRY_BODY_BYTES: usize = 16 << 20;
+/// A batch whose messages replace earlier ones counts for so much of it: apply looks for these.
+const ROLLUP_BODY_BYTES: usize = ENTRY_BODY_BYTES / 16;
+/// Entries of one shard that may be in the log, or in flight to its leader, and not applied.
+const ENTRIES_IN_FLIGHT: usize = 3;
+
+impl Worker {
+    /// Whether the next entry has to wait for one that is in flight.
+    pub(super) fn is_pipeline_full(&self) -> bool {
+        let batches = self.in_flight.iter().flat_map(|entry| &entry.waiting);
+        let work: u64 = batches.map(|waiting| u64::from(waiting.work)).sum();
+        self.in_flight.len() >= ENTRIES_IN_FLIGHT || work >= u64::from(IN_FLIGHT_WORK_MAX)
+    }
+
+    /// The batches of the next entry.
+    pub(super) fn gather(&mut self, first: Option<Waiting>) -> Vec<Waiting> {
+        let (mut bytes, mut body_bytes, mut entry_work) = (0, 0, 0u32);
+        let stream = self.router.view.stream_of(self.shard);
+        let mut gathered = Vec::new();
+        let resumed = self.clock.last_standstill();
+        let mut next = first.or_else(|| self.next());
+        while let Some(mut waiting) = next {
+            if waiting.is_abandoned() {
+                drop(waiting);
+            } else if resumed.is_some_and(|at| at > waiting.submitted)
+                || waiting.until.is_some_and(|until| until <= std::time::Instant::now())
+            {
+                // The process was suspended, or there was no leader for long: the client may have sent the batch elsewhere since, and
+                // the message ids may have expired.
+                let (group, waited) = (self.group(), waiting.submitted.elapsed());
+                self.conclude(waiting, Err(PublishError::NoLeader { group, waited }));
+            } else if self.is_behind(&waiting) {
+                self.refuse_behind(waiting);
+            } else {
+                bytes += waiting.item.encoded_len();
+                body_bytes += body_of(&waiting.item);
+                let of_item = stream.as_ref().map(|stream| work::of_item(&stream.spec, &waiting.item));
+                waiting.work = of_item.unwrap_or(waiting.item.work);
+                entry_work = entry_work.saturating_add(waiting.work);
+                gathered.push(self.taken(waiting));
+            }
+            let has_room = bytes < ENTRY_BYTES
+                && body_bytes < ENTRY_BODY_BYTES
+                && entry_work < ENTRY_WORK_MAX
+                && gathered.len() < ENTRY_ITEMS_MAX;
+            next = if has_room { self.next() } else { None };
+        }
+        self.linger.sent(gathered.len(), bytes, Instant::now());
+        gathered
+    }
+}
+
+/// Decompressed size of a batch's records.
+fn body_of(item: &pb::PublishItem) -> usize {
+    // An empty batch only uses up a producer sequence; all others were validated.
+    let body = BatchHeader::peek(&item.batch).map_or(0, |header| header.body_bytes as usize);
+    let replaces = |asked: &pb::Instructions| !asked.replace_subject.is_empty() || !asked.replace_all.is_empty();
+    match item.instructions.as_ref().is_some_and(replaces) {
+        true => body.max(ROLLUP_BODY_BYTES),
+        false => body,
+    }
+}
