@@ -122,10 +122,10 @@ impl StateDb {
         let mut out = Vec::new();
         let mut bytes = 0;
         while let Some(batch) = next {
-            if !out.is_empty() && bytes + batch.batch.len() > bytes_max {
+            bytes += batch.batch.len().max(batch.record_count as usize * RECORD_BYTES_MIN);
+            if !out.is_empty() && bytes > bytes_max {
                 break;
             }
-            bytes += batch.batch.len();
             out.push(batch);
             iter.next();
             next = Self::batch_here(&iter).unwrap_or_else(|error| {

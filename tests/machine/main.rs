@@ -1,6 +1,7 @@
 //! What decides and does nothing else: the machines of shards and of the catalog, and the planner.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
+mod bounded_work;
 mod cluster;
 mod consumer_acks;
 mod consumer_pace;

@@ -1,12 +1,18 @@
 //! Frees the space of deleted messages. Only the oldest batches are dropped, and one message may keep all that come after it. So a
-//! batch in which few messages are left is written again, without the content of the others.
+//! batch in which few messages are left is written again, without the content of the others. From feature level 3 on,
+//! a batch in which none is left shrinks to a stub of about 60 bytes.
+
+use bytes::Bytes;
 
 use super::ShardMachine;
 use crate::machine::port::{ShardSink, ViewError};
+use crate::model::batch::erased_batch;
 use crate::model::{Sequence, StoredBatch};
 
 /// A smaller one costs little more than its records in the engine.
 const BATCH_BYTES_MIN: usize = 512;
+/// The same for a batch whose messages are all deleted.
+const STUBBED_BYTES_MIN: usize = 128;
 
 /// Whether a batch is to be written again, now that `left` of its messages are left, and no longer `before`: first when three quarters
 /// are gone, then after each further three quarters, and at the end. So everything that is written again costs less than the batch
@@ -30,7 +36,15 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         batch: &StoredBatch,
         holes: &[u32],
+        level: u32,
     ) -> Result<(), ViewError> {
+        if level >= 3 && holes.len() as u64 == batch.stored_count() {
+            if batch.batch.len() >= STUBBED_BYTES_MIN {
+                let stub = erased_batch(batch.record_count).filter(|stub| stub.len() < batch.batch.len());
+                self.shrink(sink, batch, stub);
+            }
+            return Ok(());
+        }
         if batch.batch.len() < BATCH_BYTES_MIN {
             return Ok(());
         }
@@ -45,16 +59,20 @@ impl ShardMachine {
             holes.next_if_eq(&(offset - 1)).is_some()
         });
         let smaller = self.open(batch)?.erase(gone, batch.batch.len() / 2);
-        let Some(smaller) = smaller.map_err(|error| self.damaged(batch, error))? else {
-            return Ok(());
-        };
+        let smaller = smaller.map_err(|error| self.damaged(batch, error))?;
+        self.shrink(sink, batch, smaller);
+        Ok(())
+    }
+
+    /// Replaces the records of a batch, if there is a smaller encoding.
+    fn shrink(&mut self, sink: &mut dyn ShardSink, batch: &StoredBatch, smaller: Option<Bytes>) {
+        let Some(smaller) = smaller else { return };
         let batch = StoredBatch {
             batch: smaller,
             ..batch.clone()
         };
         sink.replace_batch(self.shard, &batch);
         self.written.replaced.insert(batch.base, batch);
-        Ok(())
     }
 }
 

@@ -410,7 +410,9 @@ impl ShardMachine {
             false => Trimmed::default(),
         };
         let before = self.messages;
-        let more_timed = self.expire_timed(view, sink, expire, &mut work, &mut emptied)?;
+        let more_timed = self.at_level(level, |shard| {
+            shard.expire_timed(view, sink, expire, &mut work, &mut emptied)
+        })?;
         self.finish_markers(view, sink, level, std::mem::take(&mut emptied.markers))?;
         let over = self.trim(view, sink, Rule::Limits, &mut work)?;
         if self.is_unchecked() && !work.spent() {
@@ -418,7 +420,7 @@ impl ShardMachine {
         }
         let messages = aged.messages + before - self.messages;
         let mut new = self.markers(view, emptied)?;
-        let delivery = self.take_due(view, sink, expire, &mut work)?;
+        let delivery = self.at_level(level, |shard| shard.take_due(view, sink, expire, &mut work))?;
         new.extend(delivery.items);
         if !new.is_empty() {
             self.publish_own(view, sink, (level, term), &new)?;

@@ -183,9 +183,10 @@ impl ShardMachine {
         // Two ascending parts, which this joins.
         holes.sort();
         if level >= 2 && self.is_erased_now(base, all, &holes, new) {
+            let level = level.max(self.written.level);
             match place {
-                AffectedBatch::Read(batch) => self.erase(sink, batch, &holes)?,
-                AffectedBatch::Known(..) => self.erase(sink, &self.batch_with(view, base)?, &holes)?,
+                AffectedBatch::Read(batch) => self.erase(sink, batch, &holes, level)?,
+                AffectedBatch::Known(..) => self.erase(sink, &self.batch_with(view, base)?, &holes, level)?,
             }
         }
         self.put_holes(sink, base, holes);

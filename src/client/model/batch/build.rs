@@ -251,6 +251,36 @@ impl BatchBuilder {
     }
 }
 
+/// A batch of `count` placeholder records, which stands for a batch whose messages are all deleted. `None` if `count` is 0.
+///
+/// Replicas must store identical bytes, and the output of a compression library may change between its versions. So the
+/// LZ4 block is written here: the first record, one match that repeats it, and the last record, because a block must end
+/// with literals.
+pub fn erased_batch(count: u32) -> Option<Bytes> {
+    /// The length of an LZ4 match that is encoded as 0.
+    const MATCH_MIN: usize = 4;
+    /// A length in an LZ4 token that continues in further bytes.
+    const TOKEN_MAX: usize = 15;
+    let mut builder = BatchBuilder::new();
+    if count < 4 {
+        (0..count).for_each(|_| builder.push_nothing());
+        return builder.build(Codec::None);
+    }
+    builder.push_nothing();
+    let record = &builder.encoded[HEADER_BYTES..];
+    let body_bytes = record.len() * count as usize;
+    let extra = body_bytes - 2 * record.len() - MATCH_MIN - TOKEN_MAX;
+    let mut encoded = vec![0; HEADER_BYTES];
+    encoded.push(((record.len() << 4) | TOKEN_MAX) as u8);
+    encoded.extend_from_slice(record);
+    encoded.extend_from_slice(&(record.len() as u16).to_le_bytes());
+    encoded.resize(encoded.len() + extra / 255, 255);
+    encoded.push((extra % 255) as u8);
+    encoded.push((record.len() << 4) as u8);
+    encoded.extend_from_slice(record);
+    Some(seal(encoded, Codec::Lz4, count, body_bytes))
+}
+
 /// The result has room for the header; `None` if it is not smaller.
 fn compress_lz4(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0; HEADER_BYTES + lz4_flex::block::get_maximum_output_size(body.len())];

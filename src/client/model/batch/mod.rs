@@ -14,7 +14,7 @@ use super::limits::{
 };
 use super::subject::SubjectError;
 
-pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes};
+pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_batch};
 pub use record::{Headers, RecordBrief, RecordView};
 pub use view::{BatchView, Briefs, Records, select_few};
 
