@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 
-use self::start::{check_arrived, check_start};
+use self::start::{check_arrived, check_start, check_start_time};
 use super::read::begin;
 use super::{Refusal, Service};
 use crate::base::reason;
@@ -233,6 +233,7 @@ impl Service {
             true => Some(new),
             false => start.or(spec.start.clone()),
         };
+        check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
         let starts = begin(self, stream, shards, start.clone(), Consistency::Linearizable).await?;
         check_arrived(stream, shards, start, &starts)?;
         // Whether a shard has too many subjects must be known before the first one decides. Later they only get fewer.

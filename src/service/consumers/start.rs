@@ -1,5 +1,7 @@
 //! Where a consumer may begin.
 
+use std::time::Duration;
+
 use v1::start_position::At;
 
 use crate::base::reason;
@@ -8,6 +10,9 @@ use crate::control::view::StreamView;
 use crate::model::Sequence;
 use crate::service::Refusal;
 use crate::wire::v1;
+
+/// A start time this far in the future is put down to the client's clock, and waited for.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// In a work queue, nobody would get what a consumer begins after, and it would stay. `start`: instead of the one in the settings.
 pub(super) fn check_start(
@@ -32,22 +37,48 @@ pub(super) fn check_start(
     Err(Refusal::new(reason::BAD_CONSUMER, what))
 }
 
-/// Refuses a start that a mirror has not reached yet: the consumer would begin at the tail, and get everything in between.
+/// Rejects a start time in the future: the consumer would start at the tail, and receive messages from before that time.
+pub(super) async fn check_start_time(start: Option<&v1::StartPosition>, now_us: u64) -> Result<(), Refusal> {
+    let Some(At::TimeUs(time)) = start.and_then(|start| start.at.as_ref()) else {
+        return Ok(());
+    };
+    let ahead = Duration::from_micros(time.saturating_sub(now_us));
+    if ahead > CLOCK_SKEW_MAX {
+        let what = format!(
+            "start: the time is {} s in the future; to delay delivery, start with new messages and pause the consumer",
+            ahead.as_secs()
+        );
+        return Err(Refusal::new(reason::BAD_CONSUMER, what));
+    }
+    if !ahead.is_zero() {
+        tokio::time::sleep(ahead).await;
+    }
+    Ok(())
+}
+
+/// Rejects a start beyond the end of the stream: the consumer would start at the tail, and receive everything in between.
 pub(super) fn check_arrived(
     stream: &StreamView,
     shards: &[ShardAccess],
     start: Option<v1::StartPosition>,
     starts: &[Sequence],
 ) -> Result<(), Refusal> {
-    let tails = shards.iter().map(|access| access.positions().tail);
-    let is_ahead = match start.and_then(|start| start.at) {
-        // It stands for all shards, and some may never have that many messages.
-        Some(At::Sequence(sequence)) => starts.iter().all(|start| start.get() < sequence),
-        Some(At::Cursor(_)) => tails.zip(starts).any(|(tail, start)| tail < *start),
-        None | Some(At::Beginning(_) | At::New(_) | At::TimeUs(_) | At::Last(_)) => false,
+    let mut tails = shards.iter().map(|access| access.positions().tail).zip(starts);
+    let what = match start.and_then(|start| start.at) {
+        // The sequence applies to every shard, and some shards may never have that many messages.
+        Some(At::Sequence(sequence)) if starts.iter().all(|start| start.get() < sequence) => {
+            let next = starts.iter().max().map_or(0, |start| start.get());
+            format!("start: sequence {sequence} is beyond the end of the stream; the highest possible start is {next}")
+        }
+        Some(At::Cursor(_)) if tails.any(|(tail, start)| tail < *start) => {
+            "start: the cursor is beyond the end of the stream".to_owned()
+        }
+        None | Some(At::Sequence(_) | At::Cursor(_) | At::Beginning(_) | At::New(_) | At::TimeUs(_) | At::Last(_)) => {
+            return Ok(());
+        }
     };
-    if !is_ahead || stream.written_elsewhere().is_none() {
-        return Ok(());
+    if stream.written_elsewhere().is_none() {
+        return Err(Refusal::new(reason::BAD_CONSUMER, what));
     }
     let name = &stream.spec.name;
     let what =
