@@ -205,7 +205,7 @@ impl GroupMachine {
             },
             Op::Consume(consume) => match self.owned(consume.shard_id) {
                 Ok(shard) if shard.is_closed() => GroupOutcome::NoShard,
-                Ok(shard) => match shard.apply_consume(view, sink, consume)? {
+                Ok(shard) => match shard.apply_consume(view, sink, level, consume)? {
                     Some(consumed) => GroupOutcome::Consumed(consumed),
                     None => GroupOutcome::NoConsumer,
                 },

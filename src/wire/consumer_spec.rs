@@ -254,6 +254,12 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
     Err(SpecError::new(&fixed.join(", "), why))
 }
 
+/// The delay of a nak that names none: the back-off step for this attempt, or 0 without a back-off.
+pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
+    let step = spec.backoff_us.get(attempt.saturating_sub(1) as usize);
+    step.or(spec.backoff_us.last()).copied().unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,7 @@
 //! Consumers of a shard against a plain model: what each message's state is, one by one.
 
+mod fairness;
+
 use std::collections::BTreeMap;
 
 use mainstem::machine::{Claimed, GroupOutcome};

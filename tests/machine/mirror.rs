@@ -522,7 +522,7 @@ fn a_job_that_is_done_is_not_stored_again_after_a_promotion() {
                 claims,
                 ..pb::Consume::default()
             };
-            origin.apply(|m, v, s| m.apply_consume(v, s, &consume).unwrap().unwrap());
+            origin.apply(|m, v, s| m.apply_consume(v, s, 2, &consume).unwrap().unwrap());
         }
         assert_eq!(origin.machine.messages(), 2);
     });

@@ -15,7 +15,7 @@ use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::view::View;
 use crate::machine::{AckTimes, Claimed, Consumed, ConsumerStatus, GroupOutcome};
-use crate::model::{Sequence, Term, TimeUs};
+use crate::model::{Term, TimeUs};
 use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
@@ -251,7 +251,7 @@ impl Dispatcher {
 
     /// The calls that go into the next entry: those with acks, and as many claims as there are messages for. Also answers
     /// those that only wait for messages.
-    fn choose(&self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
+    fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(status.next);
         let new = if status.has_room { behind } else { 0 };
         let again = if supply.is_due { status.pending } else { 0 };
@@ -309,6 +309,11 @@ impl Dispatcher {
             }
             if let Some(claim) = &mut call.consume.claim {
                 claim.max = claim.max.min(allowed);
+                if claim.max > 0 && !is_repeated && !status.is_exclusive() {
+                    claim.max = claim
+                        .max
+                        .min(self.ranks.share(claim.session, available, stock, Instant::now()));
+                }
                 claims = claim.max;
             }
             available = available.saturating_sub(claims);
@@ -406,36 +411,6 @@ impl Dispatcher {
         }
     }
 
-    /// The keys of the messages that a keyed consumer has not looked at.
-    async fn read_keys(&mut self, until: Sequence) -> Option<pb::Keys> {
-        let status = self.shared.consumer(self.consumer).filter(|status| status.is_keyed())?;
-        if !status.has_room || status.next >= until.get() {
-            return None;
-        }
-        if self.keys.is_none() {
-            let broker = self.broker.upgrade()?;
-            self.keys = KeyReader::new(&broker, &self.shared, &self.group, &status);
-        }
-        let read = match &mut self.keys {
-            Some(keys) => {
-                keys.read(status.next.max(self.shared.positions().floor.get()), until)
-                    .await
-            }
-            None => Ok(None),
-        };
-        match read {
-            Ok(Some(keys)) => return Some(keys),
-            Ok(None) => {}
-            Err(error) => {
-                tracing::debug!(shard = %self.shared.shard, %error, "the keys of new messages cannot be read now");
-                self.keys = None;
-            }
-        }
-        // The claims get nothing, and are looked at again at once.
-        tokio::time::sleep(PAUSE).await;
-        None
-    }
-
     /// Puts calls into the log.
     async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
@@ -455,19 +430,22 @@ impl Dispatcher {
             });
             takes_over &= claim.session == 0 || claim.generation != 0;
         }
-        let keys = match claims.is_empty() {
-            true => None,
+        let (keys, deferred_keys) = match claims.is_empty() {
+            true => (None, None),
             false => self.read_keys(supply.until).await,
         };
+        let now = self.now();
         let consume = pb::Consume {
             keys,
+            deferred_keys,
+            silent_sessions: self.silent_sessions(now),
             until: match self.pace.is_replaying() {
                 true => supply.until.get(),
                 false => 0,
             },
             shard_id: self.shared.shard.get(),
             consumer: self.consumer,
-            time_us: self.now().get(),
+            time_us: now.get(),
             settled: chosen.iter().flat_map(|call| call.consume.settled.clone()).collect(),
             claims,
         };
@@ -540,6 +518,7 @@ impl Dispatcher {
         let claiming = consumed.claims.iter().filter(|claimed| !claimed.is_empty()).count();
         let allowed = self.pace.rate.as_mut().map(|rate| rate.take(claiming));
         let (mut claims, mut counts) = (consumed.claims.into_iter(), consumed.settled.into_iter());
+        let mut isolate = consumed.isolate.into_iter();
         let now = Instant::now();
         self.note_holder();
         self.note_times(&consumed.times);
@@ -547,6 +526,7 @@ impl Dispatcher {
             let settled = counts.by_ref().take(call.consume.settled.len()).sum();
             let has_claim = call.consume.claim.is_some_and(|claim| claim.max > 0);
             let claimed = if has_claim { claims.next() } else { None }.unwrap_or_default();
+            let isolate = has_claim && isolate.next() == Some(true);
             if let Some(claim) = call.consume.claim {
                 self.ranks
                     .got(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
@@ -562,6 +542,7 @@ impl Dispatcher {
             let answer = pb::RelayConsumed {
                 claimed: Claimed::to_numbers(&claimed),
                 settled,
+                isolate,
                 revision: consumed.revision,
                 bytes: allowed.filter(|_| !claimed.is_empty()),
                 ..self.figures(!claimed.is_empty())

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::dispatcher::{Dispatcher, PAUSE};
 use crate::broker::error::ReadError;
 use crate::broker::reader::{ShardReader, Step};
 use crate::broker::{Broker, ShardSource};
@@ -76,5 +77,45 @@ impl KeyReader {
         }
         keys.upto = self.reader.next().get();
         Ok((keys.upto > from).then_some(keys))
+    }
+}
+
+impl Dispatcher {
+    /// Reads the keys that a keyed consumer needs for its next claims: those of new messages, and those of its deferred messages.
+    pub(super) async fn read_keys(&mut self, until: Sequence) -> (Option<pb::Keys>, Option<pb::Keys>) {
+        let Some(status) = self.shared.consumer(self.consumer).filter(|status| status.is_keyed()) else {
+            return (None, None);
+        };
+        let (mut new, mut deferred) = (None, None);
+        if let Some(from) = status.refill_from {
+            deferred = self.read_keys_between(&status, from, Sequence::new(status.next)).await;
+        }
+        if status.has_room && status.next < until.get() {
+            new = self.read_keys_between(&status, status.next, until).await;
+        }
+        (new, deferred)
+    }
+
+    async fn read_keys_between(&mut self, status: &ConsumerStatus, from: u64, until: Sequence) -> Option<pb::Keys> {
+        if self.keys.is_none() {
+            let broker = self.broker.upgrade()?;
+            self.keys = KeyReader::new(&broker, &self.shared, &self.group, status);
+        }
+        let from = from.max(self.shared.positions().floor.get());
+        let read = match &mut self.keys {
+            Some(keys) => keys.read(from, until).await,
+            None => Ok(None),
+        };
+        match read {
+            Ok(Some(keys)) => return Some(keys),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::debug!(shard = %self.shared.shard, %error, "cannot read message keys");
+                self.keys = None;
+            }
+        }
+        // The claims get nothing and are retried immediately, so avoid a busy loop.
+        tokio::time::sleep(PAUSE).await;
+        None
     }
 }

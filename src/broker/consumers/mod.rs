@@ -1,9 +1,11 @@
 //! Consumers. Each shard's leader hands out its messages (`dispatcher.rs`); any node serves clients, and calls the leaders.
 
+mod changes;
 mod dispatcher;
 mod keys;
 mod known;
 mod letters;
+mod liveness;
 mod ranks;
 mod rate;
 mod replay;
@@ -20,7 +22,9 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::keys::key_of;
+pub use self::liveness::silence_timeout;
 
+use self::changes::Changes;
 use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
 use self::known::Known;
 use self::ranks::Ranks;
@@ -49,6 +53,7 @@ pub(super) struct Dispatchers {
     /// When a consumer was last used here, as far as that matters.
     used: Mutex<BTreeMap<u64, Instant>>,
     known: Known,
+    changes: Changes,
 }
 
 impl Broker {
@@ -56,7 +61,8 @@ impl Broker {
     pub async fn ask_consumer(&self, access: &ShardAccess, what: What) -> Result<Answered, ReadError> {
         let wait = match &what {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
-            What::Set(_) | What::Remove(_) | What::Look(_) => Duration::ZERO,
+            What::Look(look) => Duration::from_micros(look.wait_us),
+            What::Set(_) | What::Remove(_) => Duration::ZERO,
         };
         let begun = Instant::now();
         let shard = access.place.shard;
@@ -152,26 +158,44 @@ impl Broker {
         if shared.group() != id || shared.target().is_some() {
             return elsewhere();
         }
+        if let What::Look(look) = &what {
+            self.wait_for_change(&group, &shared, look).await;
+        }
         let answered = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // Its stream is removed, and another one may have the name.
                 Ok(()) if shared.positions().closed => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
+                // A shard that has moved away during the poll no longer has its consumers here.
+                Ok(()) if shared.group() != id || shared.target().is_some() => return elsewhere(),
+                Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
+                    Ok(Answered::NoConsumer(pb::RelayNoConsumer {}))
+                }
                 Ok(()) => {
                     let mut found = figures_of(&shared, &look);
                     self.more_letters(&shared, &look, &mut found).await?;
                     for figures in &mut found.consumers {
                         self.dispatchers.known.complete(&shared, figures);
                         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
-                        let unused = self.unused_for(&group, id);
+                        let unused = self.unused_for(&group, &shared, id);
                         figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
                     }
                     Ok(Answered::Consumers(found))
                 }
                 Err(_) => return elsewhere(),
             },
-            What::Set(set) => self.change(&group, pb::group_command::Op::SetConsumer(set)).await,
-            What::Remove(remove) => self.change(&group, pb::group_command::Op::RemoveConsumer(remove)).await,
+            What::Set(set) => {
+                let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
+                // Creating, editing and resetting a consumer all count as use.
+                self.dispatchers.used.lock().insert(consumer, Instant::now());
+                self.change(&group, consumer, pb::group_command::Op::SetConsumer(set))
+                    .await
+            }
+            What::Remove(remove) => {
+                let consumer = remove.consumer;
+                self.change(&group, consumer, pb::group_command::Op::RemoveConsumer(remove))
+                    .await
+            }
         };
         match answered {
             Err(ProposeError::NotLeader { .. }) => elsewhere(),
@@ -182,8 +206,9 @@ impl Broker {
         }
     }
 
-    async fn change(&self, group: &Group, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
+    async fn change(&self, group: &Group, consumer: u64, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
         let (_, applied) = group.execute(self.view().feature_level(), op).await?;
+        self.dispatchers.changes.notify(consumer);
         let not_here = ProposeError::NotLeader {
             group: group.id,
             leader: None,

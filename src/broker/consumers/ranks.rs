@@ -11,6 +11,9 @@ const FRESH: Duration = Duration::from_secs(5);
 /// Then it is forgotten.
 const GONE: Duration = Duration::from_secs(60);
 
+/// Claims this close together are taken to be for the same burst of messages.
+const BURST: Duration = Duration::from_millis(250);
+
 /// What there is to do in the shard.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stock {
@@ -25,6 +28,8 @@ struct Known {
     /// Messages that its client takes.
     takes: u64,
     standing: pb::Standing,
+    /// The number of its claims during the current burst.
+    claims: u32,
 }
 
 impl Known {
@@ -45,48 +50,52 @@ impl Known {
 }
 
 #[derive(Default)]
-pub(super) struct Ranks(HashMap<u64, Known>);
+pub(super) struct Ranks {
+    sessions: HashMap<u64, Known>,
+    burst_start: Option<Instant>,
+}
 
 impl Ranks {
     /// A session calls.
     pub fn note(&mut self, consume: &pb::RelayConsume, now: Instant) {
         for settled in &consume.settled {
             if matches!(settled.kind(), SettledKind::Ended | SettledKind::Left) {
-                self.0.remove(&settled.session);
+                self.sessions.remove(&settled.session);
             }
         }
         let (Some(claim), Some(standing)) = (&consume.claim, &consume.standing) else {
             return;
         };
-        let known = self.0.entry(claim.session).or_insert_with(|| Known {
+        let known = self.sessions.entry(claim.session).or_insert_with(|| Known {
             since: now,
             at: now,
             takes: 0,
             standing: pb::Standing::default(),
+            claims: 0,
         });
         known.at = now;
         known.takes = standing.credit.saturating_add(claim.max);
         known.standing = standing.clone();
-        if self.0.len() > 1 {
-            self.0
+        if self.sessions.len() > 1 {
+            self.sessions
                 .retain(|_, known| now.saturating_duration_since(known.at) <= GONE);
         }
     }
 
     /// A session has got so many messages.
     pub fn got(&mut self, session: u64, count: u64) {
-        if let Some(known) = self.0.get_mut(&session) {
+        if let Some(known) = self.sessions.get_mut(&session) {
             known.takes = known.takes.saturating_sub(count);
         }
     }
 
     pub fn client(&self, session: u64) -> Option<&str> {
-        self.0.get(&session).map(|known| known.standing.client.as_str())
+        self.sessions.get(&session).map(|known| known.standing.client.as_str())
     }
 
     /// Whether some sessions come before others.
     pub fn matter(&self) -> bool {
-        self.0.values().any(|known| known.standing.priority > 0)
+        self.sessions.values().any(|known| known.standing.priority > 0)
     }
 
     /// Whether any session may have any message.
@@ -94,12 +103,12 @@ impl Ranks {
         let is_plain = |standing: &pb::Standing| {
             standing.priority == 0 && standing.min_behind == 0 && standing.min_ack_pending == 0
         };
-        self.0.values().all(|known| is_plain(&known.standing))
+        self.sessions.values().all(|known| is_plain(&known.standing))
     }
 
     /// The lowest is served first.
     pub fn order(&self, session: u64) -> (u32, bool) {
-        let standing = self.0.get(&session).map(|known| &known.standing);
+        let standing = self.sessions.get(&session).map(|known| &known.standing);
         standing.map_or((0, false), |standing| {
             (
                 standing.priority,
@@ -110,24 +119,64 @@ impl Ranks {
 
     /// How many messages a session may have now.
     pub fn allow(&self, session: u64, stock: Stock, now: Instant) -> u64 {
-        let Some(own) = self.0.get(&session) else {
+        let Some(own) = self.sessions.get(&session) else {
             return u64::MAX;
         };
         let goes_first = |other: &Known| {
             other.standing.priority < own.standing.priority && other.is_waiting(now) && other.wants(stock) > 0
         };
-        match self.0.values().any(goes_first) {
+        match self.sessions.values().any(goes_first) {
             true => 0,
             false => own.wants(stock),
         }
     }
 
+    /// A session's share of the `available` messages, so that one claim does not take a whole burst while other sessions are idle.
+    ///
+    /// Nothing is reserved for the others, because their credit may have gone to another shard. The share doubles with each further claim
+    /// until they have all claimed, which bounds the number of log entries for a burst.
+    pub fn share(&mut self, session: u64, available: u64, stock: Stock, now: Instant) -> u64 {
+        let Some(priority) = self.sessions.get(&session).map(|own| own.standing.priority) else {
+            return u64::MAX;
+        };
+        let is_new_burst = self
+            .burst_start
+            .is_none_or(|start| now.saturating_duration_since(start) > BURST);
+        if is_new_burst {
+            self.sessions.values_mut().for_each(|known| known.claims = 0);
+            self.burst_start = Some(now);
+        }
+        let (mut peers, mut unserved) = (0, 0);
+        for (id, known) in &self.sessions {
+            if *id != session && known.standing.priority == priority && known.is_waiting(now) && known.wants(stock) > 0
+            {
+                peers += 1;
+                unserved += u64::from(known.claims == 0);
+            }
+        }
+        let Some(own) = self.sessions.get_mut(&session).filter(|_| peers > 0) else {
+            return u64::MAX;
+        };
+        let share = match own.claims {
+            0 => available.max(1).div_ceil(unserved + 1),
+            claims => available
+                .max(1)
+                .div_ceil(peers + 1)
+                .saturating_mul(1 << (claims - 1).min(32)),
+        };
+        own.claims += 1;
+        if unserved == 0 || (available > 0 && share >= available) {
+            self.burst_start = None;
+        }
+        share
+    }
+
     /// Whether a session is the next to have an exclusive consumer: of those with the lowest priority, the one that has waited longest.
     pub fn is_next(&self, session: u64, now: Instant) -> bool {
         let rank = |known: &Known| (known.standing.priority, known.since);
-        let own = self.0.get(&session).map(rank);
+        let own = self.sessions.get(&session).map(rank);
         let waiting = self
-            .0
+            .sessions
             .iter()
             .filter(|(other, known)| **other != session && known.is_waiting(now));
         own.is_none_or(|own| waiting.map(|(_, known)| rank(known)).all(|other| own <= other))
@@ -193,6 +242,27 @@ mod tests {
             now,
         );
         assert_eq!(ranks.allow(2, STOCK, now), u64::MAX, "the first one has ended");
+    }
+
+    #[test]
+    fn idle_sessions_share_a_burst() {
+        let (mut ranks, now) = (Ranks::default(), Instant::now());
+        ranks.note(&call(1, 100, priority(0)), now);
+        assert_eq!(
+            ranks.share(1, 40, STOCK, now),
+            u64::MAX,
+            "a single session is not limited"
+        );
+        (2..=4).for_each(|session| ranks.note(&call(session, 100, priority(0)), now));
+        for (session, available) in [(1, 40), (2, 30), (3, 20), (4, 10)] {
+            assert_eq!(ranks.share(session, available, STOCK, now), 10);
+        }
+        let (mut available, mut claims) = (1_000_u64, 0);
+        while available > 0 {
+            available = available.saturating_sub(ranks.share(1, available, STOCK, now));
+            claims += 1;
+        }
+        assert_eq!(claims, 4, "sessions that do not claim hold nothing back");
     }
 
     #[test]

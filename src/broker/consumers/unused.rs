@@ -13,17 +13,25 @@ use crate::wire::internal as pb;
 const QUORUM_AGE: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// For how long this leader has heard of no client of a consumer. What came before it led, or stood still, is not known.
-    pub(super) fn unused_for(&self, group: &Group, consumer: u64) -> Duration {
+    /// The time since a consumer's last request, or since its last ack wait, nak delay or pause ended. It starts again when this node
+    /// becomes the leader or resumes from a suspension, because earlier requests are unknown.
+    pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
         let last = self.dispatchers.used.lock().get(&consumer).copied();
         let since = self.clock().last_standstill();
         let last = last.max(since).max(Some(group.watch_leader().borrow().at));
-        last.map_or(Duration::ZERO, |last| last.elapsed())
+        let since_request = last.map_or(Duration::ZERO, |last| last.elapsed());
+        let Some(until) = shared.consumer(consumer).and_then(|status| status.in_use_until()) else {
+            return since_request;
+        };
+        since_request.min(Duration::from_micros(
+            self.clock().window_us().saturating_sub(until.get()),
+        ))
     }
 
     /// Consumers of shards that are led here, that nobody has used here for longer than they stay.
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
         self.dispatchers.known.keep(self.groups().directory());
+        self.dispatchers.changes.prune();
         let mut unused = Vec::new();
         let mut known = HashSet::new();
         for shared in self.groups().directory().all() {
@@ -45,7 +53,7 @@ impl Broker {
                     *last = Instant::now();
                 }
                 drop(used);
-                if self.unused_for(&group, id) > Duration::from_micros(inactive) {
+                if self.unused_for(&group, &shared, id) > Duration::from_micros(inactive) {
                     unused.push((shared.shard, status.consumer.clone()));
                 }
             }

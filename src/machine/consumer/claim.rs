@@ -1,5 +1,7 @@
 //! Claims: which messages a session gets next.
 
+use std::ops::ControlFlow;
+
 use super::runs::{Run, RunState};
 use super::{Claimed, ConsumerState, RUNS_MAX, Session};
 use crate::model::{Sequence, TimeUs};
@@ -29,18 +31,12 @@ impl ConsumerState {
         if spec.sharing() == ConsumerSharing::Exclusive && !self.hold(claim) {
             return Vec::new();
         }
-        let claimed = match self.is_keyed() {
-            true => self.claim_by_key(claim),
-            false => {
-                let mut claimed = self.claim_waiting(claim);
-                let left = claim.max - claimed.iter().map(|claimed| claimed.count).sum::<u64>();
-                if let Some((first, count)) = self.claim_new(claim, left, tail) {
-                    join(&mut claimed, first, count, 1);
-                }
-                claimed
-            }
+        let claimed = if self.is_keyed() {
+            self.claim_by_key(claim)
+        } else {
+            self.claim_in_turn(claim, tail)
         };
-        self.delivered += claimed.iter().map(|claimed| claimed.count).sum::<u64>();
+        self.delivered += total(&claimed);
         if claim.session != 0 {
             let time = self.time;
             self.sessions
@@ -103,6 +99,7 @@ impl ConsumerState {
             generation => generation > self.generation || (generation == self.generation && self.holder == 0),
         };
         if is_free {
+            self.mark_lost(self.holder, &[]);
             self.end(self.holder);
             self.holder = claim.session;
             self.generation = match claim.generation {
@@ -130,7 +127,14 @@ impl ConsumerState {
         let attempt = run.attempt + 1;
         let due = self.time.plus_us(self.wait_us(attempt));
         let state = RunState::Held { session, due };
-        let given = |_, run| Some(Run { attempt, state, ..run });
+        let given = |_, run| {
+            Some(Run {
+                attempt,
+                state,
+                unconfirmed: false,
+                ..run
+            })
+        };
         self.runs.change(first..first + count, given);
         attempt
     }
@@ -145,32 +149,69 @@ impl ConsumerState {
         }
     }
 
-    /// Claims messages that were not acknowledged in time, and those that wait for their first delivery: the earlier ones first.
-    fn claim_waiting(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
-        let mut claimed: Vec<Claimed> = Vec::new();
-        let (mut left, mut room) = (claim.max, self.claimable());
-        while left > 0
-            && let Some((first, run)) = self.runs.ready(self.time, room > 0)
-        {
+    /// Makes retries and new messages take turns: new messages come first after a retry has failed, until a first attempt ends.
+    ///
+    /// The turn follows outcomes instead of claims, because a claim may be returned unused. An exclusive consumer delivers in order.
+    pub(super) fn pass_turn(&mut self, attempt: u32, has_failed: bool) {
+        let takes_turns = self.level >= 3 && self.spec().sharing() != ConsumerSharing::Exclusive;
+        if takes_turns && (attempt <= 1 || has_failed) {
+            self.new_first = attempt > 1;
+        }
+    }
+
+    /// Claims retries and new messages, starting with whichever has its turn.
+    fn claim_in_turn(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
+        let mut claimed = Vec::new();
+        let passes: &[bool] = if self.new_first { &[true, false] } else { &[false] };
+        for only_new in passes {
+            if self.claim_waiting(claim, *only_new, &mut claimed).is_break() {
+                break;
+            }
+            if let Some((first, count)) = self.claim_new(claim, claim.max - total(&claimed), tail) {
+                join(&mut claimed, first, count, 1);
+            }
+        }
+        claimed
+    }
+
+    /// Adds waiting messages to a claim. Breaks at a message that must be isolated: that one gets a claim of its own.
+    fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
+        let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
+        while left > 0 {
+            let ready = if only_new {
+                self.runs.ready_new(self.time).filter(|_| room > 0)
+            } else {
+                self.runs.ready(self.time, room > 0)
+            };
+            let Some((first, run)) = ready else { break };
             let mut count = run.count.min(left);
             if run.is_new() {
                 count = count.min(room);
                 room -= count;
             }
+            if self.needs_isolation(&run, run.attempt + 1) {
+                if claimed.is_empty() {
+                    // With filters, the client's node finds the first message that matches.
+                    let count = if self.has_filters() { count } else { 1 };
+                    let attempt = self.give(claim.session, first, (run, count));
+                    join(claimed, first, count, attempt);
+                }
+                return ControlFlow::Break(());
+            }
             left -= count;
             let attempt = self.give(claim.session, first, (run, count));
-            join(&mut claimed, first, count, attempt);
+            join(claimed, first, count, attempt);
         }
-        claimed
+        ControlFlow::Continue(())
     }
 
     /// Claims messages whose keys no client has. All that are ready of a key go together, as far as the claim reaches.
     fn claim_by_key(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
         let (mut left, mut room) = (claim.max, self.room());
-        let max = usize::try_from(left).unwrap_or(usize::MAX);
+        let as_len = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
         let mut given = Vec::new();
-        for runs in self.runs.ready_by_key(self.time, room > 0, max) {
-            for (first, run) in runs {
+        'keys: for key in self.runs.keys().free(self.time, room > 0, self.new_first, as_len(left)) {
+            for (first, run) in self.runs.waiting_of_key(key, as_len(left)) {
                 let is_ready = matches!(run.state, RunState::Waiting { from } if from <= self.time);
                 let most = if self.runs.needs_room(first, &run) {
                     left.min(room)
@@ -180,6 +221,13 @@ impl ConsumerState {
                 let count = run.count.min(most);
                 if !is_ready || count == 0 {
                     break;
+                }
+                if self.needs_isolation(&run, run.attempt + 1) {
+                    if !given.is_empty() {
+                        break;
+                    }
+                    given.push((first, 1, self.give(claim.session, first, (run, 1))));
+                    break 'keys;
                 }
                 left -= count;
                 room = room.saturating_sub(if run.is_new() { count } else { 0 });
@@ -217,6 +265,10 @@ impl ConsumerState {
         self.runs.add(first..self.next, like);
         Some((first, count))
     }
+}
+
+fn total(claimed: &[Claimed]) -> u64 {
+    claimed.iter().map(|claimed| claimed.count).sum()
 }
 
 /// Adds a part, and joins it with the one before if it can.

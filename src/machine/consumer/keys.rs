@@ -16,6 +16,8 @@ struct OfKey {
     waiting: BTreeMap<u64, TimeUs>,
     /// Those of them that were delivered before.
     again: BTreeSet<u64>,
+    /// The number of messages in `waiting`.
+    messages: u64,
 }
 
 #[derive(Debug, Default)]
@@ -45,10 +47,12 @@ impl Keys {
             RunState::Held { .. } => of_key.held -= 1,
             RunState::Waiting { from } if is_there => {
                 of_key.waiting.insert(first, from);
+                of_key.messages += run.count;
                 of_key.again.extend((!run.is_new()).then_some(first));
             }
             RunState::Waiting { .. } | RunState::Dead => {
                 of_key.waiting.remove(&first);
+                of_key.messages -= run.count;
                 of_key.again.remove(&first);
             }
         }
@@ -60,15 +64,35 @@ impl Keys {
         }
     }
 
-    /// Up to so many keys that a client can have now. `with_new`: also those whose messages were never delivered.
-    pub fn free(&self, now: TimeUs, with_new: bool, max: usize) -> Vec<u16> {
+    /// Up to `max` keys that can be delivered now. Keys without retries are included if `with_new`, and come first if `new_first`.
+    pub fn free(&self, now: TimeUs, with_new: bool, new_first: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
         let again = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
         let new = self
             .free
             .range(new..)
             .take_while(|(_, from, ..)| with_new && *from <= now);
-        again.chain(new).map(|(.., key)| *key).take(max).collect()
+        if new_first {
+            new.chain(again).map(|(.., key)| *key).take(max).collect()
+        } else {
+            again.chain(new).map(|(.., key)| *key).take(max).collect()
+        }
+    }
+
+    /// Whether a key is free and has only messages that were never delivered.
+    pub fn has_free_new(&self) -> bool {
+        self.free.last().is_some_and(|(is_new, ..)| *is_new)
+    }
+
+    /// The latest time at which a free key is retried.
+    pub fn last_retry(&self) -> Option<TimeUs> {
+        let last = self.free.range(..(true, TimeUs::new(0), 0, 0)).next_back();
+        last.map(|(_, from, ..)| *from)
+    }
+
+    /// The number of messages of a key that wait for delivery.
+    pub fn waiting_messages(&self, key: u16) -> u64 {
+        self.by_key.get(&key).map_or(0, |of_key| of_key.messages)
     }
 
     /// When the first key can have a client.

@@ -5,7 +5,9 @@
 
 mod ack_times;
 mod claim;
+mod deferred;
 mod keys;
+mod lost;
 mod reasons;
 mod runs;
 mod settle;
@@ -24,6 +26,7 @@ use crate::model::{Filter, Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{ConsumerSharing, ConsumerSpec};
 
+use deferred::Deferred;
 use reasons::Reasons;
 use runs::{Run, RunState, Runs};
 
@@ -36,7 +39,7 @@ const STATE: u64 = 0;
 const RUNS_MAX: usize = 1 << 20;
 /// A time that is further back than this shows that an earlier leader's clock was ahead.
 const TIME_BACK_US: u64 = 30_000_000;
-/// With so many messages that wait for clients of their keys, no further ones are looked at.
+/// The number of undelivered messages that a keyed consumer reads ahead while it has a key to deliver. See [`deferred`].
 const AHEAD_MAX: u64 = 65_536;
 /// Runs of dead letters that clients see at a time.
 pub const DEAD_LETTERS_SHOWN: usize = 1_000;
@@ -79,6 +82,8 @@ struct Session {
 pub struct Consumed {
     /// For each claim.
     pub claims: Vec<Vec<Claimed>>,
+    /// For each claim: whether its first message must be delivered alone, because it may have crashed a client.
+    pub isolate: Vec<bool>,
     /// For each part of `settled`: how many messages it has settled.
     pub settled: Vec<u64>,
     /// How long clients had those that they have acknowledged.
@@ -132,6 +137,12 @@ pub struct ConsumerState {
     reasons: Reasons,
     /// Of its settings. Empty: all messages are for its clients.
     filters: Vec<Filter>,
+    /// The highest feature level among its entries; 0 below level 3. It never decreases, because state that was written by the rules
+    /// of level 3 needs those rules.
+    level: u32,
+    /// Claims start with new messages instead of retries. See [`pass_turn`](Self::pass_turn).
+    new_first: bool,
+    deferred: Deferred,
 }
 
 /// The filters of a consumer's settings; empty: all messages match.
@@ -156,6 +167,9 @@ impl ConsumerState {
             advanced: TimeUs::new(0),
             letters: Arc::default(),
             reasons: Reasons::default(),
+            level: 0,
+            new_first: false,
+            deferred: Deferred::default(),
         }
     }
 
@@ -198,6 +212,9 @@ impl ConsumerState {
                 advanced: TimeUs::new(state.advanced_us),
                 letters: Arc::default(),
                 reasons: Reasons::default(),
+                level: state.level,
+                new_first: state.new_first,
+                deferred: Deferred::load(&state.deferred, state.retained_from),
             });
         }
         let loaded = loaded.ok_or_else(|| fail("its state is missing".into()))?;
@@ -234,6 +251,10 @@ impl ConsumerState {
             generation: self.generation,
             time_us: self.time.get(),
             advanced_us: self.advanced.get(),
+            level: self.level,
+            new_first: self.new_first,
+            deferred: self.deferred.to_numbers(),
+            retained_from: self.deferred.retained_from().unwrap_or(0),
         }
     }
 
@@ -244,6 +265,9 @@ impl ConsumerState {
             hash.update(&run.count.to_le_bytes());
             hash.update(&run.attempt.to_le_bytes());
             hash.update(&run.key.to_le_bytes());
+            if run.flags() != 0 {
+                hash.update(&run.flags().to_le_bytes());
+            }
         }
         for (sequence, reason) in self.reasons.shown().iter() {
             hash.update(&sequence.to_le_bytes());
@@ -275,12 +299,19 @@ impl ConsumerState {
     }
 
     pub fn status(&self) -> ConsumerStatus {
+        let (deferred, refill) = (self.deferred.messages(), self.refill_from());
+        let first_pending = self.runs.first_pending().unwrap_or(self.next);
+        let next_time = if refill.is_some() || self.deferred.has_unreleased() {
+            Some(TimeUs::new(0))
+        } else {
+            self.runs.next_time(self.room() > 0)
+        };
         ConsumerStatus {
             consumer: self.consumer.clone(),
             next: self.next,
-            ack_floor: self.runs.first_pending().unwrap_or(self.next),
-            pending: self.runs.pending(),
-            new_messages: self.runs.new_messages(),
+            ack_floor: first_pending.min(self.deferred.first().unwrap_or(u64::MAX)),
+            pending: self.runs.pending() + deferred,
+            new_messages: self.runs.new_messages() + deferred,
             dead: self.runs.dead(),
             delivered: self.delivered,
             acknowledged: self.acknowledged,
@@ -292,7 +323,9 @@ impl ConsumerState {
             holder: (self.holder, self.generation),
             dead_letters: self.letters.clone(),
             reasons: self.reasons.shown().clone(),
-            next_time: self.runs.next_time(self.room() > 0),
+            next_time,
+            last_deadline: self.runs.last_deadline(),
+            refill_from: refill,
             time: self.time,
             advanced: self.advanced,
             has_room: self.has_room(),
@@ -306,7 +339,7 @@ impl ConsumerState {
     /// Whether messages can be looked at that never were.
     fn has_room(&self) -> bool {
         let has_room = match self.is_keyed() {
-            true => self.runs.new_messages() < AHEAD_MAX,
+            true => self.runs.new_messages() < AHEAD_MAX || self.is_blocked_by_keys(),
             false => self.room() > 0,
         };
         has_room && self.runs.len() < RUNS_MAX
@@ -343,7 +376,7 @@ impl ConsumerState {
 
     /// The parts of a range that this consumer is done with.
     pub fn done_of(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        let end = range.end.min(self.next);
+        let end = range.end.min(self.deferred.retained_from().unwrap_or(self.next));
         let mut done = Vec::new();
         let mut at = range.start;
         let before = self.runs.before(range.start);
@@ -397,7 +430,7 @@ impl ConsumerState {
         if !self.is_keyed() || !is_next {
             return;
         }
-        let mut at = self.next;
+        let (mut at, has_space) = (self.next, self.runs.new_messages() < AHEAD_MAX);
         for (offset, key) in keys.offsets.iter().zip(&keys.keys) {
             let sequence = keys.from + u64::from(*offset);
             let (true, Ok(key)) = ((at..keys.upto).contains(&sequence), u16::try_from(*key)) else {
@@ -405,7 +438,11 @@ impl ConsumerState {
             };
             done.pass(at..sequence);
             at = sequence + 1;
-            self.runs.add(sequence..at, Run { key, ..Run::NEW });
+            if self.level >= 3 && (self.deferred.contains(key) || !(has_space || self.may_track(key))) {
+                self.deferred.add(key, sequence);
+            } else {
+                self.runs.add(sequence..at, Run { key, ..Run::NEW });
+            }
         }
         done.pass(at..keys.upto);
         self.next = keys.upto;
@@ -437,7 +474,10 @@ impl ConsumerState {
     }
 
     /// Applies acks, then claims, in a shard with these ends.
-    pub fn consume(&mut self, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Done) {
+    pub fn consume(&mut self, level: u32, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Done) {
+        if level >= 3 {
+            self.level = self.level.max(level);
+        }
         self.advance(TimeUs::new(consume.time_us));
         self.next = self.next.max(floor.get());
         if self.runs.first().is_some_and(|first| first < floor.get()) {
@@ -445,21 +485,27 @@ impl ConsumerState {
             self.runs.change(0..floor.get(), |_, _| None);
         }
         let next = self.next;
-        self.return_overdue();
+        self.deferred.trim(floor.get());
+        self.return_overdue(&consume.silent_sessions);
         let mut done = Done::default();
         let settled = consume
             .settled
             .iter()
             .map(|settled| self.settle(settled, &mut done))
             .collect();
+        if let Some(keys) = &consume.deferred_keys {
+            self.refill(keys);
+        }
         if let Some(keys) = &consume.keys {
             self.look_at(keys, tail, &mut done);
         }
+        done.pass(self.deferred.release(self.next));
         let tail = match consume.until {
             0 => tail,
             until => tail.min(Sequence::new(until)),
         };
-        let claims = consume.claims.iter().map(|claim| self.claim(claim, tail)).collect();
+        let claims: Vec<_> = consume.claims.iter().map(|claim| self.claim(claim, tail)).collect();
+        let isolate = claims.iter().map(|claimed| self.is_isolated(claimed)).collect();
         if self.next > next {
             self.advanced = self.time;
         }
@@ -472,6 +518,7 @@ impl ConsumerState {
         (
             Consumed {
                 claims,
+                isolate,
                 settled,
                 times,
                 revision,
@@ -490,7 +537,7 @@ fn spec_of(consumer: &pb::ConsumerRecord) -> &ConsumerSpec {
 const WAIT_MAX_US: u64 = u64::MAX / 4;
 
 /// How long an ack is waited for after this delivery.
-fn ack_wait_us(spec: &ConsumerSpec, attempt: u32) -> u64 {
+pub fn ack_wait_us(spec: &ConsumerSpec, attempt: u32) -> u64 {
     let back_off = spec.backoff_us.get(attempt.max(1) as usize - 1);
     let back_off = back_off.or(spec.backoff_us.last()).copied();
     back_off

@@ -16,6 +16,9 @@ const CHUNK: u64 = 1_024;
 const NUMBERS: usize = 6;
 /// The kind of a run is stored together with its key.
 const KINDS: u64 = 4;
+/// Bits above the kind and the key.
+const UNCONFIRMED_BIT: u32 = 18;
+const LOSSES_SHIFT: u32 = 19;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunState {
@@ -36,6 +39,11 @@ pub struct Run {
     pub state: RunState,
     /// What the messages are shared by, 1 to 4,096; 0: by nothing.
     pub key: u16,
+    /// The application may not have received the last delivery. For a held run, its session was lost. For any other run, its last
+    /// attempt ended without a response from the client.
+    pub unconfirmed: bool,
+    /// The number of deliveries that ended with a lost session since the last nak, up to 3.
+    pub losses: u8,
 }
 
 impl Run {
@@ -45,7 +53,14 @@ impl Run {
         attempt: 0,
         state: RunState::Waiting { from: TimeUs::new(0) },
         key: 0,
+        unconfirmed: false,
+        losses: 0,
     };
+
+    /// `unconfirmed` and `losses` as they are stored. Always 0 below feature level 3.
+    pub fn flags(&self) -> u64 {
+        (u64::from(self.unconfirmed) << UNCONFIRMED_BIT) | (u64::from(self.losses) << LOSSES_SHIFT)
+    }
 
     /// Whether its messages were never delivered.
     pub fn is_new(&self) -> bool {
@@ -85,7 +100,10 @@ impl Runs {
                 return Err(bad("it ends in the middle of a run"));
             };
             let time = TimeUs::new(time);
-            let key = u16::try_from(kind / KINDS).map_err(|_| bad("a run has an unknown key"))?;
+            let key = (kind / KINDS) as u16;
+            let losses @ 0..=3 = kind >> LOSSES_SHIFT else {
+                return Err(bad("a run has unknown flags"));
+            };
             let state = match kind % KINDS {
                 0 => RunState::Held { session, due: time },
                 1 => RunState::Waiting { from: time },
@@ -101,6 +119,8 @@ impl Runs {
                 attempt,
                 state,
                 key,
+                unconfirmed: (kind >> UNCONFIRMED_BIT) & 1 == 1,
+                losses: losses as u8,
             };
             self.put(chunk * CHUNK + offset, run);
         }
@@ -170,8 +190,7 @@ impl Runs {
 
     /// Whether a message is a dead letter.
     pub fn is_dead(&self, sequence: u64) -> bool {
-        let last = self.by_sequence.range(..=sequence).next_back();
-        last.is_some_and(|(first, run)| first + run.count > sequence && run.state == RunState::Dead)
+        self.at(sequence).is_some_and(|run| run.state == RunState::Dead)
     }
 
     /// A run whose client has not acknowledged it in time.
@@ -189,13 +208,42 @@ impl Runs {
         Some((first, self.by_sequence[&first]))
     }
 
-    /// The same for runs with keys: those that a client can have now, by key, each with up to so many runs.
-    pub fn ready_by_key(&self, now: TimeUs, with_new: bool, max: usize) -> Vec<Vec<(u64, Run)>> {
-        let runs_of = |key| {
-            let firsts = self.keys.waiting(key, max).into_iter();
-            firsts.map(|first| (first, self.by_sequence[&first])).collect()
-        };
-        self.keys.free(now, with_new, max).into_iter().map(runs_of).collect()
+    /// The first run that is ready for its first delivery.
+    pub fn ready_new(&self, now: TimeUs) -> Option<(u64, Run)> {
+        let (.., first) = self.first_waiting().1.filter(|(_, from, _)| *from <= now)?;
+        Some((first, self.by_sequence[&first]))
+    }
+
+    /// The index of the runs that have keys.
+    pub(super) fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// The first `max` waiting runs of a key.
+    pub fn waiting_of_key(&self, key: u16, max: usize) -> Vec<(u64, Run)> {
+        let firsts = self.keys.waiting(key, max).into_iter();
+        firsts.map(|first| (first, self.by_sequence[&first])).collect()
+    }
+
+    /// The run that contains a sequence.
+    pub fn at(&self, sequence: u64) -> Option<Run> {
+        let (first, run) = self.by_sequence.range(..=sequence).next_back()?;
+        (first + run.count > sequence).then_some(*run)
+    }
+
+    /// The sequences that a session holds.
+    pub fn held_by(&self, session: u64) -> Vec<Range<u64>> {
+        let held = self.held.iter().map(|(_, first)| (*first, self.by_sequence[first]));
+        held.filter(|(_, run)| matches!(run.state, RunState::Held { session: holder, .. } if holder == session))
+            .map(|(first, run)| first..first + run.count)
+            .collect()
+    }
+
+    /// When the last ack wait or redelivery delay ends.
+    pub fn last_deadline(&self) -> Option<TimeUs> {
+        let held = self.held.last().map(|(due, _)| *due);
+        let delayed = self.waiting.range(..(true, TimeUs::new(0), 0)).next_back();
+        held.max(delayed.map(|(_, from, _)| *from)).max(self.keys.last_retry())
     }
 
     /// Whether a run is for a client only if there is room for more pending messages. Not if one that is pending already waits for it, as
@@ -239,7 +287,12 @@ impl Runs {
 
     /// Adds a run that lies in one record, and joins it with its neighbours if it can.
     fn put(&mut self, mut first: u64, mut run: Run) {
-        let is_same = |other: &Run| (other.attempt, other.state, other.key) == (run.attempt, run.state, run.key);
+        let is_same = |other: &Run| {
+            Run {
+                count: run.count,
+                ..*other
+            } == run
+        };
         let before = self.by_sequence.range(..first).next_back().map(|(at, run)| (*at, *run));
         let before =
             before.filter(|(at, other)| at + other.count == first && at / CHUNK == first / CHUNK && is_same(other));
@@ -325,7 +378,7 @@ impl Runs {
                     RunState::Waiting { from } => (1, from.get(), 0),
                     RunState::Dead => (2, 0, 0),
                 };
-                let kind = kind + KINDS * u64::from(run.key);
+                let kind = kind + KINDS * u64::from(run.key) + run.flags();
                 let numbers = [first - begin, run.count, u64::from(run.attempt), kind, time, session];
                 record.runs.extend(numbers);
             }

@@ -1,5 +1,6 @@
 //! What clients say about messages that they have got.
 
+use std::collections::HashSet;
 use std::ops::Range;
 
 use super::runs::{Run, RunState};
@@ -17,6 +18,7 @@ impl ConsumerState {
             return self.end(settled.session);
         }
         if kind == SettledKind::Left {
+            self.mark_lost(settled.session, &settled.ranges);
             self.sessions.remove(&settled.session);
             return 0;
         }
@@ -39,6 +41,8 @@ impl ConsumerState {
     fn settle_range(&mut self, settled: &pb::Settled, kind: SettledKind, range: Range<u64>, done: &mut Done) -> u64 {
         let mut count = 0;
         let (time, max_deliver) = (self.time, self.deliveries_max());
+        let tracks_losses = self.tracks_losses();
+        let mut last_attempt = None;
         let spec = spec_of(&self.consumer);
         let is_acknowledged = spec.ack() != AckPolicy::None;
         self.runs.change(range, |range, run| {
@@ -50,6 +54,7 @@ impl ConsumerState {
                 RunState::Waiting { .. } | RunState::Dead => false,
             };
             let is_dead = run.state == RunState::Dead;
+            let has_expired = run.unconfirmed && !matches!(run.state, RunState::Held { .. });
             let changed = match kind {
                 SettledKind::Done => {
                     let wait = ack_wait_us(spec, run.attempt);
@@ -73,8 +78,21 @@ impl ConsumerState {
                     done.passed.push(range);
                     None
                 }
-                SettledKind::Returned if is_held => Some(returned(run, time.plus_us(settled.delay_us), max_deliver)),
+                SettledKind::Returned if is_held => {
+                    // The application has received the message and survived it.
+                    let run = Run {
+                        unconfirmed: false,
+                        losses: 0,
+                        ..run
+                    };
+                    Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
+                }
                 SettledKind::Unused if is_held => Some(unlooked(run)),
+                // The last attempt expired before it reached the application, because the client or its node was stalled.
+                SettledKind::Unused if has_expired && !(1..spec.max_deliver).contains(&settled.attempt) => {
+                    let attempt = spec.max_deliver.min(run.attempt);
+                    Some(unlooked(Run { attempt, ..run }))
+                }
                 SettledKind::InProgress if is_held => {
                     // A keyed claim is found again by its time, and these are not of a claim in the same entry.
                     let apart = u64::from(spec.sharing() == ConsumerSharing::Keyed);
@@ -87,13 +105,18 @@ impl ConsumerState {
                 }
                 SettledKind::Dead if !is_dead => {
                     self.reasons.add(range, &settled.reason);
-                    let state = RunState::Dead;
-                    Some(Run { state, ..run })
+                    // Only a node names the holder: it reports a filtered consumer's message that has no attempts left.
+                    let is_exhausted = settled.session != 0 || settled.of_calls;
+                    Some(Run {
+                        state: RunState::Dead,
+                        unconfirmed: tracks_losses && is_exhausted,
+                        losses: 0,
+                        ..run
+                    })
                 }
                 SettledKind::Revived if is_dead => Some(Run {
-                    attempt: 0,
-                    state: RunState::Waiting { from: TimeUs::new(0) },
-                    ..run
+                    key: run.key,
+                    ..Run::NEW
                 }),
                 // The others, and these for a message that is not in the state they need.
                 SettledKind::Unspecified
@@ -108,23 +131,43 @@ impl ConsumerState {
                 | SettledKind::Revived => return Some(run),
             };
             count += run.count;
+            last_attempt = if is_held { Some(run.attempt) } else { last_attempt };
             changed
         });
+        if let Some(attempt) = last_attempt.filter(|_| !matches!(kind, SettledKind::Unused | SettledKind::InProgress)) {
+            self.pass_turn(attempt, kind == SettledKind::Returned);
+        }
         count
     }
 
-    /// Takes back what was not acknowledged in time.
-    pub(super) fn return_overdue(&mut self) {
+    /// Takes back the messages whose ack wait has expired. The `silent` sessions count as lost.
+    pub(super) fn return_overdue(&mut self, silent: &[u64]) {
         if self.runs.overdue(self.time).is_none() {
             return;
         }
         let (max_deliver, has_filters) = (self.deliveries_max(), self.has_filters());
         let (seen, limit) = (self.seen_below(), self.spec().max_deliver);
-        while let Some((first, run)) = self.runs.overdue(self.time) {
+        let tracks_losses = self.tracks_losses();
+        let tracked_limit = tracks_losses.then_some(limit);
+        let silent: HashSet<u64> = silent.iter().copied().collect();
+        // Retries are served in the order in which they became due, so that the lowest sequences cannot starve the others.
+        let is_fifo = self.level >= 3 && self.spec().sharing() != ConsumerSharing::Exclusive;
+        while let Some((first, run)) = self.runs.overdue(self.time)
+            && let RunState::Held { session, due } = run.state
+        {
             let end = first + run.count;
+            self.pass_turn(run.attempt, true);
+            let from = if is_fifo { due } else { TimeUs::new(0) };
+            if run.unconfirmed || (tracks_losses && silent.contains(&session)) {
+                self.runs
+                    .change(first..end, |_, run| Some(requeued(run.lost(), from, limit)));
+                continue;
+            }
+            // A single call has no session whose loss could be detected, and any message of its batch may have crashed the client.
+            let losses = run.losses.max(u8::from(tracks_losses && session == 0));
             let middle = seen.clamp(first, end);
             if first < middle {
-                let late = |_, run| Some(returned(run, TimeUs::new(0), max_deliver));
+                let late = |_, run| Some(abandoned(Run { losses, ..run }, from, max_deliver, tracked_limit));
                 self.runs.change(first..middle, late);
             }
             if middle < end {
@@ -155,15 +198,25 @@ impl ConsumerState {
         let (max_deliver, has_filters) = (self.deliveries_max(), self.has_filters());
         let is_held = |run: &Run| matches!(run.state, RunState::Held { session: holder, .. } if holder == session);
         let seen = self.seen_below().min(self.next);
+        let limit = self.spec().max_deliver;
+        let tracked_limit = self.tracks_losses().then_some(limit);
         let (mut count, mut unseen) = (0, 0);
         self.runs.change(0..seen, |_, run| match is_held(&run) {
+            true if run.unconfirmed => {
+                count += run.count;
+                Some(requeued(run, TimeUs::new(0), limit))
+            }
             true => {
                 count += run.count;
-                Some(returned(run, TimeUs::new(0), max_deliver))
+                Some(abandoned(run, TimeUs::new(0), max_deliver, tracked_limit))
             }
             false => Some(run),
         });
         self.runs.change(seen..self.next, |_, run| match is_held(&run) {
+            true if run.unconfirmed && !has_filters => {
+                count += run.count;
+                Some(requeued(run, TimeUs::new(0), limit))
+            }
             // With filters, its client gives up what was delivered too often.
             true if has_filters => {
                 unseen += run.count;
@@ -189,6 +242,29 @@ fn unlooked(run: Run) -> Run {
     Run {
         attempt: run.attempt.saturating_sub(1),
         state: RunState::Waiting { from: TimeUs::new(0) },
+        unconfirmed: false,
+        ..run
+    }
+}
+
+/// A lost delivery. It counts as an attempt, unless it was the last one allowed.
+fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
+    if max_deliver > 0 && run.attempt >= max_deliver {
+        return unlooked(run);
+    }
+    Run {
+        state: RunState::Waiting { from },
+        unconfirmed: false,
+        ..run
+    }
+}
+
+/// A message that its client left unsettled. If this attempt reached `tracked_limit`, it can still be reported as unused later.
+fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32>) -> Run {
+    let run = returned(run, from, max_deliver);
+    Run {
+        unconfirmed: tracked_limit.is_some_and(|limit| run.attempt >= limit),
+        losses: if run.state == RunState::Dead { 0 } else { run.losses },
         ..run
     }
 }

@@ -30,6 +30,10 @@ pub struct ConsumerStatus {
     pub reasons: ReasonsShown,
     /// When messages are to be delivered again, at the earliest.
     pub next_time: Option<TimeUs>,
+    /// When the last ack wait or redelivery delay ends.
+    pub last_deadline: Option<TimeUs>,
+    /// For a keyed consumer: the sequence from which keys must be read again, because a deferred key is running out of messages.
+    pub refill_from: Option<u64>,
     /// Of its last entry.
     pub time: TimeUs,
     /// When new messages were last claimed.
@@ -58,6 +62,13 @@ impl ConsumerStatus {
     pub fn has_answered(&self, claim: &pb::Claim) -> bool {
         let last = self.sessions.iter().find(|(session, _)| *session == claim.session);
         last.is_some_and(|(_, number)| *number >= claim.number)
+    }
+
+    /// Until this time the consumer is in use even without requests: a client is processing a message, or waits for a redelivery or for
+    /// the end of a pause.
+    pub fn in_use_until(&self) -> Option<TimeUs> {
+        let paused = self.consumer.spec.as_ref().and_then(|spec| spec.paused_until_us);
+        self.last_deadline.max(paused.map(TimeUs::new))
     }
 
     fn is_paused(&self, now: TimeUs) -> bool {

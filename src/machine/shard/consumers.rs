@@ -192,13 +192,14 @@ impl ShardMachine {
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
+        level: u32,
         consume: &pb::Consume,
     ) -> Result<Option<Consumed>, ViewError> {
         let (floor, tail) = (self.floor, self.tail);
         let Some(state) = self.consumers.get_mut(&consume.consumer) else {
             return Ok(None);
         };
-        let (consumed, done) = state.consume(consume, floor, tail);
+        let (consumed, done) = state.consume(level, consume, floor, tail);
         self.write_consumer(sink, consume.consumer);
         let Done {
             acknowledged, passed, ..

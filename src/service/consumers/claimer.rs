@@ -486,16 +486,20 @@ impl Claimer {
         Ok(())
     }
 
-    /// Ends the session. `returns`: what it holds goes to other clients at once.
-    pub async fn end(&mut self, returns: bool) -> Result<(), TakeError> {
+    /// Returns everything that was claimed and not sent, including a claim whose response was lost.
+    pub async fn return_unsent(&mut self) -> Result<(), TakeError> {
         if let Some((generation, _)) = self.unanswered {
             // Repeated, it is answered as it would have been.
             self.claim_once(1, generation, Duration::ZERO).await?;
         }
-        // What was not sent does not count as delivered.
-        self.give_back().await?;
-        let kind = if returns { SettledKind::Ended } else { SettledKind::Left };
-        let settled = self.settled(kind, Vec::new());
-        self.call(vec![settled], None, Duration::ZERO).await
+        self.give_back().await
+    }
+
+    /// Ends the session with these kinds of [`pb::Settled`]. `received` is a message that the application is known to have received.
+    pub async fn end(&mut self, kinds: &[SettledKind], received: Option<u64>) -> Result<(), TakeError> {
+        self.return_unsent().await?;
+        let ranges = received.map_or_else(Vec::new, |sequence| vec![sequence, 1]);
+        let settled = kinds.iter().map(|kind| self.settled(*kind, ranges.clone())).collect();
+        self.call(settled, None, Duration::ZERO).await
     }
 }

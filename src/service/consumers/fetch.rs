@@ -19,6 +19,7 @@ use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::service::outgoing::ANSWER_BYTES;
 use crate::service::read::message_of;
 use crate::service::{Refusal, Service};
+use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::settled::{CALL_WEIGHT_MAX, weight};
 use crate::wire::v1::{self, AckKind, AckPolicy, ConsumerSharing};
@@ -153,16 +154,17 @@ impl Page {
         &mut self,
         shard: u32,
         taken: Taken,
-        headers_only: bool,
+        spec: &v1::ConsumerSpec,
     ) -> Result<Option<crate::model::Sequence>, ReadError> {
         for (sequence, mut record) in taken.delivery.records()? {
-            if headers_only {
+            if spec.headers_only {
                 record.payload = bytes::Bytes::new();
             }
             let delivery = v1::Delivery {
                 message: Some(message_of(shard, sequence, taken.delivery.append_time, record)),
                 attempt: taken.attempt,
                 reason: String::new(),
+                retry_delay_us: Some(retry_delay_us(spec, taken.attempt)),
             };
             let bytes = delivery.encoded_len();
             let bytes = 1 + length_delimiter_len(bytes) + bytes;
@@ -354,7 +356,7 @@ impl Service {
         known: &Known,
         delivered: &mut Vec<u64>,
     ) -> Result<(), TakeError> {
-        let headers_only = known.consumer.spec.as_ref().is_some_and(|spec| spec.headers_only);
+        let spec = known.spec();
         // A busy shard in which nothing matches must not keep the others from their turn.
         let begun = Instant::now();
         while page.left() > 0
@@ -366,12 +368,19 @@ impl Service {
                 // The shard has not begun again yet: these would come again when it has, acknowledged or not.
                 return Err(TakeError::NoConsumer);
             }
+            // A message that may have crashed a client gets a response of its own.
+            let isolate = claimer.said.isolate;
+            if isolate && !page.deliveries.is_empty() {
+                break;
+            }
+            let max = if isolate { 1 } else { u64::MAX };
             while page.left() > 0
-                && let Some(taken) = claimer.next(page.left(), page.room as u64).await?
+                && let Some(taken) = claimer.next(page.left().min(max), page.room as u64).await?
             {
+                page.is_full |= isolate;
                 let (attempt, ranges) = (taken.attempt, taken.delivery.ranges());
                 let room = page.room;
-                let refused = page.add(claimer.access.place.index, taken, headers_only)?;
+                let refused = page.add(claimer.access.place.index, taken, &spec)?;
                 if !page.deliveries.is_empty() {
                     page.claimed_at.get_or_insert(claimer.claimed_at.into());
                 }

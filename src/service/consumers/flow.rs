@@ -1,12 +1,13 @@
 //! What a consumer's session still may send to its client, and which of the client's acks are on their way.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::wire::v1::ReadCredit;
+use crate::wire::v1::{ConsumeAcked, ReadCredit};
 
 /// What the client takes at present.
 #[derive(Default)]
@@ -76,6 +77,10 @@ struct Frames {
     open: VecDeque<(u64, usize)>,
     /// The ticket of the oldest one.
     first: u64,
+    /// The client's number through which all frames are confirmed.
+    through: u64,
+    /// By shard: the number through which its acks are durable, if the client has not been told yet.
+    by_shard: BTreeMap<u32, u64>,
 }
 
 /// The client's frames with acks that are on their way.
@@ -83,6 +88,7 @@ struct Frames {
 pub(super) struct Confirmations {
     frames: Mutex<Frames>,
     changed: Notify,
+    shard_ahead: Notify,
 }
 
 impl Confirmations {
@@ -111,9 +117,34 @@ impl Confirmations {
             // Frames without a number want no answer.
             through = Some(number).filter(|number| *number > 0).or(through);
         }
+        frames.through = through.unwrap_or(frames.through);
         drop(frames);
         self.changed.notify_waiters();
         through
+    }
+
+    /// Records that a shard's acks are durable through the client's frame `number`.
+    pub fn confirm_shard(&self, shard: u32, number: u64) {
+        let mut frames = self.frames.lock();
+        if number > frames.through {
+            frames.by_shard.insert(shard, number);
+            self.shard_ahead.notify_one();
+        }
+    }
+
+    /// Waits until a shard is ahead of the others, and returns the confirmations that are still held back after `delay`.
+    pub async fn held_back(&self, delay: Duration) -> Vec<ConsumeAcked> {
+        self.shard_ahead.notified().await;
+        let ahead = std::mem::take(&mut self.frames.lock().by_shard);
+        tokio::time::sleep(delay).await;
+        let through = self.frames.lock().through;
+        let ahead = ahead.into_iter().filter(|(_, number)| *number > through);
+        let acked = |(shard, shard_through)| ConsumeAcked {
+            through,
+            shard,
+            shard_through,
+        };
+        ahead.map(acked).collect()
     }
 
     /// Waits until everything is confirmed.

@@ -94,6 +94,7 @@ impl Service {
                     }
                     answer.letters.push(v1::Delivery {
                         message: Some(message),
+                        retry_delay_us: None,
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
                         // With filters, it was looked at once more to tell that it matches.
                         attempt: match known.spec().max_deliver {

@@ -37,13 +37,15 @@ impl Service {
             return Ok(v1::ReleaseConsumerResponse::default());
         }
         let shards = self.describe_consumer(&known).await.shards;
+        let settled = |kind: SettledKind| pb::Settled {
+            kind: kind.into(),
+            session: said.holder,
+            ..pb::Settled::default()
+        };
         let consume = pb::RelayConsume {
             consumer: known.consumer.id,
-            settled: vec![pb::Settled {
-                kind: SettledKind::Ended.into(),
-                session: said.holder,
-                ..pb::Settled::default()
-            }],
+            // The client has not returned its prefetched messages, so the session counts as lost.
+            settled: [SettledKind::Left, SettledKind::Ended].map(settled).into(),
             ..pb::RelayConsume::default()
         };
         let release = |shard| self.broker.ask_consumer(shard, What::Consume(consume.clone()));

@@ -1,28 +1,28 @@
 //! A client's session: credit and acks in, messages out. One task for each shard claims messages, and another one passes acks
 //! on, so that neither waits for the other.
 
+mod deliver;
+mod isolation;
 mod open;
 mod returned;
+mod serve;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::select_all;
-use prost::Message;
 use tokio::sync::{Mutex, mpsc, watch};
 
+use self::isolation::Isolation;
 use self::returned::Returned;
 use super::Known;
 use super::claimer::{Claimer, TakeError};
 use super::fetch::settled_from;
 use super::flow::{Confirmations, Credit};
-use super::headers_only::without_payloads;
 use crate::base::{RetryClass, reason};
 use crate::broker::error::ReadError;
 use crate::service::outgoing::{self, Frames, outgoing};
-use crate::service::read_session::frame_of;
-use crate::service::{Input, Refusal, Service, SessionKind, drained};
+use crate::service::{Input, Refusal, Service, SessionKind};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 use crate::wire::v1::consume_session_request::Frame as In;
@@ -32,31 +32,20 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// A leader answers a call that waits within this time.
-const WAIT: Duration = Duration::from_secs(2);
-/// The first shard of an exclusive consumer is asked this often whether it is free.
-const LOOK: Duration = Duration::from_millis(500);
-/// A session that waits for its client calls the leaders this often.
-const ALIVE: Duration = Duration::from_secs(3);
-/// A claim waits for so long, as the next message often comes soon: then it needs no other call. Short, because the credit could be used in
-/// another shard.
-const CLAIM_WAIT: Duration = Duration::from_millis(20);
 /// Before a shard that could not be served is tried again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long a client that is sent away waits until the leaders know that it has gone.
-const RELEASE_MAX: Duration = Duration::from_secs(1);
 /// After so many calls to a leader without an answer, each of which took seconds, the client goes to another node.
 const UNHEARD_MAX: u32 = 2;
+/// How long the other shards get to catch up before a shard's acks are confirmed separately.
+const SHARD_CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
 /// Ack frames that may wait for a shard's leader: then no more are taken from the client.
 const ACKS_WAITING: usize = 1_024;
-/// What a frame has besides its batch, at most.
-const FRAME_BYTES: usize = 6;
 
 /// The client of an exclusive consumer must not go on with what it has.
-const TAKEN_AWAY: End = End::GoAway("the exclusive consumer was taken away");
-const OUT_OF_REACH: End = End::GoAway("this node does not reach the leaders of the stream");
+const TAKEN_AWAY: &str = "the exclusive consumer was taken away";
+const OUT_OF_REACH: &str = "this node does not reach the leaders of the stream";
 /// Clients, too, go by the consumer's settings.
-const CHANGED: End = End::GoAway("the consumer's settings were changed");
+const CHANGED: &str = "the consumer's settings were changed";
 
 type SessionResponse = Result<v1::ConsumeSessionResponse, Refusal>;
 type Output = outgoing::Sender<SessionResponse>;
@@ -95,10 +84,16 @@ struct Session {
     generation: watch::Sender<u64>,
     /// For each shard.
     returned: Vec<Returned>,
+    /// Only for a consumer with `max_deliver` and acks.
+    isolation: Option<Isolation>,
+    /// Set to ask the client to leave, without interrupting its acks.
+    go_away: watch::Sender<Option<&'static str>>,
+    /// The consumer has changed since the session began. It may have been reset, so no more acks are confirmed.
+    is_outdated: AtomicBool,
 }
 
-/// Acks for one shard, with the ticket of their frame.
-type ShardAcks = (Vec<pb::Settled>, u64);
+/// Acks for one shard, with the ticket and the client's number of their frame.
+type ShardAcks = (Vec<pb::Settled>, u64, u64);
 
 impl Service {
     /// A consumer's session.
@@ -136,6 +131,9 @@ async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>,
         confirmations: Confirmations::default(),
         generation: watch::Sender::new(0),
         returned: known.shards.iter().map(|_| Returned::default()).collect(),
+        isolation: Isolation::of(&known.spec()),
+        go_away: watch::Sender::new(None),
+        is_outdated: AtomicBool::new(false),
         service,
         known,
         output,
@@ -149,55 +147,10 @@ async fn run(service: Arc<Service>, mut input: Input<v1::ConsumeSessionRequest>,
         Ok(claimers) => claimers,
         Err(refusal) => return session.output.send_last(Err(refusal)),
     };
-    let end = session.serve(&mut input, &claimers).await;
-    let release = session.release(&end, claimers);
-    match end {
-        // The client is to go elsewhere, whether or not the leaders hear of it.
-        End::GoAway(_) => drop(tokio::time::timeout(RELEASE_MAX, release).await),
-        End::Closed | End::Gone | End::Refused(_) => release.await,
-    }
-    match end {
-        End::Closed | End::Gone => {}
-        End::GoAway(reason) => session.output.send_last(Ok(response(Out::GoAway(v1::ConsumeGoAway {
-            reason: reason.to_owned(),
-            addresses: session.other_addresses(),
-        })))),
-        End::Refused(refusal) => session.output.send_last(Err(refusal)),
-    }
+    session.run(&mut input, &claimers).await;
 }
 
 impl Session {
-    async fn serve(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) -> End {
-        let opened = v1::ConsumeOpened {
-            stream_id: self.known.stream.id.to_string(),
-            consumer: Some(self.service.describe_consumer(&self.known).await),
-            session: self.id,
-        };
-        if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {
-            return End::Gone;
-        }
-        let shards = self.known.shards.len();
-        let (senders, receivers): (Vec<_>, Vec<_>) = (0..shards).map(|_| mpsc::channel(ACKS_WAITING)).unzip();
-        let delivering = claimers.iter().enumerate();
-        let delivering = delivering.map(|(shard, claimer)| Box::pin(self.deliver(shard, claimer)));
-        let acknowledging = receivers
-            .into_iter()
-            .enumerate()
-            .map(|(shard, acks)| Box::pin(self.pass_on(shard, acks)));
-        let mut draining = self.service.draining.clone();
-        let end = tokio::select! {
-            end = self.take_input(input, senders) => end,
-            (end, ..) = select_all(delivering) => end,
-            (end, ..) = select_all(acknowledging) => end,
-            end = self.beat() => end,
-            () = drained(&mut draining) => End::GoAway("the node is stopping"),
-            () = self.known.stream.removal.cancelled() => End::Refused(ReadError::Removed.into()),
-            refusal = self.service.taken_over(&self.known.stream) => End::Refused(refusal),
-            () = self.output.closed() => End::Gone,
-        };
-        end
-    }
-
     async fn take_input(
         &self,
         input: &mut Input<v1::ConsumeSessionRequest>,
@@ -249,6 +202,9 @@ impl Session {
             }
             all.push(ack);
         }
+        if let Some(isolation) = &self.isolation {
+            isolation.settle(&all);
+        }
         let settled = settled_from(all, senders.len())?;
         let ticket = self.confirmations.add(acks.number, settled.len());
         if settled.is_empty() {
@@ -257,7 +213,7 @@ impl Session {
         for (shard, settled) in settled {
             self.note_returned(shard as usize, &settled);
             if let Some(sender) = senders.get(shard as usize) {
-                let _ = sender.send((settled, ticket)).await;
+                let _ = sender.send((settled, ticket, acks.number)).await;
             }
         }
         Ok(())
@@ -272,23 +228,42 @@ impl Session {
 
     async fn tell(&self, tickets: &[u64]) {
         if let Some(through) = self.confirmations.confirm(tickets) {
-            let frame = response(Out::Acked(v1::ConsumeAcked { through }));
-            // If the client is gone, it does not need the answer.
-            let _ = self.output.send(Ok(frame), None).await;
+            let acked = v1::ConsumeAcked {
+                through,
+                ..v1::ConsumeAcked::default()
+            };
+            self.send_acked(acked).await;
+        }
+    }
+
+    async fn send_acked(&self, acked: v1::ConsumeAcked) {
+        if !self.is_outdated.load(Ordering::Relaxed) {
+            // If the client is gone, it does not need the response.
+            let _ = self.output.send(Ok(response(Out::Acked(acked))), None).await;
+        }
+    }
+
+    /// Confirms acks shard by shard while an unavailable shard holds up the confirmation of whole frames.
+    async fn confirm_by_shard(&self) -> End {
+        loop {
+            for acked in self.confirmations.held_back(SHARD_CONFIRMATION_DELAY).await {
+                self.send_acked(acked).await;
+            }
         }
     }
 
     /// Passes acks on to a shard's leader: all that have come meanwhile, in one call.
     async fn pass_on(&self, shard: usize, mut acks: mpsc::Receiver<ShardAcks>) -> End {
         let access = &self.known.shards[shard];
-        while let Some((mut settled, ticket)) = acks.recv().await {
+        while let Some((mut settled, ticket, mut number)) = acks.recv().await {
             let (mut tickets, mut weighs) = (vec![ticket], weight(&settled));
             while weighs < ENTRY_WEIGHT
-                && let Ok((more, ticket)) = acks.try_recv()
+                && let Ok((more, ticket, later)) = acks.try_recv()
             {
                 weighs += weight(&more);
                 settled.extend(more);
                 tickets.push(ticket);
+                number = number.max(later);
             }
             let revision = self.known.consumer.revision;
             settled.iter_mut().for_each(|settled| settled.revision = revision);
@@ -310,22 +285,26 @@ impl Session {
                     .ask_consumer(access, What::Consume(consume.clone()))
                     .await
                 {
-                    // After a reset they count for nothing. The client finds out, or says them again.
-                    Ok(Answered::Consumed(said)) if said.revision > revision => return CHANGED,
-                    Ok(Answered::Consumed(_)) => {
+                    Ok(Answered::Consumed(said)) => {
+                        if said.revision > revision {
+                            // A reset voids the acks. The client finds out in its next session, or repeats them there.
+                            self.is_outdated.store(true, Ordering::Relaxed);
+                            self.go_away.send_replace(Some(CHANGED));
+                        }
                         drop(unused);
                         let sending = self.returned[shard].sending.lock().await;
                         // The client gives back what it has when it hears of this: the rest of that claim must not come first.
                         self.note_returned(shard, &consume.settled);
                         drop(sending);
-                        break self.tell(&tickets).await;
+                        self.tell(&tickets).await;
+                        break self.confirmations.confirm_shard(access.place.index, number);
                     }
                     Ok(_) => return self.known.refusal_of(access.place.index, TakeError::NoConsumer).into(),
                     // Acks may be repeated, here or by the client in its next session.
                     Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
                         unheard += 1;
                         if unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() {
-                            return OUT_OF_REACH;
+                            self.go_away.send_replace(Some(OUT_OF_REACH));
                         }
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -368,228 +347,5 @@ impl Session {
         let access = self.known.shards[shard].clone();
         let claimer = Claimer::new(&self.service.broker, access, &self.known.consumer, self.id)?;
         Ok(claimer.among(self.known.shards.len()))
-    }
-
-    /// Delivers the messages of one shard.
-    async fn deliver(&self, shard: usize, claimer: &Mutex<Claimer>) -> End {
-        let mut claimer = claimer.lock().await;
-        loop {
-            let mut credit = v1::ReadCredit::default();
-            let end = self.deliver_from(shard, &mut claimer, &mut credit).await;
-            self.grant_back(credit.messages);
-            match end {
-                Ok(end) => return end,
-                Err(TakeError::Read(_)) if claimer.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
-                    return OUT_OF_REACH;
-                }
-                // While nobody leads this shard, the others are served.
-                Err(TakeError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
-                    tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
-                    tokio::time::sleep(PAUSE).await;
-                }
-                // The first shard decides which consumers there are, and this one is told soon.
-                Err(TakeError::NoConsumer) if shard > 0 => tokio::time::sleep(LOOK).await,
-                Err(error) => return self.known.refusal(error).into(),
-            }
-        }
-    }
-
-    /// `credit` is what was taken for this shard, and not used.
-    async fn deliver_from(
-        &self,
-        shard: usize,
-        claimer: &mut Claimer,
-        credit: &mut v1::ReadCredit,
-    ) -> Result<End, TakeError> {
-        let is_exclusive = self.spec.sharing() == ConsumerSharing::Exclusive;
-        let shards = self.known.shards.len() as u64;
-        let mut has_none = false;
-        loop {
-            // Where there is nothing, no credit is held that another shard could use.
-            if has_none && self.credit.messages() > 0 {
-                claimer.rest();
-                self.say_standing(claimer);
-                let has_any = claimer.wait(WAIT).await?;
-                if let Some(end) = self.why_over(claimer) {
-                    return Ok(end);
-                }
-                if !has_any {
-                    continue;
-                }
-            }
-            let generation = match is_exclusive && shard > 0 {
-                true => self.generation_now().await,
-                false => 0,
-            };
-            *credit = match self.credit_for(claimer, shards).await? {
-                Ok(credit) => credit,
-                Err(end) => return Ok(end),
-            };
-            self.say_standing(claimer);
-            let has_some = {
-                let _unused = self.returned[shard].unused.lock().await;
-                claimer.claim(credit.messages, generation, CLAIM_WAIT).await?
-            };
-            if let Some(end) = self.why_over(claimer) {
-                return Ok(end);
-            }
-            if claimer.said.revision < self.known.consumer.reset_revision {
-                // The shard has not begun again yet: an ack for these would count after it has.
-                claimer.give_back().await?;
-                self.grant_back(std::mem::take(credit).messages);
-                tokio::time::sleep(LOOK).await;
-                continue;
-            }
-            if is_exclusive && shard == 0 {
-                let is_ours = claimer.said.holder == self.id;
-                self.generation
-                    .send_replace(if is_ours { claimer.said.generation } else { 0 });
-                if !is_ours {
-                    claimer.forget();
-                    self.grant_back(std::mem::take(credit).messages);
-                    tokio::time::sleep(LOOK).await;
-                    continue;
-                }
-            }
-            if is_exclusive && claimer.said.generation > generation && shard > 0 {
-                // Another session has it by now, or will have it: the first shard tells.
-                claimer.forget();
-                self.grant_back(std::mem::take(credit).messages);
-                tokio::time::sleep(LOOK).await;
-                continue;
-            }
-            has_none = !has_some;
-            if has_some && !self.send_claimed(claimer, credit).await? {
-                return Ok(End::Gone);
-            }
-            self.grant_back(std::mem::take(credit).messages);
-        }
-    }
-
-    /// Why the session cannot go on, by what a leader has said last.
-    fn why_over(&self, claimer: &Claimer) -> Option<End> {
-        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_it(claimer) {
-            return Some(TAKEN_AWAY);
-        }
-        (claimer.said.revision > self.known.consumer.revision).then_some(CHANGED)
-    }
-
-    /// Whether the session had an exclusive consumer, and was not the last to get it. A late release can tell another shard alone.
-    fn has_lost_it(&self, claimer: &Claimer) -> bool {
-        let (known, said) = (*self.generation.borrow(), &claimer.said);
-        let is_others = claimer.access.place.index == 0 && said.holder != self.id;
-        // It may have been taken away and given back. A former leader may say less than is known.
-        known > 0 && (said.generation > known || (said.generation == known && is_others))
-    }
-
-    fn say_standing(&self, claimer: &mut Claimer) {
-        let credit = self.credit.messages();
-        claimer.standing = Some(pb::Standing {
-            credit,
-            ..self.standing.clone()
-        });
-    }
-
-    /// Waits for credit. The leader is told meanwhile that the session is there: otherwise another one may get what it has.
-    async fn credit_for(&self, claimer: &mut Claimer, shards: u64) -> Result<Result<v1::ReadCredit, End>, TakeError> {
-        let mut credit = Box::pin(self.credit.take(shards));
-        // Others may wait until this client has enough.
-        let mut pause = if claimer.said.has_ranks { Duration::ZERO } else { ALIVE };
-        loop {
-            tokio::select! {
-                biased;
-                credit = &mut credit => return Ok(Ok(credit)),
-                () = tokio::time::sleep(pause) => {
-                    claimer.rest();
-                    self.say_standing(claimer);
-                    claimer.wait(Duration::ZERO).await?;
-                    if let Some(end) = self.why_over(claimer) {
-                        return Ok(Err(end));
-                    }
-                    pause = ALIVE;
-                }
-            }
-        }
-    }
-
-    async fn generation_now(&self) -> u64 {
-        let mut generation = self.generation.subscribe();
-        let known = generation.wait_for(|generation| *generation > 0).await;
-        known.map_or(0, |generation| *generation)
-    }
-
-    fn grant_back(&self, messages: u64) {
-        if messages > 0 {
-            self.credit.grant(v1::ReadCredit { messages, bytes: 0 });
-        }
-    }
-
-    /// Sends what was claimed, as far as the credit goes. False: the client is gone.
-    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
-        let metrics = self.service.broker.metrics();
-        let returned = &self.returned[claimer.access.place.index as usize];
-        while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_over() {
-            let Ok(room) = self.output.room().await else {
-                return Ok(false);
-            };
-            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(room.bytes())).await? else {
-                break;
-            };
-            let delivery = match self.spec.headers_only {
-                true => without_payloads(taken.delivery)?,
-                false => taken.delivery,
-            };
-            let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
-            let mut batch = v1::ConsumeBatch {
-                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
-                attempt: taken.attempt,
-                age_us: u64::MAX,
-            };
-            let Ok(room) = self.output.fit(room, batch.encoded_len() + FRAME_BYTES).await else {
-                return Ok(false);
-            };
-            let sending = returned.sending.lock().await;
-            if claimer.is_overdue() || self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
-                for (from, to) in ranges.into_iter().rev() {
-                    claimer.put_back(from, to, taken.attempt);
-                }
-                claimer.forget_if_overdue();
-                break;
-            }
-            credit.messages = credit.messages.saturating_sub(count);
-            credit.bytes = credit.bytes.saturating_sub(size);
-            self.credit.spend_bytes(size);
-            claimer.sent(size);
-            metrics.read(count, size);
-            if self.spec.ack() == AckPolicy::All {
-                returned.sent.lock().add(&ranges);
-            }
-            batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            if self
-                .output
-                .send(Ok(response(Out::Batch(batch))), Some(room))
-                .await
-                .is_err()
-            {
-                return Ok(false);
-            }
-            drop(sending);
-            if self.spec.ack() == AckPolicy::None {
-                let delivered = ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]);
-                claimer.acknowledge(delivered.collect()).await?;
-            }
-        }
-        claimer.give_back().await?;
-        Ok(true)
-    }
-
-    /// Returns what the client holds, if it has said `stop`. A connection that it has given up ends in the same way, and then it may
-    /// still work on it, and acknowledge it in its next session. But an exclusive consumer goes to the next client at once.
-    async fn release(&self, end: &End, claimers: Vec<Mutex<Claimer>>) {
-        let is_done = matches!(end, End::Closed) && self.credit.is_over();
-        let returns = is_done || self.spec.sharing() == ConsumerSharing::Exclusive;
-        let ended = claimers.into_iter().map(Mutex::into_inner);
-        let ended = ended.map(async |mut claimer: Claimer| drop(claimer.end(returns).await));
-        futures_util::future::join_all(ended).await;
     }
 }

@@ -1,0 +1,57 @@
+//! Long polls for changes to a consumer, so that its sessions learn of a pause, reset or deletion immediately.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::broker::Broker;
+use crate::raft::{Group, ShardHandle};
+use crate::wire::internal as pb;
+
+/// The polls that wait on this leader, by consumer. Dropping the sender wakes them.
+#[derive(Default)]
+pub(super) struct Changes(Mutex<HashMap<u64, watch::Sender<()>>>);
+
+impl Changes {
+    fn subscribe(&self, consumer: u64) -> watch::Receiver<()> {
+        let mut senders = self.0.lock();
+        senders
+            .entry(consumer)
+            .or_insert_with(|| watch::Sender::new(()))
+            .subscribe()
+    }
+
+    pub fn notify(&self, consumer: u64) {
+        self.0.lock().remove(&consumer);
+    }
+
+    /// Frees the entries that no poll waits for.
+    pub fn prune(&self) {
+        self.0.lock().retain(|_, sender| !sender.is_closed());
+    }
+}
+
+impl Broker {
+    /// Waits until the consumer of a long poll changes, the leader changes, or the poll times out.
+    pub(super) async fn wait_for_change(&self, group: &Group, shared: &ShardHandle, look: &pb::RelayConsumerLook) {
+        let (&[id], &[revision], 1..) = (&look.ids[..], &look.revisions[..], look.wait_us) else {
+            return;
+        };
+        let (mut changed, mut leader) = (self.dispatchers.changes.subscribe(id), group.watch_leader());
+        if shared
+            .consumer(id)
+            .is_none_or(|status| status.consumer.revision >= revision)
+        {
+            return;
+        }
+        let stop = self.tasks.token();
+        tokio::select! {
+            _ = changed.changed() => {}
+            _ = leader.changed() => {}
+            () = stop.cancelled() => {}
+            () = tokio::time::sleep(Duration::from_micros(look.wait_us)) => {}
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Detects sessions whose node has failed, so that their messages do not become dead letters.
+
+use std::time::Duration;
+
+use super::dispatcher::Dispatcher;
+use crate::model::TimeUs;
+use crate::model::limits::ACK_WAIT_DEFAULT_US;
+use crate::wire::v1::ConsumerSpec;
+
+const SILENCE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const SILENCE_TIMEOUT_MAX: Duration = Duration::from_secs(6);
+
+/// How long a session may go without calling a leader before its expiring deliveries count as lost. `None` without `max_deliver`.
+///
+/// Clients return prefetched messages after about two thirds of the ack wait. If their node failed before that, it has been silent for the
+/// last third.
+pub fn silence_timeout(spec: &ConsumerSpec) -> Option<Duration> {
+    let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
+    let ack_wait = Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US));
+    (spec.max_deliver > 0).then(|| (ack_wait / 3).clamp(SILENCE_TIMEOUT_MIN, SILENCE_TIMEOUT_MAX))
+}
+
+impl Dispatcher {
+    /// The sessions that have not called recently, if an ack wait may expire at this time. A new leader includes those that have not
+    /// reached it yet.
+    pub(super) fn silent_sessions(&self, now: TimeUs) -> Vec<u64> {
+        let Some(status) = self.shared.consumer(self.consumer).filter(|status| status.is_due(now)) else {
+            return Vec::new();
+        };
+        let Some(timeout) = status.consumer.spec.as_ref().and_then(silence_timeout) else {
+            return Vec::new();
+        };
+        let is_silent = |session: &u64| self.seen.get(session).is_none_or(|seen| seen.elapsed() > timeout);
+        status
+            .sessions
+            .iter()
+            .map(|(session, _)| *session)
+            .filter(is_silent)
+            .collect()
+    }
+}

@@ -1,0 +1,163 @@
+//! Keeps a blocked key from stalling the other keys of a keyed consumer.
+//!
+//! The consumer tracks each message that it has read ahead, up to [`AHEAD_MAX`]. If all of those belong to keys that are failing or in
+//! use, it keeps reading. For a key that already has enough messages waiting, it then records only the range of the further ones: the key
+//! is *deferred*. When the key runs out of tracked messages, the leader reads that range again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::runs::Run;
+use super::{AHEAD_MAX, ConsumerState};
+use crate::wire::internal::v1 as pb;
+
+/// Each of the 4,096 keys can always have this many waiting messages tracked.
+const PER_KEY_MIN: u64 = 16;
+/// The limit per key while fewer than twice [`AHEAD_MAX`] messages are tracked. It keeps batches large for healthy keys.
+const PER_KEY_MAX: u64 = 1_024;
+/// The number of sequences that one entry releases for deletion, which bounds its work.
+const RELEASE_MAX: u64 = 16_384;
+
+/// The untracked messages of one key. None of them has been delivered.
+#[derive(Debug, Clone, Copy)]
+struct Span {
+    /// No untracked message of the key is below this sequence.
+    first: u64,
+    last: u64,
+    /// Too high if some of the messages were deleted.
+    count: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Deferred {
+    spans: BTreeMap<u16, Span>,
+    retained_from: Option<u64>,
+}
+
+impl Deferred {
+    pub fn load(numbers: &[u64], retained_from: u64) -> Self {
+        let span = |numbers: &[u64]| {
+            let (first, last, count) = (numbers[1], numbers[2], numbers[3]);
+            (numbers[0] as u16, Span { first, last, count })
+        };
+        Self {
+            spans: numbers.chunks_exact(4).map(span).collect(),
+            retained_from: (retained_from > 0).then_some(retained_from),
+        }
+    }
+
+    pub fn to_numbers(&self) -> Vec<u64> {
+        let numbers = |(key, span): (&u16, &Span)| [u64::from(*key), span.first, span.last, span.count];
+        self.spans.iter().flat_map(numbers).collect()
+    }
+
+    /// From this sequence on, a message that is in no run may belong to a deferred key, so it does not count as done.
+    pub fn retained_from(&self) -> Option<u64> {
+        self.retained_from
+    }
+
+    pub fn contains(&self, key: u16) -> bool {
+        self.spans.contains_key(&key)
+    }
+
+    pub fn messages(&self) -> u64 {
+        self.spans.values().map(|span| span.count).sum()
+    }
+
+    pub fn first(&self) -> Option<u64> {
+        self.spans.values().map(|span| span.first).min()
+    }
+
+    pub fn add(&mut self, key: u16, sequence: u64) {
+        let span = self.spans.entry(key).or_insert(Span {
+            first: sequence,
+            last: sequence,
+            count: 0,
+        });
+        span.last = sequence;
+        span.count += 1;
+        self.retained_from.get_or_insert(sequence);
+    }
+
+    /// Forgets the messages that the shard has deleted.
+    pub fn trim(&mut self, floor: u64) {
+        self.spans.retain(|_, span| span.advance(floor));
+        self.retained_from = self.retained_from.map(|from| from.max(floor));
+    }
+
+    /// Whether [`release`](Self::release) has more to do.
+    pub fn has_unreleased(&self) -> bool {
+        self.retained_from.is_some() && self.retained_from != self.first()
+    }
+
+    /// Advances `retained_from`, and returns the range that it passed. The shard deletes the messages in it that are done.
+    pub fn release(&mut self, next: u64) -> Range<u64> {
+        let Some(from) = self.retained_from else {
+            return 0..0;
+        };
+        let to = self.first().unwrap_or(next).min(from + RELEASE_MAX);
+        self.retained_from = (to < next).then_some(to);
+        from..to
+    }
+}
+
+impl Span {
+    /// Drops the part below a sequence. Returns whether anything remains.
+    fn advance(&mut self, sequence: u64) -> bool {
+        self.first = self.first.max(sequence);
+        self.count = self.count.min((self.last + 1).saturating_sub(self.first));
+        self.first <= self.last
+    }
+}
+
+impl ConsumerState {
+    /// Whether more messages could be delivered, but every tracked key is failing or in use.
+    pub(super) fn is_blocked_by_keys(&self) -> bool {
+        self.level >= 3 && self.room() > 0 && !self.runs.keys().has_free_new()
+    }
+
+    /// Whether another message of this key is tracked although [`AHEAD_MAX`] is reached.
+    pub(super) fn may_track(&self, key: u16) -> bool {
+        let waiting = self.runs.keys().waiting_messages(key);
+        waiting < PER_KEY_MIN || (waiting < PER_KEY_MAX && self.runs.new_messages() < 2 * AHEAD_MAX)
+    }
+
+    /// The first untracked message among the deferred keys that are running out of tracked ones.
+    pub(super) fn refill_from(&self) -> Option<u64> {
+        let spans = self.deferred.spans.iter();
+        let low = spans.filter(|(key, _)| self.runs.keys().waiting_messages(**key) < PER_KEY_MIN);
+        low.map(|(_, span)| span.first).min()
+    }
+
+    /// Tracks messages of deferred keys, from a range that the leader has read again.
+    pub(super) fn refill(&mut self, keys: &pb::Keys) {
+        let has_space = self.runs.new_messages() < AHEAD_MAX;
+        // A key with untracked messages before the range must not skip them.
+        let spans = self.deferred.spans.iter();
+        let in_range = spans.filter(|(_, span)| (keys.from..keys.upto).contains(&span.first));
+        let mut open: BTreeSet<u16> = in_range.map(|(key, _)| *key).collect();
+        for (offset, key) in keys.offsets.iter().zip(&keys.keys) {
+            let sequence = keys.from + u64::from(*offset);
+            let Some(key) = u16::try_from(*key).ok().filter(|key| open.contains(key)) else {
+                continue;
+            };
+            let is_tracked = has_space || self.may_track(key);
+            let Some(span) = self.deferred.spans.get_mut(&key) else {
+                continue;
+            };
+            if !(span.first..=span.last).contains(&sequence) {
+                continue;
+            }
+            if is_tracked {
+                span.first = sequence + 1;
+                span.count = span.count.saturating_sub(1);
+                self.runs.add(sequence..sequence + 1, Run { key, ..Run::NEW });
+            } else {
+                span.first = sequence;
+                open.remove(&key);
+            }
+        }
+        let spans = &mut self.deferred.spans;
+        spans.retain(|key, span| !open.contains(key) || span.advance(keys.upto));
+    }
+}

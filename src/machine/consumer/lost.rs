@@ -1,0 +1,66 @@
+//! Deliveries that end with a lost session.
+//!
+//! A client prefetches messages, so when its session is lost, the application may never have received most of them. Such a delivery never
+//! makes a message a dead letter. To find a message that crashes its clients, the messages are then delivered one at a time. If a session
+//! is lost with a single unsettled message, its node reports that message as received, and the delivery counts like any other.
+
+use super::runs::{Run, RunState};
+use super::{Claimed, ConsumerState};
+
+/// After this many lost deliveries a message is isolated, even if it has attempts left. One crash alone slows nothing down.
+const LOSSES_BEFORE_ISOLATION: u8 = 2;
+/// The largest count that a record can store.
+const LOSSES_MAX: u8 = 3;
+
+impl Run {
+    /// The run after its session was lost.
+    pub(super) fn lost(self) -> Self {
+        if self.unconfirmed {
+            return self;
+        }
+        Self {
+            unconfirmed: true,
+            losses: (self.losses + 1).min(LOSSES_MAX),
+            ..self
+        }
+    }
+}
+
+impl ConsumerState {
+    /// Whether lost deliveries are tracked. Without `max_deliver`, they cannot cause a dead letter.
+    pub(super) fn tracks_losses(&self) -> bool {
+        self.level >= 3 && self.spec().max_deliver > 0
+    }
+
+    /// Marks the messages of a session as lost deliveries. `received` has the messages whose delivery still counts, as pairs of first
+    /// sequence and count.
+    pub(super) fn mark_lost(&mut self, session: u64, received: &[u64]) {
+        if !self.tracks_losses() || session == 0 {
+            return;
+        }
+        for range in self.runs.held_by(session) {
+            self.runs.change(range, |_, run| Some(run.lost()));
+        }
+        for pair in received.chunks_exact(2) {
+            self.runs.change(pair[0]..pair[0].saturating_add(pair[1]), |_, run| {
+                let is_ours = matches!(run.state, RunState::Held { session: holder, .. } if holder == session);
+                Some(Run {
+                    unconfirmed: run.unconfirmed && !is_ours,
+                    ..run
+                })
+            });
+        }
+    }
+
+    /// Whether this attempt at a run must be made for one message at a time.
+    pub(super) fn needs_isolation(&self, run: &Run, attempt: u32) -> bool {
+        let max_deliver = self.spec().max_deliver;
+        max_deliver > 0 && (run.losses >= LOSSES_BEFORE_ISOLATION || (run.losses > 0 && attempt >= max_deliver))
+    }
+
+    /// Whether the first message of a claim must be delivered alone.
+    pub(super) fn is_isolated(&self, claimed: &[Claimed]) -> bool {
+        let run = claimed.first().and_then(|claimed| self.runs.at(claimed.first.get()));
+        run.is_some_and(|run| self.needs_isolation(&run, run.attempt))
+    }
+}

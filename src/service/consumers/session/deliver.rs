@@ -1,0 +1,300 @@
+//! Claims the messages of one shard, and sends them to the session's client.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use prost::Message;
+use tokio::sync::Mutex;
+
+use super::isolation::Permit;
+use super::{CHANGED, End, OUT_OF_REACH, Out, PAUSE, Session, TAKEN_AWAY, UNHEARD_MAX, response};
+use crate::base::RetryClass;
+use crate::broker::consumers::{key_of, silence_timeout};
+use crate::broker::error::ReadError;
+use crate::broker::reader::Delivery;
+use crate::machine::consumer::ack_wait_us;
+use crate::service::consumers::claimer::{Claimer, TakeError};
+use crate::service::consumers::headers_only::without_payloads;
+use crate::service::read_session::frame_of;
+use crate::wire::consumer_spec::retry_delay_us;
+use crate::wire::internal as pb;
+use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
+
+/// A leader answers a call that waits within this time.
+const WAIT: Duration = Duration::from_secs(2);
+/// The first shard of an exclusive consumer is asked this often whether it is free.
+const LOOK: Duration = Duration::from_millis(500);
+/// A session that waits for its client calls the leaders this often.
+const ALIVE: Duration = Duration::from_secs(3);
+/// A claim waits for so long, as the next message often comes soon: then it needs no other call. Short, because the credit could be used in
+/// another shard.
+const CLAIM_WAIT: Duration = Duration::from_millis(20);
+/// What a frame has besides its batch, at most.
+const FRAME_BYTES: usize = 6;
+
+impl Session {
+    /// Delivers the messages of one shard.
+    pub(super) async fn deliver(&self, shard: usize, claimer: &Mutex<Claimer>) -> End {
+        let mut claimer = claimer.lock().await;
+        loop {
+            let mut credit = v1::ReadCredit::default();
+            let end = self.deliver_from(shard, &mut claimer, &mut credit).await;
+            self.grant_back(credit.messages);
+            match end {
+                Ok(end) => return end,
+                Err(TakeError::Read(_)) if claimer.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
+                    return End::GoAway(OUT_OF_REACH);
+                }
+                // While nobody leads this shard, the others are served.
+                Err(TakeError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
+                    tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
+                    tokio::time::sleep(PAUSE).await;
+                }
+                // The first shard decides which consumers there are, and this one is told soon.
+                Err(TakeError::NoConsumer) if shard > 0 => tokio::time::sleep(LOOK).await,
+                Err(error) => return self.known.refusal(error).into(),
+            }
+        }
+    }
+
+    /// `credit` is what was taken for this shard, and not used.
+    async fn deliver_from(
+        &self,
+        shard: usize,
+        claimer: &mut Claimer,
+        credit: &mut v1::ReadCredit,
+    ) -> Result<End, TakeError> {
+        let is_exclusive = self.spec.sharing() == ConsumerSharing::Exclusive;
+        let shards = self.known.shards.len() as u64;
+        let (mut has_none, mut isolate) = (false, false);
+        loop {
+            // Where there is nothing, no credit is held that another shard could use.
+            if has_none && self.credit.messages() > 0 {
+                claimer.rest();
+                self.say_standing(claimer);
+                let has_any = claimer.wait(WAIT).await?;
+                if let Some(end) = self.why_over(claimer) {
+                    return Ok(end);
+                }
+                if !has_any {
+                    continue;
+                }
+            }
+            let generation = match is_exclusive && shard > 0 {
+                true => self.generation_now().await,
+                false => 0,
+            };
+            *credit = match self.keep_alive(claimer, self.credit.take(shards)).await? {
+                Ok(credit) => credit,
+                Err(end) => return Ok(end),
+            };
+            let permit = match &self.isolation {
+                Some(isolation) => match self.keep_alive(claimer, isolation.permit(isolate)).await? {
+                    Ok(permit) => Some(permit),
+                    Err(end) => return Ok(end),
+                },
+                None => None,
+            };
+            self.say_standing(claimer);
+            let has_some = {
+                let _unused = self.returned[shard].unused.lock().await;
+                claimer.claim(credit.messages, generation, CLAIM_WAIT).await?
+            };
+            if let Some(end) = self.why_over(claimer) {
+                return Ok(end);
+            }
+            if self.is_behind(claimer.said.revision) {
+                claimer.give_back().await?;
+                drop(permit);
+                self.grant_back(std::mem::take(credit).messages);
+                tokio::time::sleep(LOOK).await;
+                continue;
+            }
+            if is_exclusive && shard == 0 {
+                let is_ours = claimer.said.holder == self.id;
+                self.generation
+                    .send_replace(if is_ours { claimer.said.generation } else { 0 });
+                if !is_ours {
+                    claimer.forget();
+                    drop(permit);
+                    self.grant_back(std::mem::take(credit).messages);
+                    tokio::time::sleep(LOOK).await;
+                    continue;
+                }
+            }
+            if is_exclusive && claimer.said.generation > generation && shard > 0 {
+                // Another session has it by now, or will have it: the first shard tells.
+                claimer.forget();
+                drop(permit);
+                self.grant_back(std::mem::take(credit).messages);
+                tokio::time::sleep(LOOK).await;
+                continue;
+            }
+            has_none = !has_some;
+            isolate = has_some && claimer.said.isolate && permit.is_some();
+            if isolate {
+                // Other messages may be unsettled. In that case the claim is returned, and made again with an exclusive permit.
+                let messages = u64::from(permit.as_ref().is_some_and(Permit::is_exclusive));
+                self.grant_back(std::mem::replace(&mut credit.messages, messages) - messages);
+            }
+            if has_some && !self.send_claimed(claimer, credit).await? {
+                return Ok(End::Gone);
+            }
+            self.grant_back(std::mem::take(credit).messages);
+            if let Some(permit) = permit.filter(|permit| isolate && permit.is_exclusive())
+                && let Err(end) = self.keep_alive(claimer, permit.release_when_settled()).await?
+            {
+                return Ok(end);
+            }
+        }
+    }
+
+    /// Whether a shard at this revision has yet to apply a reset or a pause that the first shard has applied.
+    fn is_behind(&self, revision: u64) -> bool {
+        let (consumer, clock) = (&self.known.consumer, self.service.broker.clock());
+        let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
+        revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
+    }
+
+    /// The ordering key of each message, for a keyed consumer.
+    fn keys_of(&self, delivery: &Delivery) -> Result<Vec<u32>, ReadError> {
+        let mut keys = Vec::new();
+        if self.spec.sharing() == ConsumerSharing::Keyed {
+            let partitioning = &self.known.stream.partitioning;
+            delivery.visit(|_, record| keys.push(key_of(partitioning, record.subject, record.key)))?;
+        }
+        Ok(keys)
+    }
+
+    /// Why the session cannot go on, by what a leader has said last.
+    fn why_over(&self, claimer: &Claimer) -> Option<End> {
+        if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_it(claimer) {
+            return Some(End::GoAway(TAKEN_AWAY));
+        }
+        (claimer.said.revision > self.known.consumer.revision).then_some(End::GoAway(CHANGED))
+    }
+
+    /// Whether the session had an exclusive consumer, and was not the last to get it. A late release can tell another shard alone.
+    fn has_lost_it(&self, claimer: &Claimer) -> bool {
+        let (known, said) = (*self.generation.borrow(), &claimer.said);
+        let is_others = claimer.access.place.index == 0 && said.holder != self.id;
+        // It may have been taken away and given back. A former leader may say less than is known.
+        known > 0 && (said.generation > known || (said.generation == known && is_others))
+    }
+
+    fn say_standing(&self, claimer: &mut Claimer) {
+        let credit = self.credit.messages();
+        claimer.standing = Some(pb::Standing {
+            credit,
+            ..self.standing.clone()
+        });
+    }
+
+    /// Waits for `future`, and meanwhile calls the leader regularly so that it does not consider the session lost.
+    async fn keep_alive<T>(
+        &self,
+        claimer: &mut Claimer,
+        future: impl Future<Output = T>,
+    ) -> Result<Result<T, End>, TakeError> {
+        let mut future = Box::pin(future);
+        let interval = silence_timeout(&self.spec).map_or(ALIVE, |timeout| ALIVE.min(timeout / 2));
+        // Others may wait until this client has enough.
+        let mut pause = if claimer.said.has_ranks {
+            Duration::ZERO
+        } else {
+            interval
+        };
+        loop {
+            tokio::select! {
+                biased;
+                output = &mut future => return Ok(Ok(output)),
+                () = tokio::time::sleep(pause) => {
+                    claimer.rest();
+                    self.say_standing(claimer);
+                    claimer.wait(Duration::ZERO).await?;
+                    if let Some(end) = self.why_over(claimer) {
+                        return Ok(Err(end));
+                    }
+                    pause = interval;
+                }
+            }
+        }
+    }
+
+    async fn generation_now(&self) -> u64 {
+        let mut generation = self.generation.subscribe();
+        let known = generation.wait_for(|generation| *generation > 0).await;
+        known.map_or(0, |generation| *generation)
+    }
+
+    fn grant_back(&self, messages: u64) {
+        if messages > 0 {
+            self.credit.grant(v1::ReadCredit { messages, bytes: 0 });
+        }
+    }
+
+    /// Sends what was claimed, as far as the credit goes. False: the client is gone.
+    async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
+        let metrics = self.service.broker.metrics();
+        let returned = &self.returned[claimer.access.place.index as usize];
+        while credit.messages > 0 && credit.bytes > 0 && !self.credit.is_over() {
+            let Ok(room) = self.output.room().await else {
+                return Ok(false);
+            };
+            let Some(taken) = claimer.next(credit.messages, credit.bytes.min(room.bytes())).await? else {
+                break;
+            };
+            let delivery = match self.spec.headers_only {
+                true => without_payloads(taken.delivery)?,
+                false => taken.delivery,
+            };
+            let (count, size, ranges) = (delivery.messages, delivery.batch.len() as u64, delivery.ranges());
+            let mut batch = v1::ConsumeBatch {
+                keys: self.keys_of(&delivery)?,
+                retry_delay_us: Some(retry_delay_us(&self.spec, taken.attempt)),
+                batch: Some(frame_of(claimer.access.place.index, delivery, bytes::Bytes::new())),
+                attempt: taken.attempt,
+                age_us: u64::MAX,
+            };
+            let Ok(room) = self.output.fit(room, batch.encoded_len() + FRAME_BYTES).await else {
+                return Ok(false);
+            };
+            let sending = returned.sending.lock().await;
+            if claimer.is_overdue() || self.credit.is_over() || returned.is_new.swap(false, Ordering::Relaxed) {
+                for (from, to) in ranges.into_iter().rev() {
+                    claimer.put_back(from, to, taken.attempt);
+                }
+                claimer.forget_if_overdue();
+                break;
+            }
+            credit.messages = credit.messages.saturating_sub(count);
+            credit.bytes = credit.bytes.saturating_sub(size);
+            self.credit.spend_bytes(size);
+            claimer.sent(size);
+            metrics.read(count, size);
+            if self.spec.ack() == AckPolicy::All {
+                returned.sent.lock().add(&ranges);
+            }
+            if let Some(isolation) = &self.isolation {
+                let ack_wait = Duration::from_micros(ack_wait_us(&self.spec, taken.attempt));
+                isolation.sent(claimer.access.place.index, &ranges, ack_wait);
+            }
+            batch.age_us = u64::try_from(claimer.claimed_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            if self
+                .output
+                .send(Ok(response(Out::Batch(batch))), Some(room))
+                .await
+                .is_err()
+            {
+                return Ok(false);
+            }
+            drop(sending);
+            if self.spec.ack() == AckPolicy::None {
+                let delivered = ranges.iter().flat_map(|(from, to)| [from.get(), to.since(*from)]);
+                claimer.acknowledge(delivered.collect()).await?;
+            }
+        }
+        claimer.give_back().await?;
+        Ok(true)
+    }
+}

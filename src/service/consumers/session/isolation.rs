@@ -1,0 +1,149 @@
+//! Tracks the unsettled messages of a session across its shards, to deliver a suspected poison message alone and to tell whether a lost
+//! client was processing it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::time::Instant;
+
+use crate::machine::consumer::ack_wait_us;
+use crate::model::Sequence;
+use crate::wire::v1::{Ack, AckKind, AckPolicy, ConsumerSpec};
+
+/// Expired messages are removed once at least this many messages are tracked.
+const PRUNE_MIN: usize = 1_024;
+/// Longer ack waits are shortened to this, so that deadlines cannot overflow.
+const ACK_WAIT_MAX: Duration = Duration::from_secs(365 * 86_400);
+
+#[derive(Default)]
+struct Unsettled {
+    /// By shard and sequence: the start and the length of the ack wait.
+    messages: BTreeMap<(u32, u64), (Instant, Duration)>,
+    prune_at: usize,
+}
+
+impl Unsettled {
+    fn prune(&mut self) {
+        let now = Instant::now();
+        self.messages.retain(|_, (since, wait)| now < *since + *wait);
+        self.prune_at = PRUNE_MIN.max(2 * self.messages.len());
+    }
+}
+
+pub(super) struct Isolation {
+    unsettled: Mutex<Unsettled>,
+    emptied: Notify,
+    /// Each shard holds this while it claims and sends.
+    gate: RwLock<()>,
+    /// Bounds each wait for unsettled messages, which a client can keep in progress indefinitely.
+    timeout: Duration,
+}
+
+/// Allows a shard to claim and send messages.
+pub(super) enum Permit<'a> {
+    Shared {
+        _guard: RwLockReadGuard<'a, ()>,
+    },
+    Exclusive {
+        isolation: &'a Isolation,
+        _guard: RwLockWriteGuard<'a, ()>,
+    },
+}
+
+impl Permit<'_> {
+    pub fn is_exclusive(&self) -> bool {
+        matches!(self, Self::Exclusive { .. })
+    }
+
+    /// Keeps all shards from sending until the isolated message is settled.
+    pub async fn release_when_settled(self) {
+        if let Self::Exclusive { isolation, .. } = &self {
+            isolation.all_settled().await;
+        }
+    }
+}
+
+impl Isolation {
+    /// `None` if a lost session cannot make a message of this consumer a dead letter.
+    pub fn of(spec: &ConsumerSpec) -> Option<Self> {
+        (spec.max_deliver > 0 && spec.ack() != AckPolicy::None).then(|| Self {
+            unsettled: Mutex::default(),
+            emptied: Notify::new(),
+            gate: RwLock::new(()),
+            timeout: Duration::from_micros(ack_wait_us(spec, spec.max_deliver)).min(ACK_WAIT_MAX),
+        })
+    }
+
+    /// An exclusive permit stops the other shards, and waits until the client has settled its messages.
+    pub async fn permit(&self, is_exclusive: bool) -> Permit<'_> {
+        if !is_exclusive {
+            let _guard = self.gate.read().await;
+            return Permit::Shared { _guard };
+        }
+        let _guard = self.gate.write().await;
+        self.all_settled().await;
+        Permit::Exclusive {
+            isolation: self,
+            _guard,
+        }
+    }
+
+    async fn all_settled(&self) {
+        let limit = Instant::now() + self.timeout;
+        loop {
+            let emptied = self.emptied.notified();
+            let last_deadline = {
+                let mut unsettled = self.unsettled.lock();
+                unsettled.prune();
+                unsettled.messages.values().map(|(since, wait)| *since + *wait).max()
+            };
+            match last_deadline {
+                Some(deadline) if Instant::now() < limit => {
+                    drop(tokio::time::timeout_at(deadline.min(limit), emptied).await)
+                }
+                Some(_) | None => return,
+            }
+        }
+    }
+
+    /// Records messages that are being sent to the client.
+    pub fn sent(&self, shard: u32, ranges: &[(Sequence, Sequence)], ack_wait: Duration) {
+        let mut unsettled = self.unsettled.lock();
+        if unsettled.messages.len() >= unsettled.prune_at {
+            unsettled.prune();
+        }
+        let wait = (Instant::now(), ack_wait.min(ACK_WAIT_MAX));
+        let sequences = ranges.iter().flat_map(|(from, to)| from.get()..to.get());
+        unsettled
+            .messages
+            .extend(sequences.map(|sequence| ((shard, sequence), wait)));
+    }
+
+    /// Records the client's acks.
+    pub fn settle(&self, acks: &[Ack]) {
+        let (messages, now) = (&mut self.unsettled.lock().messages, Instant::now());
+        for ack in acks {
+            let range = (ack.shard, ack.sequence)..(ack.shard, ack.sequence.saturating_add(ack.count.max(1)));
+            if ack.kind() == AckKind::InProgress {
+                messages.range_mut(range).for_each(|(_, (since, _))| *since = now);
+                continue;
+            }
+            while let Some(place) = messages.range(range.clone()).next().map(|(place, _)| *place) {
+                messages.remove(&place);
+            }
+        }
+        if messages.is_empty() {
+            self.emptied.notify_waiters();
+        }
+    }
+
+    /// The shard and sequence of the client's only unsettled message. No other message can have kept it from the application.
+    pub fn sole_message(&self) -> Option<(u32, u64)> {
+        let mut unsettled = self.unsettled.lock();
+        unsettled.prune();
+        let mut places = unsettled.messages.keys().copied();
+        places.next().filter(|_| places.next().is_none())
+    }
+}
