@@ -1,5 +1,9 @@
 //! Consumers: what is acknowledged never comes again, and everything else does, whatever happens to the nodes.
 
+mod delivery;
+mod lifecycle;
+mod poison;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,7 @@
 //! Messages that came and wait for the application. What waits for too long is given back: until then no other client can have it.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::Delivered;
+use super::keys::{Key, KeysInUse, Owner};
 use crate::error::ClientError;
 use crate::wire::v1::{Ack, AckKind};
 
@@ -26,6 +28,47 @@ struct State {
     is_over: bool,
     /// Why, until the application was told.
     error: Option<ClientError>,
+    keys: KeysInUse,
+}
+
+impl State {
+    /// The position of the next message for the current task.
+    fn next_position(&self) -> Option<usize> {
+        let front = self.waiting.front()?;
+        let position = if front.key.is_some() {
+            let owner = Owner::current();
+            let is_available = |message: &Delivered| message.key().is_none_or(|key| self.keys.is_available(key, owner));
+            self.waiting.iter().position(is_available)?
+        } else {
+            0
+        };
+        // The process was stalled. The session returns all messages, and no later one may overtake them.
+        let is_expired = self.keeps_order && !(front.is_in_time() && self.waiting[position].is_in_time());
+        (!is_expired).then_some(position)
+    }
+}
+
+/// Marks a key as in use until the application settles or drops its message.
+#[derive(Debug)]
+pub(super) struct KeyGuard {
+    buffer: Arc<PrefetchBuffer>,
+    key: Key,
+}
+
+impl KeyGuard {
+    pub fn extend(&self) {
+        self.buffer.state.lock().keys.extend(self.key);
+    }
+}
+
+impl Drop for KeyGuard {
+    fn drop(&mut self) {
+        let mut state = self.buffer.state.lock();
+        state.keys.release(self.key);
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
 }
 
 #[derive(Default)]
@@ -58,12 +101,18 @@ impl PrefetchBuffer {
     }
 
     /// The next message; then why the session has ended, if it failed; then nothing.
-    pub fn poll(&self, cx: &Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
+    pub fn poll(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
         let mut state = self.state.lock();
-        // The process stood still. The session gives all of them back: the next one must not come first.
-        let is_held = state.keeps_order && state.waiting.front().is_some_and(|first| !first.is_in_time());
-        if !is_held && let Some(message) = state.waiting.pop_front() {
+        if let Some(mut message) = state
+            .next_position()
+            .and_then(|position| state.waiting.remove(position))
+        {
             state.has_asked = false;
+            if let Some(key) = message.key() {
+                state.keys.acquire(key, Owner::current());
+                let buffer = Arc::clone(self);
+                message.key_guard = Some(KeyGuard { buffer, key });
+            }
             return Poll::Ready(Some(Ok(message)));
         }
         if state.is_over || state.is_closed {
@@ -126,15 +175,28 @@ impl PrefetchBuffer {
         if kept.is_empty() {
             return;
         }
-        for message in &mut self.state.lock().waiting {
+        let mut state = self.state.lock();
+        // A task may be waiting for a key whose ack wait has expired since.
+        state.waker.take().into_iter().for_each(Waker::wake);
+        for message in &mut state.waiting {
             if message.is_in_time() && kept.contains(&(message.shard, message.sequence, message.attempt)) {
                 message.hold_for(since, wait);
             }
         }
     }
 
-    pub fn keep_order(&self, keeps_order: bool) {
-        self.state.lock().keeps_order = keeps_order;
+    pub fn configure(&self, keeps_order: bool, ack_wait: Duration) {
+        let mut state = self.state.lock();
+        state.keeps_order = keeps_order;
+        state.keys.ack_wait = ack_wait;
+    }
+
+    pub fn keeps_order(&self) -> bool {
+        self.state.lock().keeps_order
+    }
+
+    pub fn set_one_per_key(&self, one_per_key: bool) {
+        self.state.lock().keys.one_per_key = one_per_key;
     }
 
     /// Takes messages out.

@@ -38,7 +38,8 @@ pub(super) const GIVE_UP: (u32, Duration) = (3, Duration::from_secs(30));
 pub(super) struct Sent {
     pub number: u64,
     pub acks: Vec<v1::Ack>,
-    pub waiting: Vec<oneshot::Sender<()>>,
+    /// The callers that wait for a confirmation, each with the shard of its message.
+    pub waiting: Vec<(u32, oneshot::Sender<()>)>,
     pub since: Instant,
     /// In how many further sessions they were sent.
     pub repeats: u32,
@@ -46,7 +47,7 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    pub fn new(number: u64, acks: Vec<v1::Ack>, waiting: Vec<oneshot::Sender<()>>) -> Self {
+    pub fn new(number: u64, acks: Vec<v1::Ack>, waiting: Vec<(u32, oneshot::Sender<()>)>) -> Self {
         Self {
             number,
             has_unused: acks.iter().any(|ack| ack.kind() == v1::AckKind::Unused),
@@ -54,6 +55,15 @@ impl Sent {
             waiting,
             since: Instant::now(),
             repeats: 0,
+        }
+    }
+
+    /// Removes and returns the part that belongs to one shard.
+    pub fn split_off(&mut self, shard: u32) -> Self {
+        Self {
+            acks: self.acks.extract_if(.., |ack| ack.shard == shard).collect(),
+            waiting: self.waiting.extract_if(.., |(of, _)| *of == shard).collect(),
+            ..*self
         }
     }
 

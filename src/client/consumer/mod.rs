@@ -2,6 +2,7 @@
 
 mod admin;
 mod buffer;
+mod keys;
 mod line;
 mod outbox;
 mod session;
@@ -20,7 +21,7 @@ use super::message::StoredMessage;
 use crate::model::limits::DEAD_REASON_BYTES_MAX;
 use crate::wire::v1::{Ack, AckKind, ReadCredit};
 
-use buffer::PrefetchBuffer;
+use buffer::{KeyGuard, PrefetchBuffer};
 use outbox::{Command, Outbox};
 use session::Session;
 
@@ -34,6 +35,7 @@ pub struct ConsumerBuilder {
     credit: ReadCredit,
     retry_for: Duration,
     standing: Standing,
+    one_per_key: bool,
 }
 
 /// No session has this name. An ack with it is for its own messages only, whatever the consumer's ack policy: this client knows itself
@@ -68,6 +70,7 @@ impl ConsumerBuilder {
                 bytes: 16 << 20,
             },
             retry_for: Duration::from_secs(60),
+            one_per_key: false,
             standing: Standing {
                 client: this_process(),
                 ..Standing::default()
@@ -115,10 +118,20 @@ impl ConsumerBuilder {
         self
     }
 
+    /// For a keyed consumer: withholds the next message of a key until the previous one is settled or dropped. Enable this if one task
+    /// receives the messages and processes them concurrently, for example by spawning a task for each.
+    ///
+    /// By default a key is withheld only from other tasks, so that a task can collect a batch before it acknowledges.
+    pub fn one_per_key(mut self, enabled: bool) -> Self {
+        self.one_per_key = enabled;
+        self
+    }
+
     /// Begins to consume. Fails if there is no such consumer.
     pub async fn open(self) -> Result<Consumer, ClientError> {
         let outbox = Arc::new(Outbox::default());
         let buffer = Arc::new(PrefetchBuffer::default());
+        buffer.set_one_per_key(self.one_per_key);
         let is_on_demand = self.credit.messages == 1;
         let mut session = Session::new(
             self.connection,
@@ -195,8 +208,9 @@ impl Consumer {
             let said = if self.outbox.was_settled(message.place()) {
                 // The first ack may not have come through.
                 message.ack_of(AckKind::Done, Duration::ZERO)
-            } else if !message.is_in_time() {
-                // Another client may have it by now. If none has, this delivery does not count.
+            } else if !message.is_in_time() && !self.buffer.keeps_order() {
+                // Another client may have it by now. If none has, this delivery does not count. Where order matters, the buffer has
+                // just checked the deadline, and skipping the message now would let the next one overtake it.
                 message.unused()
             } else {
                 self.outbox.took(message.place(), message.until);
@@ -243,6 +257,10 @@ impl Stream for Consumer {
 pub struct Delivered {
     message: StoredMessage,
     attempt: u32,
+    backoff: Duration,
+    /// The ordering key, for a keyed consumer.
+    key: Option<u32>,
+    key_guard: Option<KeyGuard>,
     size: u64,
     /// Until then no other client gets it. `None`: never.
     until: Option<Instant>,
@@ -272,6 +290,10 @@ impl Delivered {
 
     fn place(&self) -> (u32, u64) {
         (self.message.shard, self.message.sequence)
+    }
+
+    fn key(&self) -> Option<keys::Key> {
+        self.key.map(|key| (self.message.shard, key))
     }
 
     /// The server has given it to this client for so long.
@@ -367,13 +389,28 @@ impl Delivered {
         confirmation.await.map_err(|_| self.outbox.why_over())
     }
 
-    /// Deliver it again, after this time. Of a keyed consumer, the later messages of its key wait for it.
+    /// The consumer's back-off step for this attempt, which [`retry`](Self::retry) waits for. Zero if the consumer has no back-off.
+    pub fn backoff(&self) -> Duration {
+        self.backoff
+    }
+
+    /// Requests redelivery after the consumer's [back-off](Self::backoff). This is a nak without an explicit delay.
+    pub fn retry(self) {
+        let delay = self.backoff;
+        self.nak(delay);
+    }
+
+    /// Requests redelivery after `delay`, regardless of the consumer's back-off; zero means immediately. With a keyed consumer, later
+    /// messages with the same key wait for this one.
     pub fn nak(self, delay: Duration) {
         self.send(self.ack_of(AckKind::Return, delay), None);
     }
 
     /// More time is needed: the wait for the ack begins again.
     pub fn in_progress(&self) {
+        if let Some(guard) = &self.key_guard {
+            guard.extend();
+        }
         let ack = self.ack_of(AckKind::InProgress, Duration::ZERO);
         self.outbox.push_if_idle(Command::Ack(ack, None));
     }

@@ -1,5 +1,7 @@
 //! The task behind a consumer: one session after the other, and the acks that are not confirmed.
 
+mod settling;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::line::{GIVE_UP, Line, SLOW, Sent, request};
+use super::line::{Line, Sent, request};
 use super::outbox::{Command, Outbox};
 use super::{Delivered, Standing};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
@@ -70,8 +72,15 @@ pub(super) struct Session {
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// The server was told to deliver nothing more.
     is_stopped: bool,
-    /// Acks that settle messages for good were given up: see [`GIVE_UP`].
+    /// Acks that settle messages for good were given up: see [`GIVE_UP`](super::line::GIVE_UP).
     has_given_up: bool,
+    /// With [`v1::AckPolicy::All`]: the acks that were given up. The next ack for their shard includes them.
+    given_up: Vec<v1::Ack>,
+    /// The consumer's settings and revision when the current session began.
+    spec: v1::ConsumerSpec,
+    revision: u64,
+    /// The server has sent `go_away`.
+    must_leave: bool,
 }
 
 fn lost(what: &str) -> ClientError {
@@ -122,6 +131,10 @@ impl Session {
             closing: None,
             is_stopped: false,
             has_given_up: false,
+            given_up: Vec::new(),
+            spec: v1::ConsumerSpec::default(),
+            revision: 0,
+            must_leave: false,
         }
     }
 
@@ -213,18 +226,23 @@ impl Session {
             // Its messages come again, also those whose acks are not confirmed.
             self.resets = outbox.reset();
             self.sent.clear();
+            self.given_up.clear();
             for message in self.buffer.remove(|_| true) {
                 outbox.push(Command::Taken(message.size));
             }
+        } else if consumer.revision > self.revision {
+            // It may have been paused while this client was disconnected.
+            self.return_prefetched(outbox);
         }
+        self.revision = consumer.revision;
         (self.consumer, self.reset_revision) = (consumer.id, consumer.reset_revision);
         let spec = consumer.spec.unwrap_or_default();
+        self.spec = spec.clone();
         let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
         // Less than the server waits, which began before the messages were sent.
         self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
-        self.buffer.keep_order(self.keeps_order);
         self.ack_wait = match spec.ack() {
             // Nobody else gets them.
             v1::AckPolicy::None => Duration::MAX,
@@ -233,6 +251,7 @@ impl Session {
             }
         };
         outbox.set_ack_wait(self.ack_wait);
+        self.buffer.configure(self.keeps_order, self.ack_wait);
         let pending_max = match spec.max_ack_pending {
             0 => ACK_PENDING_DEFAULT,
             max => max.into(),
@@ -243,13 +262,7 @@ impl Session {
         self.holder = holder;
         // What was not confirmed is said again: a message that is done twice is done, and one that was returned stays with whoever has
         // it by now.
-        let is_hopeless = |sent: &Sent| sent.repeats >= GIVE_UP.0 && sent.since.elapsed() >= GIVE_UP.1;
-        while self.sent.front().is_some_and(is_hopeless)
-            && let Some(sent) = self.sent.pop_front()
-        {
-            self.has_given_up |= sent.is_final();
-            self.note_returned(&sent, outbox);
-        }
+        self.give_up_old_acks(outbox);
         for sent in &mut self.sent {
             sent.repeats += 1;
             let acks = v1::ConsumeAcks {
@@ -288,6 +301,7 @@ impl Session {
         match (self.closing.take(), ended) {
             (Some(closing), ended) => drop(closing.send(ended)),
             (None, Err(error)) => {
+                self.discard_if_deleted(&error);
                 outbox.end(Some(error.clone()));
                 return self.buffer.end(Some(error));
             }
@@ -312,10 +326,16 @@ impl Session {
             if is_alone && has_said_so && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
                 return Ok(());
             }
+            if std::mem::take(&mut self.must_leave) {
+                self.leave(outbox).await;
+                continue;
+            }
             if self.line.is_none() {
                 if self.is_exclusive {
                     self.session = outbox.begin_again();
-                    self.buffer.remove(|_| true);
+                    for message in self.buffer.remove(|_| true) {
+                        outbox.push(Command::Ack(message.unused(), None));
+                    }
                     self.waiting = v1::ReadCredit::default();
                 }
                 // Messages may come again before the server has the acks that are repeated.
@@ -374,8 +394,11 @@ impl Session {
                     self.waiting.bytes = self.waiting.bytes.saturating_sub(bytes);
                 }
                 Command::Ack(ack, confirmed) => {
+                    if ack.kind() == v1::AckKind::Done {
+                        acks.extend(self.given_up.extract_if(.., |earlier| earlier.shard == ack.shard));
+                    }
+                    waiting.extend(confirmed.map(|confirmed| (ack.shard, confirmed)));
                     acks.push(ack);
-                    waiting.extend(confirmed);
                 }
                 Command::Close(unused, done) => {
                     acks.extend(unused);
@@ -418,6 +441,7 @@ impl Session {
             Err(status) => {
                 let error = ClientError::from(status);
                 self.connection.move_on(address, &error);
+                self.discard_if_deleted(&error);
                 self.line = None;
                 if !may_repeat(&error, Repeat::Safe) {
                     // Opening another session tells whether it can go on.
@@ -428,26 +452,15 @@ impl Session {
         };
         match frame {
             Some(In::Batch(batch)) => self.deliver(batch, outbox),
-            Some(In::Acked(acked)) => {
-                let settled = self.sent.partition_point(|sent| sent.number <= acked.through);
-                for sent in self.sent.drain(..settled).collect::<Vec<_>>() {
-                    if sent.since.elapsed() > SLOW {
-                        outbox.note_late(sent.settled());
-                    }
-                    self.note_returned(&sent, outbox);
-                    self.buffer.keep(&sent.acks, sent.since, self.ack_wait);
-                    for waiting in sent.waiting {
-                        let _ = waiting.send(());
-                    }
-                }
-            }
+            Some(In::Acked(acked)) => self.confirm(acked, outbox),
             Some(In::GoAway(away)) => {
                 let away = ClientError {
                     leader: away.addresses.first().cloned(),
                     ..ClientError::local(Code::Unavailable, reason::GO_AWAY, "the server asks to reconnect")
                 };
                 self.connection.move_on(address, &away);
-                self.line = None;
+                self.return_prefetched(outbox);
+                self.must_leave = true;
             }
             Some(In::Nodes(nodes)) => self.connection.take_nodes(&nodes.nodes),
             // Heartbeats, and frames of a newer protocol version.
@@ -488,6 +501,14 @@ impl Session {
 
     fn deliver(&mut self, frame: v1::ConsumeBatch, outbox: &Arc<Outbox>) {
         let (attempt, age) = (frame.attempt, Duration::from_micros(frame.age_us));
+        let backoff = Duration::from_micros(frame.retry_delay_us.unwrap_or_else(|| {
+            // An older server does not send the delay.
+            let steps = &self.spec.backoff_us;
+            let step = steps.get(attempt.saturating_sub(1) as usize).or(steps.last());
+            step.copied().unwrap_or(0)
+        }));
+        // Without keys from the server, all messages of a shard are treated as having the same one.
+        let mut keys = frame.keys.into_iter().chain(std::iter::repeat(0));
         let batch = match MessageBatch::parse(frame.batch.unwrap_or_default()) {
             Ok(batch) => batch,
             Err(error) => {
@@ -507,6 +528,9 @@ impl Session {
             let mut delivered = Delivered {
                 message: batch.to_owned_message(sequence, &record),
                 attempt,
+                backoff,
+                key: keys.next().filter(|_| self.is_keyed),
+                key_guard: None,
                 size,
                 until: None,
                 session: self.session,

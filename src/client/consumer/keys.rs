@@ -1,0 +1,66 @@
+//! Keeps tasks that share a keyed consumer from processing the same key concurrently.
+
+use std::collections::HashMap;
+use std::thread::ThreadId;
+use std::time::{Duration, Instant};
+
+/// A shard, and an ordering key within it.
+pub(super) type Key = (u32, u32);
+
+/// The task that takes a message, or the thread outside of a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Owner {
+    Task(tokio::task::Id),
+    Thread(ThreadId),
+}
+
+impl Owner {
+    pub fn current() -> Self {
+        tokio::task::try_id().map_or_else(|| Self::Thread(std::thread::current().id()), Self::Task)
+    }
+}
+
+struct Use {
+    owner: Owner,
+    /// The number of messages that the application has taken and not dropped.
+    messages: usize,
+    /// The start of the latest ack wait. After it expires, the server may deliver the key elsewhere, so it no longer blocks here.
+    since: Instant,
+}
+
+/// The keys of the messages that the application is processing.
+#[derive(Default)]
+pub(super) struct KeysInUse {
+    keys: HashMap<Key, Use>,
+    /// Even the task that has a key does not get its next message.
+    pub one_per_key: bool,
+    pub ack_wait: Duration,
+}
+
+impl KeysInUse {
+    pub fn is_available(&self, key: Key, owner: Owner) -> bool {
+        let is_usable =
+            |used: &Use| (used.owner == owner && !self.one_per_key) || used.since.elapsed() >= self.ack_wait;
+        self.keys.get(&key).is_none_or(is_usable)
+    }
+
+    pub fn acquire(&mut self, key: Key, owner: Owner) {
+        let messages = self.keys.get(&key).map_or(0, |used| used.messages) + 1;
+        let since = Instant::now();
+        self.keys.insert(key, Use { owner, messages, since });
+    }
+
+    /// Restarts the ack wait of a key whose message is in progress.
+    pub fn extend(&mut self, key: Key) {
+        if let Some(used) = self.keys.get_mut(&key) {
+            used.since = Instant::now();
+        }
+    }
+
+    pub fn release(&mut self, key: Key) {
+        match self.keys.get_mut(&key) {
+            Some(used) if used.messages > 1 => used.messages -= 1,
+            Some(_) | None => drop(self.keys.remove(&key)),
+        }
+    }
+}

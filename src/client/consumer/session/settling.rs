@@ -1,0 +1,104 @@
+//! Confirmations of acks, and prefetched messages when the server ends a session.
+
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+
+use super::{ACKS_MAX, In, Session};
+use crate::consumer::line::{GIVE_UP, Line, SLOW, Sent};
+use crate::consumer::outbox::{Command, Outbox};
+use crate::error::ClientError;
+use crate::wire::v1;
+
+/// How long the server gets to store the last acks after `go_away`.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Session {
+    pub(super) fn confirm(&mut self, acked: v1::ConsumeAcked, outbox: &Outbox) {
+        let whole = self.sent.partition_point(|sent| sent.number <= acked.through);
+        let mut confirmed: Vec<Sent> = self.sent.drain(..whole).collect();
+        let partial = self
+            .sent
+            .iter_mut()
+            .take_while(|sent| sent.number <= acked.shard_through);
+        confirmed.extend(partial.map(|sent| sent.split_off(acked.shard)));
+        for sent in confirmed {
+            if sent.since.elapsed() > SLOW {
+                outbox.note_late(sent.settled());
+            }
+            self.note_returned(&sent, outbox);
+            self.buffer.keep(&sent.acks, sent.since, self.ack_wait);
+            for (_, waiting) in sent.waiting {
+                let _ = waiting.send(());
+            }
+        }
+    }
+
+    /// Stops repeating the acks that several sessions have failed to confirm.
+    pub(super) fn give_up_old_acks(&mut self, outbox: &Outbox) {
+        let is_hopeless = |sent: &Sent| sent.repeats >= GIVE_UP.0 && sent.since.elapsed() >= GIVE_UP.1;
+        while self.sent.front().is_some_and(is_hopeless)
+            && let Some(sent) = self.sent.pop_front()
+        {
+            self.has_given_up |= sent.is_final();
+            self.note_returned(&sent, outbox);
+            if self.spec.ack() == v1::AckPolicy::All {
+                self.given_up.extend(sent.acks.into_iter().filter(is_done));
+            }
+        }
+        // Confirming a later ack would promise that the earlier messages are done as well.
+        for sent in &mut self.sent {
+            let is_covered =
+                |earlier: &mut v1::Ack| sent.acks.iter().any(|ack| is_done(ack) && ack.shard == earlier.shard);
+            let covered: Vec<_> = self.given_up.extract_if(.., is_covered).collect();
+            sent.acks.extend(covered);
+        }
+    }
+
+    /// Returns the messages that the application has not taken. Without acks they are kept, because they would not be redelivered.
+    pub(super) fn return_prefetched(&self, outbox: &Outbox) {
+        if self.spec.ack() == v1::AckPolicy::None {
+            return;
+        }
+        for message in self.buffer.remove(|_| true) {
+            outbox.push(Command::Taken(message.size));
+            outbox.push(Command::Ack(message.unused(), None));
+        }
+    }
+
+    /// Drops the prefetched messages if the consumer or its stream no longer exists.
+    pub(super) fn discard_if_deleted(&self, error: &ClientError) {
+        if error.code == tonic::Code::NotFound {
+            self.buffer.remove(|_| true);
+        }
+    }
+
+    /// Ends the session after `go_away`. Acks that it does not confirm are repeated in the next one.
+    pub(super) async fn leave(&mut self, outbox: &Outbox) {
+        if let Some(commands) = outbox.take(usize::MAX, None).now_or_never() {
+            let mut commands = commands.into_iter().peekable();
+            while commands.peek().is_some() {
+                self.obey(commands.by_ref().take(ACKS_MAX).collect()).await;
+            }
+        }
+        let Some(Line {
+            requests, mut frames, ..
+        }) = self.line.take()
+        else {
+            return;
+        };
+        drop(requests);
+        let confirmations = async {
+            while let Ok(Some(response)) = frames.message(None).await {
+                if let Some(In::Acked(acked)) = response.frame {
+                    self.confirm(acked, outbox);
+                }
+            }
+        };
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, confirmations).await;
+    }
+}
+
+fn is_done(ack: &v1::Ack) -> bool {
+    ack.kind() == v1::AckKind::Done
+}
