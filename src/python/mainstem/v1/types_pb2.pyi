@@ -236,7 +236,7 @@ class SlotRange(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas")
+    __slots__ = ("index", "shard_id", "group_id", "leader_node", "term", "floor", "tail", "messages", "bytes", "first_time_us", "last_time_us", "replicas", "message_ids", "message_ids_max")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     SHARD_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +249,8 @@ class Shard(_message.Message):
     FIRST_TIME_US_FIELD_NUMBER: _ClassVar[int]
     LAST_TIME_US_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_IDS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_IDS_MAX_FIELD_NUMBER: _ClassVar[int]
     index: int
     shard_id: int
     group_id: int
@@ -261,7 +263,9 @@ class Shard(_message.Message):
     first_time_us: int
     last_time_us: int
     replicas: _containers.RepeatedCompositeFieldContainer[Replica]
-    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ...) -> None: ...
+    message_ids: int
+    message_ids_max: int
+    def __init__(self, index: _Optional[int] = ..., shard_id: _Optional[int] = ..., group_id: _Optional[int] = ..., leader_node: _Optional[int] = ..., term: _Optional[int] = ..., floor: _Optional[int] = ..., tail: _Optional[int] = ..., messages: _Optional[int] = ..., bytes: _Optional[int] = ..., first_time_us: _Optional[int] = ..., last_time_us: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., message_ids: _Optional[int] = ..., message_ids_max: _Optional[int] = ...) -> None: ...
 
 class Replica(_message.Message):
     __slots__ = ("replica_id", "node_id", "leader", "state", "lag_entries", "lag_bytes", "lag_us", "node_name", "learner")
