@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
-use clap::{CommandFactory as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use mainstem::cli;
 use mainstem::node::{self, DevArgs, RescueArgs, ServerArgs};
 
@@ -33,7 +33,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let Mainstem { globals, command } = Mainstem::parse();
+    let matches = Mainstem::command().get_matches();
+    let Mainstem { globals, command } = Mainstem::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let runs_a_node = !matches!(command, Command::Client(_));
     if let Some(flag) = globals.given().filter(|_| runs_a_node) {
         let text = format!("{flag} is for commands that ask a server; --listen says where one listens");
@@ -43,6 +44,6 @@ fn main() -> ExitCode {
         Command::Dev(args) => node::dev(&args, cli::goes_elsewhere()),
         Command::Server(args) => node::server(&args),
         Command::Rescue(args) => node::rescue(&args).into(),
-        Command::Client(command) => cli::run(*command, &globals, Mainstem::command()),
+        Command::Client(command) => cli::run(*command, &globals, Mainstem::command(), &matches),
     }
 }

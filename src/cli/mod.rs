@@ -1,5 +1,6 @@
 //! The command line. Uses only the client; `main.rs` adds the commands that run a server.
 
+mod arguments;
 mod bench;
 mod certs;
 mod cluster;
@@ -88,10 +89,10 @@ pub fn goes_elsewhere() -> bool {
     connect::goes_elsewhere()
 }
 
-/// Runs a command to its end. `globals` are the flags before the command; `tree` is the whole command line, for
-/// completions and the reference.
-pub fn run(command: Command, globals: &Globals, tree: clap::Command) -> ExitCode {
-    match execute(command, globals, tree) {
+/// Runs a command to completion. `globals` are the flags before the command, `tree` is the definition of the whole
+/// command line, and `matches` is the result of parsing with it.
+pub fn run(command: Command, globals: &Globals, tree: clap::Command, matches: &clap::ArgMatches) -> ExitCode {
+    match arguments::reject_empty(&tree, matches).and_then(|()| execute(command, globals, tree)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

@@ -35,8 +35,24 @@ pub struct Purge {
     pub before_sequence: Option<u64>,
     /// Keep the last N messages of each shard (of those that match the filter).
     pub keep: Option<u64>,
-    /// Only messages whose subject matches. Empty: all.
+    /// Only messages whose subject matches. Empty: all. Use [`Purge::matching`] for a filter that comes from input.
     pub filter: String,
+}
+
+impl Purge {
+    /// A purge of the messages whose subject matches `filter`. Fails if the filter is empty, which would otherwise
+    /// select every message.
+    pub fn matching(filter: impl Into<String>) -> Result<Self, ClientError> {
+        let filter = filter.into();
+        if filter.is_empty() {
+            let message = "the purge filter is empty; to remove every message, use `Purge::default()`";
+            return Err(ClientError::invalid("INVALID_ARGUMENT", message));
+        }
+        Ok(Purge {
+            filter,
+            ..Purge::default()
+        })
+    }
 }
 
 /// A fresh id, by which the server recognises a repeated request.

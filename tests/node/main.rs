@@ -9,6 +9,7 @@ mod admission;
 mod bad_days;
 mod bad_input;
 mod cli;
+mod cli_arguments;
 mod cli_views;
 mod client;
 mod cluster_of_one;

@@ -5,6 +5,7 @@ mod losses;
 pub(super) mod messages;
 mod newest;
 mod progress;
+mod purge;
 mod recreate;
 mod removal;
 mod report;
@@ -24,9 +25,9 @@ use super::confirm::{can_ask, confirm};
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
-use super::units::{self, show_count, show_duration_us, show_time_us};
+use super::units::{self, show_duration_us, show_time_us};
+use crate::client::Client;
 use crate::client::proto::{Stream, StreamState};
-use crate::client::{Client, Purge};
 
 /// Create, list, change and remove streams, and look into them
 #[derive(Debug, Args)]
@@ -94,31 +95,7 @@ enum StreamCommand {
         id: Option<String>,
     },
     /// Remove messages of a stream
-    Purge {
-        /// The stream
-        name: String,
-        /// Keep the last N messages of each shard (that match the filter)
-        #[arg(long, value_name = "N", value_parser = units::count, conflicts_with = "before")]
-        keep: Option<u64>,
-        /// Remove everything below this sequence
-        #[arg(long, aliases = ["seq", "before-sequence"], value_name = "SEQ")]
-        before: Option<u64>,
-        /// Only messages whose subject matches
-        #[arg(
-            long,
-            alias = "subject",
-            value_name = "FILTER",
-            default_value = "",
-            hide_default_value = true
-        )]
-        filter: String,
-        /// Only this shard; several with commas between them, or repeated
-        #[arg(long, value_name = "INDEX", value_delimiter = ',')]
-        shard: Vec<u32>,
-        /// Do not ask
-        #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
-        yes: bool,
-    },
+    Purge(purge::PurgeArgs),
     /// Remove a single message
     #[command(visible_alias = "rmm")]
     DeleteMessage(removal::DeleteMessageArgs),
@@ -285,31 +262,7 @@ impl StreamArgs {
                 output::status(format!("stream {name} is back"));
                 output::data(show::describe(&stream).as_bytes())
             }
-            StreamCommand::Purge {
-                name,
-                keep,
-                before,
-                filter,
-                shard,
-                yes,
-            } => {
-                let what = if keep.is_none() && before.is_none() && filter.is_empty() && shard.is_empty() {
-                    "all messages"
-                } else {
-                    "these messages"
-                };
-                let meant = client.get_stream(&name).await?;
-                confirm(yes, &format!("Remove {what} of stream {name}? This cannot be undone."))?;
-                let purge = Purge {
-                    shards: shard,
-                    before_sequence: before,
-                    keep,
-                    filter,
-                };
-                let purged = client.meaning(&meant).purge_stream(&name, purge).await?;
-                output::status(format!("{} messages are removed", show_count(purged)));
-                Ok(())
-            }
+            StreamCommand::Purge(args) => args.run(&client).await,
             StreamCommand::DeleteMessage(args) => args.run(&client).await,
             StreamCommand::Seal(args) => args.run(&client).await,
             StreamCommand::Subjects(args) => args.run(&client).await,

@@ -1,5 +1,6 @@
 //! Durations, sizes, counts and times in the notation of people.
 
+mod position;
 mod time;
 
 use std::time::Duration;
@@ -8,6 +9,7 @@ use clap::builder::RangedI64ValueParser;
 
 use crate::client::{REPLICAS_MAX, SHARDS_MAX};
 
+pub(super) use position::{Position, position};
 pub(super) use time::{Begin, Moment, begin, moment, show_cursor, show_time_ms, show_time_us};
 
 /// The valid numbers of shards of a stream.

@@ -1,0 +1,40 @@
+//! The position of a message, in the form that commands print it.
+
+use crate::cli::failure::Failure;
+
+/// `SEQUENCE` or `SHARD:SEQUENCE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) struct Position {
+    pub(in crate::cli) shard: Option<u32>,
+    pub(in crate::cli) sequence: u64,
+}
+
+/// Parses `17`, `1,017` or `0:17`.
+pub(in crate::cli) fn position(text: &str) -> Result<Position, String> {
+    let invalid = || format!("`{text}` is neither SEQUENCE nor SHARD:SEQUENCE, such as 17 or 0:17");
+    let (shard, sequence) = match text.split_once(':') {
+        Some((shard, sequence)) => (Some(shard.parse().map_err(|_| invalid())?), sequence),
+        None => (None, text),
+    };
+    let sequence = super::scaled(sequence, &[], "17").map_err(|_| invalid())?;
+    Ok(Position { shard, sequence })
+}
+
+impl Position {
+    /// The shard that the position or `--shard` selects. Fails if they disagree.
+    pub(in crate::cli) fn shard_or(self, flag: Option<u32>) -> Result<Option<u32>, Failure> {
+        Ok(self.shards(flag.as_slice())?.first().copied())
+    }
+
+    /// Like [`Self::shard_or`], for a `--shard` that takes a list.
+    pub(in crate::cli) fn shards(self, flag: &[u32]) -> Result<Vec<u32>, Failure> {
+        match self.shard {
+            None => Ok(flag.to_vec()),
+            Some(shard) if flag.iter().all(|other| *other == shard) => Ok(vec![shard]),
+            Some(shard) => Err(Failure::usage(format!(
+                "{shard}:{} is in shard {shard}, but --shard selects another shard",
+                self.sequence
+            ))),
+        }
+    }
+}
