@@ -12,7 +12,7 @@ pub(super) use json::{Defaults, parse_json};
 pub(super) enum Separator {
     /// After these bytes, which belong to neither record.
     Bytes(Vec<u8>),
-    /// After a line feed. If the first line ends with `\r\n`, as Windows saves text, `\r` before a line feed belongs to it.
+    /// After `\n` or `\r\n`.
     Line,
     /// At empty lines, any number of them.
     BlankLine,
@@ -55,8 +55,6 @@ pub(super) struct Records<R> {
     after_return: bool,
     /// A line feed was found.
     has_lines: bool,
-    /// The first line ended with `\r\n`.
-    has_returns: bool,
 }
 
 impl<R: BufRead> Records<R> {
@@ -67,7 +65,6 @@ impl<R: BufRead> Records<R> {
             buffer: Vec::new(),
             after_return: false,
             has_lines: false,
-            has_returns: false,
         }
     }
 
@@ -142,15 +139,11 @@ impl<R: BufRead> Records<R> {
     }
 
     fn line(&mut self) -> io::Result<Option<&[u8]>> {
-        let is_first = !self.has_lines;
         if self.until(b'\n', b"\n")?.is_none() {
             return Ok(None);
         }
-        if is_first {
-            self.has_returns = self.buffer.ends_with(b"\r\n");
-        }
         let line = self.buffer.strip_suffix(b"\n");
-        let line = line.map(|line| line.strip_suffix(b"\r").filter(|_| self.has_returns).unwrap_or(line));
+        let line = line.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
         Ok(Some(line.unwrap_or(&self.buffer)))
     }
 
@@ -235,7 +228,7 @@ mod tests {
     #[test]
     fn lines_are_kept_as_they_are() {
         let lines = || Separator::Line;
-        assert_eq!(cut("a\n\nb\r\nc", lines()), ["a", "", "b\r", "c"]);
+        assert_eq!(cut("a\n\nb\r\nc", lines()), ["a", "", "b", "c"]);
         assert_eq!(cut("a\n", lines()), ["a"]);
         assert!(cut("", lines()).is_empty());
         assert_eq!(cut("a\r\n\r\nb\nc", lines()), ["a", "", "b", "c"], "saved by Windows");

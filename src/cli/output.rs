@@ -60,6 +60,11 @@ pub(super) fn status(text: impl std::fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
+/// Prints a warning about a probable mistake.
+pub(super) fn warning(text: impl std::fmt::Display) {
+    status(format_args!("warning: {text}"));
+}
+
 /// A table with these columns; those whose name starts with `>` are aligned to the right.
 pub(super) fn table(columns: &[&str]) -> Table {
     let mut table = Table::new();

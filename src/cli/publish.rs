@@ -1,13 +1,15 @@
 //! `mainstem pub`.
 
 mod atomic;
+mod checks;
 mod ledger;
 mod rollup;
+mod source;
 mod stop;
 mod timed;
 
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal as _, Read as _, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,15 +20,16 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
+use self::checks::Checks;
 use self::ledger::Ledger;
 use self::stop::Stops;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
-use super::input::encoding::{self, Encoding, Input};
-use super::input::{Defaults, OldLines, Records, Separator, parse_json};
+use super::input::encoding::Input;
+use super::input::{Defaults, OldLines, Records};
 use super::output;
 use super::units::{self, show_count};
-use crate::client::{ClientError, Codec, Expect, Message, Publisher, RecordFields};
+use crate::client::{Client, ClientError, Codec, Expect, Message, Publisher, RecordFields};
 
 /// How long messages are retried by default.
 const RETRY_FOR: Duration = Duration::from_secs(60);
@@ -97,8 +100,9 @@ pub struct PubArgs {
     #[arg(long, short = 'f', value_name = "FILE", conflicts_with = "message")]
     file: Option<PathBuf>,
 
-    /// Each line is a message as JSON: subject, payload or payload_base64, key, message_id, event_time_us, headers. What a line
-    /// does not have is taken from --subject, --key, --msg-id and --header
+    /// Each line is a message as JSON: subject, payload or payload_base64, key, message_id, event_time_us, headers. Missing fields are
+    /// taken from --subject, --key, --msg-id and --header. Accepts the output of `sub`, `consume` and `consumer dlq ls`; if such a message
+    /// has a subject of another stream, it is stored under --subject, or else under STREAM.SUBJECT
     #[arg(long, conflicts_with_all = ["record_separator", "delimiter"])]
     jsonl: bool,
 
@@ -213,10 +217,16 @@ impl Template {
 impl PubArgs {
     pub(super) async fn run(mut self, globals: &Globals) -> Result<(), Failure> {
         self.add_asked()?;
+        let client = self.connect.client(globals)?;
+        self.publish(&client).await
+    }
+
+    async fn publish(self, client: &Client) -> Result<(), Failure> {
+        let checks = Checks::new(&self, client).await;
         match &self.message {
-            _ if self.atomic => Arc::new(self).together(globals).await,
-            Some(message) if message != "-" => self.one(globals, message.clone()).await,
-            Some(_) | None => Arc::new(self).many(globals).await,
+            _ if self.atomic => Arc::new(self).together(client, checks).await,
+            Some(message) if message != "-" => self.one(client, checks, message.clone()).await,
+            Some(_) | None => Arc::new(self).many(client, checks).await,
         }
     }
 
@@ -252,11 +262,11 @@ impl PubArgs {
         })
     }
 
-    async fn one(&self, globals: &Globals, payload: String) -> Result<(), Failure> {
+    async fn one(&self, client: &Client, mut checks: Checks, payload: String) -> Result<(), Failure> {
         let mut templates = Templates::of(self);
         let defaults = templates.with(1);
         let message = if self.jsonl {
-            parse_json(payload.as_bytes(), &defaults).map_err(Failure::usage)?
+            checks.parse(1, payload.as_bytes(), &defaults).map_err(Failure::usage)?
         } else {
             Message {
                 subject: defaults.subject.to_owned(),
@@ -267,9 +277,7 @@ impl PubArgs {
                 event_time_us: None,
             }
         };
-        let acks = self
-            .connect
-            .client(globals)?
+        let acks = client
             .publish(&self.stream, vec![message], self.expect())
             .await
             .map_err(|e| self.refused(e))?;
@@ -299,7 +307,7 @@ impl PubArgs {
         Ok(())
     }
 
-    async fn many(self: Arc<Self>, globals: &Globals) -> Result<(), Failure> {
+    async fn many(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         if self.expect().is_some() {
             return Err(Failure::usage(
                 "an expectation is about one message: give it as MESSAGE",
@@ -323,9 +331,7 @@ impl PubArgs {
         let (input, separator) = self.separated(input)?;
         let ledger = Arc::new(Ledger::new(&self, size)?);
         let (on_batch, on_wait) = (Arc::clone(&ledger), Arc::clone(&ledger));
-        let publisher = self
-            .connect
-            .client(globals)?
+        let publisher = client
             .publisher(&self.stream)
             .codec(self.codec)
             .batch_bytes(self.batch_bytes as usize)
@@ -348,7 +354,7 @@ impl PubArgs {
         let records = Records::new(input, separator);
         let (args, to, outcomes) = (Arc::clone(&self), Arc::clone(&publisher), Arc::clone(&ledger));
         // Reading blocks its thread, perhaps for ever: it must not keep this one from ending.
-        let feeding = spawn_blocking(move || Handle::current().block_on(args.feed(&to, records, &outcomes)));
+        let feeding = spawn_blocking(move || Handle::current().block_on(args.feed(&to, records, &outcomes, checks)));
         let work = async {
             let fed = feeding.await;
             let stored = publisher.finish().await;
@@ -411,56 +417,14 @@ impl PubArgs {
         Ok(())
     }
 
-    /// The input, and its size if known.
-    fn input(&self) -> Result<(Input, Option<u64>), Failure> {
-        match self.file.as_deref() {
-            Some(path) if path != Path::new("-") => {
-                let file =
-                    File::open(path).map_err(|e| Failure::usage(format!("cannot read {}: {e}", path.display())))?;
-                let size = file.metadata().ok().filter(|m| m.is_file()).map(|m| m.len());
-                Ok((Box::new(BufReader::with_capacity(1 << 20, file)), size))
-            }
-            Some(_) | None => {
-                if io::stdin().is_terminal() && !self.quiet {
-                    output::status("each line is a message; end with ctrl-D");
-                }
-                Ok((Box::new(BufReader::with_capacity(1 << 16, io::stdin())), None))
-            }
-        }
-    }
-
-    /// The input in a form that can be split, and its separator.
-    fn separated(&self, input: Input) -> Result<(Input, Separator), Failure> {
-        if self.jsonl {
-            return Ok((encoding::json(input)?, Separator::AnyLine));
-        }
-        if let Some(bytes) = &self.delimiter {
-            return Ok((input, Separator::Bytes(bytes.clone())));
-        }
-        let (encoding, mut input) = encoding::look_at_text(input)?;
-        if let Encoding::Utf16 { is_big, mark } = encoding {
-            let name = match (mark, is_big) {
-                (0, false) => "UTF-16LE",
-                (0, true) => "UTF-16BE",
-                _ => "UTF-16",
-            };
-            let why = "the input is UTF-16, which has no lines that could be split by their bytes";
-            return Err(Failure::usage(why).hint(format!(
-                "convert it, as with `iconv -f {name} -t UTF-8`; --delimiter '' publishes it as one message, as it is"
-            )));
-        }
-        if let Encoding::Utf8(mark @ 1..) = encoding {
-            // The byte order mark belongs to the file, not to its first message.
-            input.read_exact(&mut [0; 3][..mark])?;
-        }
-        Ok(match self.record_separator {
-            RecordSeparator::Newline => (input, Separator::Line),
-            RecordSeparator::BlankLine => (input, Separator::BlankLine),
-        })
-    }
-
     /// Publishes the records of an input; returns how many there are.
-    async fn feed(&self, publisher: &Publisher, mut records: Records<Input>, ledger: &Ledger) -> Result<u64, Failure> {
+    async fn feed(
+        &self,
+        publisher: &Publisher,
+        mut records: Records<Input>,
+        ledger: &Ledger,
+        mut checks: Checks,
+    ) -> Result<u64, Failure> {
         let mut templates = Templates::of(self);
         let headers: Vec<(&str, &[u8])> = self.header.iter().map(|(n, v)| (n.as_str(), v.as_bytes())).collect();
         let (mut n, mut read, mut marked) = (0, 0, 0);
@@ -485,7 +449,9 @@ impl PubArgs {
             }
             let defaults = templates.with(n);
             let given = if self.jsonl {
-                let message = parse_json(record, &defaults).map_err(|e| stop(Failure::usage(e)))?;
+                let message = checks
+                    .parse(n, record, &defaults)
+                    .map_err(|e| stop(Failure::usage(e)))?;
                 if message.message_id.is_none() {
                     ledger.note_nameless();
                 }

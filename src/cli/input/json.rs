@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use serde::de::{MapAccess, SeqAccess, Visitor};
+use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
@@ -19,27 +19,46 @@ pub(in crate::cli) struct Defaults<'a> {
     pub(in crate::cli) headers: &'a [(String, String)],
 }
 
-/// The output format of `mainstem sub --jsonl`; the place where a message was stored is ignored.
+/// A parsed line.
+#[derive(Debug)]
+pub(in crate::cli) struct Parsed {
+    pub(in crate::cli) message: Message,
+    pub(in crate::cli) has_subject: bool,
+    /// The line has neither a payload nor headers, which is probably a mistake.
+    pub(in crate::cli) has_no_content: bool,
+    /// The line has a sequence, so it was read from a stream.
+    pub(in crate::cli) is_exported: bool,
+}
+
+/// A message as `sub`, `consume`, `stream get` and `consumer dlq ls` print it. The fields that describe where it was
+/// stored and how it was delivered are ignored.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Line<'a> {
-    subject: Option<String>,
+    #[serde(borrow)]
+    subject: Option<&'a RawValue>,
     #[serde(borrow, deserialize_with = "as_given")]
     payload: Option<&'a RawValue>,
     payload_base64: Option<String>,
-    key: Option<String>,
+    #[serde(borrow)]
+    key: Option<&'a RawValue>,
     key_base64: Option<String>,
-    message_id: Option<String>,
-    event_time_us: Option<u64>,
-    headers: Headers,
+    #[serde(borrow)]
+    message_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    event_time_us: Option<&'a RawValue>,
+    headers: Option<Headers>,
+    sequence: Option<IgnoredAny>,
     #[serde(rename = "shard")]
-    _shard: Option<u32>,
-    #[serde(rename = "sequence")]
-    _sequence: Option<u64>,
+    _shard: IgnoredAny,
     #[serde(rename = "time_us")]
-    _time_us: Option<u64>,
+    _time_us: IgnoredAny,
     #[serde(rename = "append_time_us")]
-    _append_time_us: Option<u64>,
+    _append_time_us: IgnoredAny,
+    #[serde(rename = "attempt")]
+    _attempt: IgnoredAny,
+    #[serde(rename = "reason")]
+    _reason: IgnoredAny,
 }
 
 /// `null` is a document, too.
@@ -56,7 +75,7 @@ struct Headers(Vec<Header>);
 struct Header {
     name: String,
     #[serde(default)]
-    value: Option<String>,
+    value: Option<Box<RawValue>>,
     #[serde(default)]
     value_base64: Option<String>,
 }
@@ -77,7 +96,7 @@ impl<'de> Deserialize<'de> for Headers {
                 while let Some((name, value)) = map.next_entry()? {
                     headers.push(Header {
                         name,
-                        value: Some(value),
+                        value,
                         value_base64: None,
                     });
                 }
@@ -117,6 +136,40 @@ fn payload(given: &RawValue) -> Result<String, serde_json::Error> {
     }
 }
 
+/// A text field: the contents of a string, or a number or boolean exactly as it was written.
+fn text(field: &str, value: Option<&RawValue>) -> Result<Option<String>, String> {
+    match value {
+        None => Ok(None),
+        Some(value) if value.get().starts_with(['{', '[']) => Err(format!("`{field}` must be a string or a number")),
+        Some(value) => payload(value)
+            .map(Some)
+            .map_err(|e| format!("`{field}` is not valid text: {e}")),
+    }
+}
+
+/// Accepts an integer, also in quotes or written as a float, as exports of databases and data frames have it.
+fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
+    /// Above this, a float does not represent every integer.
+    const FLOAT_EXACT_MAX: f64 = (1_u64 << 53) as f64;
+    let Some(text) = text("event_time_us", value)? else {
+        return Ok(None);
+    };
+    let (whole, fraction) = text.split_once('.').unwrap_or((text.as_str(), ""));
+    let integer = whole
+        .parse()
+        .ok()
+        .filter(|_| fraction.bytes().all(|digit| digit == b'0'));
+    let scientific = text.parse::<f64>().ok().filter(|number| {
+        text.contains(['e', 'E']) && number.fract() == 0.0 && (0.0..=FLOAT_EXACT_MAX).contains(number)
+    });
+    match integer.or(scientific.map(|number| number as u64)) {
+        Some(time) => Ok(Some(time)),
+        None => Err(format!(
+            "`event_time_us` is {text:?}; it must be a whole number of microseconds since 1970"
+        )),
+    }
+}
+
 /// Why a line is not a message, and what may help.
 fn explain(e: &serde_json::Error) -> String {
     // There is only one line, so its number is useless.
@@ -132,7 +185,7 @@ fn explain(e: &serde_json::Error) -> String {
 }
 
 /// Reads a line of `--jsonl`.
-pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Message, String> {
+pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed, String> {
     let line = std::str::from_utf8(line).map_err(|e| {
         let at = e.valid_up_to();
         format!(
@@ -151,9 +204,11 @@ pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result
         .map(payload)
         .transpose()
         .map_err(|e| format!("the payload is no text: {e}"))?;
-    let mut headers = Vec::with_capacity(parsed.headers.0.len() + defaults.headers.len());
-    for header in parsed.headers.0 {
-        let value = bytes("value", header.value, header.value_base64)?.unwrap_or_default();
+    let payload = bytes("payload", payload, parsed.payload_base64)?;
+    let mut headers = Vec::new();
+    for header in parsed.headers.unwrap_or_default().0 {
+        let value = text(&format!("headers.{}", header.name), header.value.as_deref())?;
+        let value = bytes("value", value, header.value_base64)?.unwrap_or_default();
         headers.push((header.name, value));
     }
     for (name, value) in defaults.headers {
@@ -161,14 +216,20 @@ pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result
             headers.push((name.clone(), value.clone().into()));
         }
     }
-    let key = bytes("key", parsed.key, parsed.key_base64)?;
-    Ok(Message {
-        subject: parsed.subject.unwrap_or_else(|| defaults.subject.to_owned()),
-        payload: bytes("payload", payload, parsed.payload_base64)?.unwrap_or_default(),
-        key: key.or_else(|| defaults.key.map(|key| key.to_owned().into())),
-        message_id: parsed.message_id.or_else(|| defaults.message_id.map(str::to_owned)),
-        event_time_us: parsed.event_time_us,
-        headers,
+    let key = bytes("key", text("key", parsed.key)?, parsed.key_base64)?;
+    let subject = text("subject", parsed.subject)?;
+    Ok(Parsed {
+        has_subject: subject.is_some(),
+        has_no_content: payload.is_none() && headers.is_empty(),
+        is_exported: parsed.sequence.is_some(),
+        message: Message {
+            subject: subject.unwrap_or_else(|| defaults.subject.to_owned()),
+            payload: payload.unwrap_or_default(),
+            key: key.or_else(|| defaults.key.map(|key| key.to_owned().into())),
+            message_id: text("message_id", parsed.message_id)?.or_else(|| defaults.message_id.map(str::to_owned)),
+            event_time_us: event_time_us(parsed.event_time_us)?,
+            headers,
+        },
     })
 }
 
@@ -188,6 +249,7 @@ mod tests {
                 ..Defaults::default()
             },
         )
+        .map(|parsed| parsed.message)
     }
 
     #[test]
@@ -237,8 +299,8 @@ mod tests {
         let map = parse(r#"{"headers": {"z": "1", "a": "2", "z": "3"}}"#).unwrap();
         let names = |message: &Message| message.headers.iter().map(|(name, _)| name.clone()).collect::<String>();
         assert_eq!(names(&map), "zaz");
-        let e = parse(r#"{"headers": {"n": 1}}"#).unwrap_err();
-        assert!(e.contains("expected a string at column"), "{e}");
+        let e = parse(r#"{"headers": {"n": [1]}}"#).unwrap_err();
+        assert!(e.contains("`headers.n` must be a string or a number"), "{e}");
     }
 
     /// Options on the command line apply to messages that do not set these fields themselves.
@@ -251,7 +313,7 @@ mod tests {
             message_id: Some("option"),
             headers: &headers,
         };
-        let plain = parse_json(b"{}", &defaults).unwrap();
+        let plain = parse_json(b"{}", &defaults).unwrap().message;
         assert_eq!(
             (plain.subject.as_str(), plain.key.unwrap()),
             ("option", "option".into())
@@ -261,7 +323,7 @@ mod tests {
             ("option".to_owned(), 2)
         );
         let own = br#"{"subject":"own","key":"own","message_id":"own","headers":{"i":"own"}}"#;
-        let own = parse_json(own, &defaults).unwrap();
+        let own = parse_json(own, &defaults).unwrap().message;
         assert_eq!((own.subject.as_str(), own.key.unwrap()), ("own", "own".into()));
         assert_eq!(own.message_id.unwrap(), "own");
         assert_eq!(own.headers, [("i".into(), "own".into()), ("h".into(), "option".into())]);

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use tokio::task::spawn_blocking;
 
+use super::checks::Checks;
 use super::{PubArgs, Templates};
-use crate::cli::connect::Globals;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::input::encoding::Input;
-use crate::cli::input::{OldLines, Records, Separator, parse_json};
+use crate::cli::input::{OldLines, Records, Separator};
 use crate::cli::output;
 use crate::cli::units::show_count;
-use crate::client::{Expectations, Message};
+use crate::client::{Client, Expectations, Message};
 
 /// As many as the server takes at a time.
 const MESSAGES_MAX: usize = 1_000;
@@ -26,10 +26,9 @@ pub(super) fn expectation(text: &str) -> Result<(String, u64), String> {
 }
 
 impl PubArgs {
-    pub(super) async fn together(self: Arc<Self>, globals: &Globals) -> Result<(), Failure> {
-        let client = self.connect.client(globals)?;
+    pub(super) async fn together(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         let args = Arc::clone(&self);
-        let read = spawn_blocking(move || args.all()).await;
+        let read = spawn_blocking(move || args.all(checks)).await;
         let messages = read.map_err(|e| Failure::new(Exit::Failed, format!("cannot read the input: {e}")))??;
         if messages.is_empty() {
             return Err(Failure::usage("the input has no messages"));
@@ -69,7 +68,7 @@ impl PubArgs {
     }
 
     /// The messages of the input.
-    fn all(&self) -> Result<Vec<Message>, Failure> {
+    fn all(&self, mut checks: Checks) -> Result<Vec<Message>, Failure> {
         let (input, separator) = match &self.message {
             Some(message) if message != "-" => {
                 let input: Input = Box::new(Cursor::new(message.clone().into_bytes()));
@@ -98,7 +97,9 @@ impl PubArgs {
             let n = messages.len() as u64 + 1;
             let defaults = templates.with(n);
             messages.push(match self.jsonl {
-                true => parse_json(record, &defaults).map_err(|e| Failure::usage(format!("record {n}: {e}")))?,
+                true => checks
+                    .parse(n, record, &defaults)
+                    .map_err(|e| Failure::usage(format!("record {n}: {e}")))?,
                 false => Message {
                     subject: defaults.subject.to_owned(),
                     payload: record.to_vec().into(),

@@ -233,7 +233,13 @@ impl GetArgs {
             output::status(freshness_note(fresh));
         }
         if self.format.format == Format::Json {
-            return output::json(&message_json(&message));
+            let json = message_json(&message);
+            // On one line, the document is also valid input for `pub --jsonl`.
+            return if io::stdout().is_terminal() {
+                output::json(&json)
+            } else {
+                output::line(json)
+            };
         }
         output::status(describe(&message).trim_end());
         output::data(&message.payload)?;
