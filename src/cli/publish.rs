@@ -47,6 +47,7 @@ pub struct PubArgs {
     stream: String,
 
     /// The message; `-` or nothing: read the standard input
+    #[arg(allow_negative_numbers = true)]
     message: Option<String>,
 
     #[arg(help = braces("Subject; `{n}` stands for the number of the message, from 1 [default: the stream's name]"), long)]

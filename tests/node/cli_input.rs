@@ -73,3 +73,24 @@ async fn line_endings_may_be_mixed() {
     cli.stderr_with_input("pub s --delimiter \\n", b"d\r\n");
     assert_eq!(cli.stdout("sub s --raw"), "a\nb\nc\nd\r\n");
 }
+
+#[tokio::test]
+async fn probable_mistakes_in_the_input_are_reported() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s");
+    cli.write("x.gz", b"\x1f\x8b\x08\x00\x00\x00\x00\x00\n\x03\xcb\n");
+    assert_contains(&cli.error(2, "pub s --file x.gz"), "the input is binary");
+    assert_eq!(cli.stdout("sub s --raw"), "");
+    cli.stdout("pub s --file x.gz --delimiter ''");
+
+    assert_contains(&cli.stderr("pub s s.new"), "--subject s.new");
+    let indented = cli.stderr_with_input("pub s", b"{\n  \"id\": 1\n}\n");
+    assert_contains(&indented, "--delimiter ''");
+    for text in [&b"{\"id\":1}\n{\"id\":2}\n"[..], b"[INFO] started\n", b"caf\xe9\n"] {
+        assert_eq!(cli.stderr_with_input("pub s -q", text), "");
+    }
+    assert_eq!(cli.stderr("pub s example.com -q"), "");
+    cli.stdout("pub s -12");
+    assert_eq!(cli.stdout("sub s --from last --raw"), "-12\n");
+}

@@ -4,6 +4,7 @@ use super::PubArgs;
 use crate::cli::input::{Defaults, parse_json};
 use crate::cli::output;
 use crate::cli::units::overlap;
+use crate::client::model::subject::validate_subject;
 use crate::client::proto::StreamSpec;
 use crate::client::{Client, Message};
 
@@ -24,10 +25,21 @@ impl Checks {
             quiet: args.quiet,
             ..Checks::default()
         };
-        if args.jsonl
+        let possible_subject = args
+            .message
+            .as_deref()
+            .filter(|message| args.subject.is_none() && message.contains('.') && validate_subject(message).is_ok());
+        if (args.jsonl || possible_subject.is_some())
             && let Ok(stream) = client.get_stream(&args.stream).await
         {
             checks.spec = stream.spec;
+        }
+        if let Some(message) = possible_subject.filter(|message| checks.accepts(message)) {
+            let stream = &args.stream;
+            output::warning(format!(
+                "{message} is a subject of stream {stream}, but it is published as the payload, and the standard input is \
+                 not read; to use it as the subject, run `mainstem pub {stream} --subject {message}`"
+            ));
         }
         checks
     }

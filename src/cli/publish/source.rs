@@ -1,7 +1,7 @@
 //! Opens the input of `mainstem pub`, and decides how to split it into records.
 
 use std::fs::File;
-use std::io::{self, BufReader, IsTerminal as _, Read as _};
+use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
 use std::path::Path;
 
 use super::{PubArgs, RecordSeparator};
@@ -9,6 +9,22 @@ use crate::cli::failure::Failure;
 use crate::cli::input::Separator;
 use crate::cli::input::encoding::{self, Encoding, Input};
 use crate::cli::output;
+
+/// The number of bytes at the start of the input that are inspected.
+const SAMPLE_BYTES: usize = 4_096;
+
+/// Whether the input starts with a JSON object or array that continues on the next line.
+fn is_multiline_json(sample: &[u8]) -> bool {
+    let sample = sample
+        .strip_prefix(b"\xef\xbb\xbf")
+        .unwrap_or(sample)
+        .trim_ascii_start();
+    let Some(end) = sample.iter().position(|byte| *byte == b'\n') else {
+        return false;
+    };
+    let parse = serde_json::from_slice::<serde::de::IgnoredAny>(&sample[..end]);
+    matches!(sample, [b'{' | b'[', ..]) && parse.is_err_and(|error| error.is_eof())
+}
 
 impl PubArgs {
     /// The input, and its size if known.
@@ -30,13 +46,16 @@ impl PubArgs {
     }
 
     /// The input in a form that can be split, and its separator.
-    pub(super) fn separated(&self, input: Input) -> Result<(Input, Separator), Failure> {
+    pub(super) fn separated(&self, mut input: Input) -> Result<(Input, Separator), Failure> {
         if self.jsonl {
             return Ok((encoding::json(input)?, Separator::AnyLine));
         }
         if let Some(bytes) = &self.delimiter {
             return Ok((input, Separator::Bytes(bytes.clone())));
         }
+        let sample = input.fill_buf()?;
+        let sample = &sample[..sample.len().min(SAMPLE_BYTES)];
+        let (is_binary, is_document) = (sample.contains(&0), is_multiline_json(sample));
         let (encoding, mut input) = encoding::look_at_text(input)?;
         if let Encoding::Utf16 { is_big, mark } = encoding {
             let name = match (mark, is_big) {
@@ -48,6 +67,19 @@ impl PubArgs {
             return Err(Failure::usage(why).hint(format!(
                 "convert it, as with `iconv -f {name} -t UTF-8`; --delimiter '' publishes it as one message, as it is"
             )));
+        }
+        if is_binary {
+            let why = "the input is binary (it contains NUL bytes), so splitting it into lines would corrupt it";
+            return Err(Failure::usage(why).hint(
+                "decompress it first if it is compressed text; --delimiter '' publishes it as one message, and \
+                 --delimiter '\\n' or '\\0' splits it at that byte",
+            ));
+        }
+        if is_document && self.record_separator == RecordSeparator::Newline {
+            output::warning(
+                "the input looks like a JSON document that spans several lines, and each line becomes a message; \
+                 --delimiter '' publishes it as one message, and `jq -c` prints one document per line",
+            );
         }
         if let Encoding::Utf8(mark @ 1..) = encoding {
             // The byte order mark belongs to the file, not to its first message.
