@@ -44,7 +44,8 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
     let text = std::str::from_utf8(value).unwrap_or_default();
     let when = When::parse(text).ok_or_else(|| {
         bad(format!(
-            "the header {SCHEDULE} is {text:?}; write `at 2026-12-24T18:00:00Z`, `in 10m` or `every 5m`"
+            "the header {SCHEDULE} is {text:?}; write `at 2026-12-24T18:00:00Z`, `in 10m`, `every 5m` or \
+             `every 24h from 2026-12-24T09:00:00Z`"
         ))
     })?;
     let target = target_of(record, own)?;
@@ -53,17 +54,17 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
     let (at_us, after_us) = match when {
         When::At(us) => (Some(us), 0),
         When::In(us) => (None, us),
-        When::Every(us) if us < EVERY_MIN_US => {
+        When::Every(us) | When::EveryFrom { interval_us: us, .. } if us < EVERY_MIN_US => {
             return Err(bad(format!(
                 "the header {SCHEDULE} is {text:?}; `every 1s` is the most often"
             )));
         }
-        When::Every(_) if target.is_none() => {
+        When::Every(_) | When::EveryFrom { .. } if target.is_none() => {
             return Err(bad(format!(
                 "a message that is delivered again and again needs another subject for that: the header {TARGET}"
             )));
         }
-        When::Every(_) if !can_replace => {
+        When::Every(_) | When::EveryFrom { .. } if !can_replace => {
             return Err(bad(format!(
                 "stream {:?} is partitioned by key, so a later message of the subject could not take the place of one with `{text}`; \
                  use `at` or `in`",
@@ -71,11 +72,12 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
             )));
         }
         When::Every(us) => (None, us),
+        When::EveryFrom { interval_us, start_us } => (Some(start_us), interval_us),
     };
     Ok(Some(Wait {
         at_us,
         after_us,
-        repeats: matches!(when, When::Every(_)),
+        repeats: matches!(when, When::Every(_) | When::EveryFrom { .. }),
         replaces: target.is_some() && can_replace,
         ttl_us: 0,
     }))
@@ -96,7 +98,7 @@ pub(super) fn check_wait(
     }
     let age = stream.spec.limits.unwrap_or_default().max_age_us;
     let until_then = |age: &u64| match wait.at_us {
-        Some(at) => at.saturating_sub(clock.now_us()) >= *age,
+        Some(at) => at.saturating_sub(clock.now_us()).max(wait.after_us) >= *age,
         None => wait.after_us >= *age,
     };
     if let Some(age) = age.filter(until_then) {

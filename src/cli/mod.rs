@@ -1,5 +1,6 @@
 //! The command line. Uses only the client; `main.rs` adds the commands that run a server.
 
+mod annotations;
 mod arguments;
 mod bench;
 mod certs;
@@ -22,6 +23,7 @@ mod mirror;
 mod node;
 mod output;
 mod publish;
+mod scheduled;
 mod shard;
 mod signals;
 mod stream;

@@ -223,6 +223,7 @@ impl PubArgs {
     }
 
     async fn publish(self, client: &Client) -> Result<(), Failure> {
+        self.check_start_time(client).await?;
         let checks = Checks::new(&self, client).await;
         match &self.message {
             _ if self.atomic => Arc::new(self).together(client, checks).await,

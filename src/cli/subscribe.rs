@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
+use super::annotations;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
+use super::scheduled::Schedule;
 use super::stream::messages::{ends, unmatched};
 use super::units::{self, Begin, Subjects, show_age_us, show_count, show_size, show_time_us};
 use crate::client::proto;
@@ -304,6 +306,7 @@ impl SubArgs {
             show_time_us(batch.append_time_us),
             record.subject
         )?;
+        out.write_all(annotations::prefix(record.headers.into_iter(), batch.append_time_us).as_bytes())?;
         out.write_all(printable(record.payload, usize::MAX).as_bytes())?;
         out.write_all(b"\n")
     }
@@ -324,6 +327,9 @@ pub(super) fn describe(m: &StoredMessage) -> String {
     }
     if let Some(time) = m.event_time_us {
         pairs.push(("event time", show_time_us(time)));
+    }
+    if let Some(schedule) = Schedule::of(annotations::headers_of(m), m.append_time_us) {
+        pairs.push(("scheduled for", show_time_us(schedule.next_us)));
     }
     for (name, value) in &m.headers {
         pairs.push(("header", format!("{name}: {}", printable(value, 200))));

@@ -94,6 +94,15 @@ impl Message {
         self.with_schedule(When::Every(micros(every)))
     }
 
+    /// Like [`with_interval`](Self::with_interval), but the intervals are counted from `start`, as for "daily at 09:00 UTC". If `start`
+    /// has passed, the first delivery is at the next whole interval after it. Requires cluster version 3.
+    pub fn with_interval_from(self, every: Duration, start: SystemTime) -> Self {
+        self.with_schedule(When::EveryFrom {
+            interval_us: micros(every),
+            start_us: micros(start.duration_since(UNIX_EPOCH).unwrap_or_default()),
+        })
+    }
+
     /// The same, delivered under this subject, which must go to the same shard. Its own subject then is the name under which it waits: of
     /// several messages with that name, only the last one is delivered.
     pub fn with_target(self, subject: impl Into<String>) -> Self {

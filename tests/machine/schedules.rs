@@ -187,6 +187,38 @@ fn a_clock_that_was_wrong_does_not_deliver_early() {
 }
 
 #[test]
+fn intervals_are_counted_from_the_start_time_at_level_3() {
+    // Each message is stored at 1,030, and repeats every 100.
+    for (level, start, expected) in [
+        (3, 1_250, [1_250, 1_350, 1_450]),
+        (3, 50, [1_050, 1_150, 1_250]),
+        (2, 1_250, [1_250, 1_330, 1_430]),
+    ] {
+        let mut replica = Replica::new(allowing());
+        let wait = Wait {
+            at_us: Some(start),
+            after_us: 100,
+            repeats: true,
+            ..AT
+        };
+        publish(&mut replica, 1_030, &[named("name", "tick", wait)]);
+        let mut times = Vec::new();
+        for now in (1_040..1_500).step_by(10) {
+            let expire = pb::Expire {
+                shard_id: SHARD.get(),
+                time_us: now,
+                due_us: now,
+                ..pb::Expire::default()
+            };
+            replica.apply_at(level, Op::Expire(expire));
+            replica.restart();
+            times.resize(delivered(&replica).len(), now);
+        }
+        assert_eq!(times[..3], expected, "level {level}, start {start}");
+    }
+}
+
+#[test]
 fn a_full_stream_has_room_for_what_has_waited_in_it() {
     let mut replica = Replica::new(pb::ShardConfig {
         limits: Some(Limits {

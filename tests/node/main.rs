@@ -11,6 +11,7 @@ mod bad_input;
 mod cli;
 mod cli_arguments;
 mod cli_input;
+mod cli_schedules;
 mod cli_views;
 mod client;
 mod cluster_of_one;

@@ -10,9 +10,11 @@ use clap::Args;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
+use super::annotations;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
+use super::scheduled::Scheduled;
 use super::signals::Signals;
 use super::units::{self, show_count, show_time_us};
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
@@ -124,6 +126,10 @@ impl ConsumeArgs {
             output::status(self.summary(&spec, &done));
             if done.messages == 0 && left > 0 && !self.follow {
                 output::status(why_none(&client, &consumer).await);
+                let scheduled = Scheduled::of_name(&client, &self.stream).await;
+                if let Some(note) = scheduled.and_then(|scheduled| scheduled.matching(&spec.filters).note()) {
+                    output::status(note);
+                }
             }
         }
         match done.failed {
@@ -292,7 +298,7 @@ impl ConsumeArgs {
                 String::new()
             };
             let (shard, sequence, time) = (message.shard, message.sequence, show_time_us(message.append_time_us));
-            let payload = printable(&message.payload, usize::MAX);
+            let payload = annotations::prefix_of(message) + &printable(&message.payload, usize::MAX);
             write!(out, "{shard}:{sequence} {time} {}{again} {payload}", message.subject)?;
         }
         Ok(out.write_all(b"\n")?)

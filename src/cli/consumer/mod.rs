@@ -12,6 +12,7 @@ use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, message_json};
+use super::scheduled::Scheduled;
 use super::stream::messages::unmatched;
 use super::units::{self, Begin, Subjects, show_count};
 use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, MessagePosition, ReplayPolicy, StartPosition};
@@ -425,6 +426,16 @@ async fn letters(client: &Client, which: &Which, jsonl: bool) -> Result<(), Fail
     }
 }
 
+/// Mentions the scheduled messages that match the filters, because no count of a consumer includes them.
+async fn note_scheduled(client: &Client, stream: &str, filters: &[String], format: Format) {
+    if format == Format::Table
+        && let Some(scheduled) = Scheduled::of_name(client, stream).await
+        && let Some(note) = scheduled.matching(filters).note()
+    {
+        output::status(note);
+    }
+}
+
 impl ConsumerArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
@@ -460,12 +471,18 @@ impl ConsumerArgs {
                 }
                 show(&consumer, args.format.format, now)
             }
-            ConsumerCommand::Ls { stream, format } => list(&client.list_consumers(&stream).await?, format.format, now),
-            ConsumerCommand::Info { which, format } => show(
-                &client.get_consumer(&which.stream, &which.name).await?,
-                format.format,
-                now,
-            ),
+            ConsumerCommand::Ls { stream, format } => {
+                list(&client.list_consumers(&stream).await?, format.format, now)?;
+                note_scheduled(&client, &stream, &[], format.format).await;
+                Ok(())
+            }
+            ConsumerCommand::Info { which, format } => {
+                let consumer = client.get_consumer(&which.stream, &which.name).await?;
+                show(&consumer, format.format, now)?;
+                let filters = consumer.spec.unwrap_or_default().filters;
+                note_scheduled(&client, &which.stream, &filters, format.format).await;
+                Ok(())
+            }
             ConsumerCommand::Edit(args) => {
                 let (mut spec, mut paths) = args.settings.read(args.which.name);
                 args.fixed.read(&client, &mut spec, &mut paths).await?;

@@ -5,10 +5,15 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 
 use super::PubArgs;
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Exit, Failure};
+use crate::cli::scheduled::now_us;
 use crate::cli::{output, units};
-use crate::client::Message;
 use crate::client::model::schedule;
+use crate::client::{Client, Message};
+
+const DAY_US: u64 = 86_400_000_000;
+/// Keeps the start time within the years that the schedule header can express.
+const DELAY_MAX: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 
 #[derive(Debug, Default, Args)]
 pub(super) struct Timed {
@@ -21,23 +26,29 @@ pub(super) struct Timed {
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     delay: Option<Duration>,
 
-    /// Like --delay, but deliver the messages at this time, e.g. 2026-12-24T18:00:00Z
+    /// Like --delay, but deliver the messages at this time, e.g. 2026-12-24T18:00:00Z, or 09:00+01:00 for the next such time of day
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
     at: Option<u64>,
 
-    /// Like --delay, but deliver the message repeatedly at this interval, until it is removed or replaced
-    #[arg(long, value_name = "DURATION", value_parser = units::duration, conflicts_with_all = ["delay", "at"], requires = "target")]
+    /// Like --delay, but deliver the message repeatedly at this interval, until it is removed or replaced. --at or --delay sets the
+    /// first delivery: `--every 24h --at 09:00Z` is daily at 09:00 UTC
+    #[arg(long, value_name = "DURATION", value_parser = units::duration, requires = "target")]
     every: Option<Duration>,
 
-    /// Deliver them under this subject, which must go to the same shard. A later message of --subject then replaces one that waits
+    /// Deliver them under this subject, which must go to the same shard. Requires --subject, which names the schedule: a later schedule with the same
+    /// name replaces it
     #[arg(long, value_name = "SUBJECT")]
     target: Option<String>,
 }
 
 /// A time in microseconds since the Unix epoch. Without a zone, it could be meant to be another hour.
 fn time(text: &str) -> Result<u64, String> {
-    schedule::time_us(text.trim()).ok_or_else(|| {
-        let now = "write a time with its zone, such as 2026-12-24T18:00:00Z or 2026-12-24T18:00:00+01:00";
+    let next_time_of_day = || {
+        let time = schedule::time_us(&format!("1970-01-02T{}", text.trim()))?;
+        Some(time + now_us().saturating_sub(time).div_ceil(DAY_US) * DAY_US)
+    };
+    schedule::time_us(text.trim()).or_else(next_time_of_day).ok_or_else(|| {
+        let now = "write a time with its zone, such as 2026-12-24T18:00:00Z, 2026-12-24T18:00:00+01:00 or 09:00Z";
         format!("{now}; --delay takes how much later a message is delivered")
     })
 }
@@ -58,15 +69,18 @@ impl Timed {
         if let Some(ttl) = self.ttl {
             message = message.with_ttl(ttl);
         }
-        if let Some(delay) = self.delay {
-            message = message.with_delay(delay);
-        }
-        if let Some(at) = self.at {
-            message = message.with_delivery_at(UNIX_EPOCH + Duration::from_micros(at));
-        }
-        if let Some(every) = self.every {
-            message = message.with_interval(every);
-        }
+        let at = self.at.map(|at| UNIX_EPOCH + Duration::from_micros(at));
+        message = match (self.every, at, self.delay) {
+            (Some(every), Some(at), _) => message.with_interval_from(every, at),
+            (Some(every), None, Some(delay)) => {
+                let start = Duration::from_micros(now_us()).saturating_add(delay.min(DELAY_MAX));
+                message.with_interval_from(every, UNIX_EPOCH + start)
+            }
+            (Some(every), None, None) => message.with_interval(every),
+            (None, Some(at), _) => message.with_delivery_at(at),
+            (None, None, Some(delay)) => message.with_delay(delay),
+            (None, None, None) => message,
+        };
         match &self.target {
             Some(target) => message.with_target(target),
             None => message,
@@ -92,6 +106,16 @@ impl PubArgs {
                 return Err(Failure::usage(what));
             }
             self.header.push((name, String::from_utf8_lossy(&value).into_owned()));
+        }
+        Ok(())
+    }
+
+    /// During a rolling upgrade, the intervals would be counted from the time of the publish.
+    pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
+        let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
+        if has_start && client.server_info().await?.cluster_version < 3 {
+            let failure = Failure::new(Exit::Failed, "--every with --at or --delay requires cluster version 3");
+            return Err(failure.hint("upgrade every node; `mainstem cluster info` shows the version"));
         }
         Ok(())
     }

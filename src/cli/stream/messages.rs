@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal as _};
 use clap::Args;
 use serde_json::json;
 
+use crate::cli::annotations;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, Format, FormatArg, message_json, printable};
 use crate::cli::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
@@ -149,7 +150,7 @@ fn table(messages: &[StoredMessage]) -> comfy_table::Table {
             show_time_us(m.append_time_us),
             m.subject.clone(),
             show_size(m.payload.len() as u64),
-            printable(&m.payload, 60),
+            annotations::prefix_of(m) + &printable(&m.payload, 60),
         ]);
     }
     table

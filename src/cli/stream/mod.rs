@@ -25,6 +25,7 @@ use super::confirm::{can_ask, confirm};
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
+use super::scheduled::Scheduled;
 use super::units::{self, show_duration_us, show_time_us};
 use crate::client::Client;
 use crate::client::proto::{Stream, StreamState};
@@ -205,10 +206,17 @@ impl StreamArgs {
                 }
                 // Without the report the rest is still shown.
                 let report = report.unwrap_or_default();
+                let scheduled = Scheduled::of(&client, &stream).await;
                 match format.format {
-                    Format::Json => output::json(&show::json_with_quorums(&stream, &report)),
+                    Format::Json => {
+                        let mut json = show::json_with_quorums(&stream, &report);
+                        json["scheduled"] = json!(scheduled.map(|scheduled| scheduled.json()));
+                        output::json(&json)
+                    }
                     Format::Table => {
-                        output::data(show::describe(&stream).as_bytes())?;
+                        let mut pairs = show::pairs(&stream);
+                        pairs.extend(scheduled.map(|scheduled| ("scheduled", scheduled.summary())));
+                        output::data(output::pairs(&pairs).as_bytes())?;
                         output::line(show::shards(&stream, &report))
                     }
                 }

@@ -99,6 +99,11 @@ pub(super) fn list(streams: &[Stream]) -> Table {
 }
 
 pub(super) fn describe(stream: &Stream) -> String {
+    output::pairs(&pairs(stream))
+}
+
+/// The settings and totals of a stream, as names and values.
+pub(super) fn pairs(stream: &Stream) -> Vec<(&'static str, String)> {
     let spec = stream.spec.clone().unwrap_or_default();
     let limits = spec.limits.unwrap_or_default();
     let (messages, bytes) = total(stream);
@@ -220,7 +225,7 @@ pub(super) fn describe(stream: &Stream) -> String {
     for (key, value) in spec.metadata {
         pairs.push(("metadata", format!("{key}={value}")));
     }
-    output::pairs(&pairs)
+    pairs
 }
 
 /// The part of a report about the group that holds a shard.

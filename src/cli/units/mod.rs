@@ -10,7 +10,7 @@ use clap::builder::RangedI64ValueParser;
 use crate::client::{REPLICAS_MAX, SHARDS_MAX};
 
 pub(super) use position::{Position, position};
-pub(super) use time::{Begin, Moment, begin, moment, show_cursor, show_time_ms, show_time_us};
+pub(super) use time::{Begin, Moment, begin, moment, show_cursor, show_time_ms, show_time_s, show_time_us};
 
 /// The valid numbers of shards of a stream.
 pub(super) fn shards() -> RangedI64ValueParser<u32> {

@@ -180,6 +180,11 @@ pub(in crate::cli) fn show_time_ms(us: u64) -> String {
     shown(us, |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
+/// `2026-01-31T12:00:00Z`, for display.
+pub(in crate::cli) fn show_time_s(us: u64) -> String {
+    shown(us, |time| humantime::format_rfc3339_seconds(time).to_string())
+}
+
 /// Clients may store any number as the time of a message, for example nanoseconds.
 fn shown(us: u64, show: impl Fn(std::time::SystemTime) -> String) -> String {
     match us {

@@ -26,6 +26,8 @@ pub enum When {
     In(u64),
     /// `every 5m`: each time that so many microseconds have passed.
     Every(u64),
+    /// `every 24h from 2026-12-24T09:00:00Z`: at the start time, and at each whole interval after it.
+    EveryFrom { interval_us: u64, start_us: u64 },
 }
 
 impl When {
@@ -35,7 +37,13 @@ impl When {
         match word {
             "at" => time_us(rest.trim()).map(When::At),
             "in" => span_us(rest).map(When::In),
-            "every" => span_us(rest).map(When::Every),
+            "every" => match rest.split_once(" from ") {
+                Some((interval, start)) => Some(When::EveryFrom {
+                    interval_us: span_us(interval)?,
+                    start_us: time_us(start.trim())?,
+                }),
+                None => span_us(rest).map(When::Every),
+            },
             _ => None,
         }
     }
@@ -47,6 +55,9 @@ impl fmt::Display for When {
             When::At(us) => write!(f, "at {}", time_text(*us)),
             When::In(us) => write!(f, "in {}", span_text(*us)),
             When::Every(us) => write!(f, "every {}", span_text(*us)),
+            When::EveryFrom { interval_us, start_us } => {
+                write!(f, "every {} from {}", span_text(*interval_us), time_text(*start_us))
+            }
         }
     }
 }

@@ -1,0 +1,61 @@
+//! Describes the headers of a message in output for people.
+
+use super::output::printable;
+use super::scheduled::Schedule;
+use super::units::{show_duration_us, show_time_s};
+use crate::client::StoredMessage;
+use crate::client::model::instruction::{MARKER_REASON, TTL, span_us};
+use crate::client::model::schedule::is_of_schedule;
+
+/// Longer header values are cut; `--jsonl` prints them in full.
+const VALUE_CHARS_MAX: usize = 200;
+
+/// What the server's own headers mean for a message, followed by the other headers as `NAME: VALUE`.
+fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
+    let mut notes = Vec::new();
+    let schedule = Schedule::of(headers.iter().copied(), append_time_us);
+    if let Some(schedule) = &schedule {
+        let mut note = format!("scheduled for {}", show_time_s(schedule.next_us));
+        note.extend(
+            schedule
+                .interval_us
+                .map(|us| format!(", then every {}", show_duration_us(us))),
+        );
+        note.extend(
+            schedule
+                .target
+                .iter()
+                .map(|target| format!(", as {}", printable(target.as_bytes(), usize::MAX))),
+        );
+        notes.push(note);
+    }
+    for (name, value) in headers {
+        let text = printable(value, VALUE_CHARS_MAX);
+        if schedule.is_some() && is_of_schedule(name) {
+            continue;
+        }
+        // The TTL of a scheduled message starts at its delivery.
+        let ttl = span_us(&text).filter(|_| name.eq_ignore_ascii_case(TTL) && schedule.is_none());
+        notes.push(match ttl {
+            Some(ttl) => format!("expires {}", show_time_s(append_time_us.saturating_add(ttl))),
+            None if name.eq_ignore_ascii_case(MARKER_REASON) => format!("delete marker: {}", text.to_lowercase()),
+            None => format!("{}: {text}", printable(name.as_bytes(), VALUE_CHARS_MAX)),
+        });
+    }
+    notes
+}
+
+/// `[scheduled for 2026-01-31T12:00:00Z] [source: tour] `, to precede the payload; empty without headers.
+pub(super) fn prefix<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> String {
+    let notes = describe(&headers.collect::<Vec<_>>(), append_time_us);
+    notes.iter().map(|note| format!("[{note}] ")).collect()
+}
+
+pub(super) fn headers_of(message: &StoredMessage) -> impl Iterator<Item = (&str, &[u8])> {
+    message.headers.iter().map(|(name, value)| (name.as_str(), &value[..]))
+}
+
+/// [`prefix`] for an owned message.
+pub(super) fn prefix_of(message: &StoredMessage) -> String {
+    prefix(headers_of(message), message.append_time_us)
+}
