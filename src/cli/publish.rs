@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
-use self::checks::Checks;
+use self::checks::{Checks, schedule_replaced_by};
 use self::ledger::Ledger;
 use self::stop::Stops;
 use super::connect::{Connect, Globals};
@@ -223,6 +223,7 @@ impl PubArgs {
     }
 
     async fn publish(self, client: &Client) -> Result<(), Failure> {
+        self.check_schedule_name()?;
         self.check_start_time(client).await?;
         let checks = Checks::new(&self, client).await;
         match &self.message {
@@ -279,6 +280,7 @@ impl PubArgs {
                 event_time_us: None,
             }
         };
+        let replaced = schedule_replaced_by(client, &self.stream, &message).await;
         let acks = client
             .publish(&self.stream, vec![message], self.expect())
             .await
@@ -286,6 +288,9 @@ impl PubArgs {
         let ack = acks
             .first()
             .ok_or_else(|| Failure::new(Exit::Failed, "the server sent no ack"))?;
+        if let Some(replaced) = replaced.filter(|_| !ack.duplicate) {
+            output::status(replaced);
+        }
         if let Some(path) = &self.acks {
             let mut file = create(path)?;
             let line = json!({
@@ -462,6 +467,7 @@ impl PubArgs {
                 if defaults.message_id.is_none() {
                     ledger.note_nameless();
                 }
+                checks.note_schedule(n, defaults.subject, self.target());
                 let fields = RecordFields {
                     subject: defaults.subject,
                     key: defaults.key.map(str::as_bytes),

@@ -214,8 +214,8 @@ async fn schedules_from_the_command_line() {
     for (line, why) in [
         ("pub jobs x -H Mainstem-Schedule:soon", "in 10m"),
         ("pub jobs x -H Mainstem-Schedule-Target:jobs.run", "no meaning without"),
-        ("pub jobs x --delay 1s --target elsewhere", "does not"),
-        ("pub jobs x --every 10ms --target jobs.run", "every 1s"),
+        ("pub jobs x --subject jobs.t --delay 1s --target elsewhere", "does not"),
+        ("pub jobs x --subject jobs.t --every 10ms --target jobs.run", "every 1s"),
         ("pub jobs x --every 1m", "--target"),
         ("pub jobs x --at 10m", "--delay"),
     ] {

@@ -57,3 +57,27 @@ async fn an_interval_can_have_a_start_time() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_schedule_is_never_replaced_silently() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create j --allow-schedules");
+    for line in [
+        "pub j anna --delay 1h --target j.mail",
+        "pub j anna --delay 1h --target j.mail --atomic",
+        "pub j anna --delay 1h -H Mainstem-Schedule-Target:j.mail",
+        r#"pub j {"payload":"anna"} --jsonl --delay 1h --target j.mail"#,
+    ] {
+        assert_contains(&cli.error(2, line), "names the schedule");
+    }
+    let options = "--delay 1h --target j.mail -q --subject j.t{n}";
+    assert_eq!(cli.stderr(&format!("pub j anna {options}")), "");
+    assert_contains(
+        &cli.stderr(&format!("pub j bert {options}")),
+        "replaced the schedule j.t1",
+    );
+    let notice = cli.stderr_with_input(&format!("pub j {options}"), b"carl\ndora\n");
+    assert_eq!(notice, "record 1 replaces the schedule j.t1\n");
+    assert_eq!(cli.stdout("sub j --raw"), "carl\ndora\n");
+}

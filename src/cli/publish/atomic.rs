@@ -96,6 +96,9 @@ impl PubArgs {
             }
             let n = messages.len() as u64 + 1;
             let defaults = templates.with(n);
+            if !self.jsonl {
+                checks.note_schedule(n, defaults.subject, self.target());
+            }
             messages.push(match self.jsonl {
                 true => checks
                     .parse(n, record, &defaults)

@@ -1,12 +1,43 @@
 //! Checks of the input that depend on the stream or on earlier records.
 
+use std::collections::HashSet;
+
 use super::PubArgs;
+use crate::cli::annotations::headers_of;
 use crate::cli::input::{Defaults, parse_json};
 use crate::cli::output;
-use crate::cli::units::overlap;
+use crate::cli::scheduled::{Schedule, Scheduled};
+use crate::cli::units::{overlap, show_time_s};
+use crate::client::model::schedule::TARGET;
 use crate::client::model::subject::validate_subject;
 use crate::client::proto::StreamSpec;
+use crate::client::proto::partitioning::By;
 use crate::client::{Client, Message};
+
+/// The number of schedule names that are remembered to detect replacements.
+const SCHEDULE_NAMES_MAX: usize = 100_000;
+/// The number of replacements that are reported one by one.
+const REPLACEMENTS_REPORTED: u64 = 5;
+
+fn target_of(message: &Message) -> Option<&str> {
+    let mut headers = message.headers.iter();
+    let (_, target) = headers.find(|(name, _)| name.eq_ignore_ascii_case(TARGET))?;
+    std::str::from_utf8(target).ok()
+}
+
+/// A notice about the schedule that this message will replace, if there is one.
+pub(super) async fn schedule_replaced_by(client: &Client, stream: &str, message: &Message) -> Option<String> {
+    let name = &message.subject;
+    target_of(message).filter(|target| target != name)?;
+    let last = client.get_last_by_subject(stream, name).await.ok()?;
+    let schedule = Schedule::of(headers_of(&last), last.append_time_us)?;
+    let target = schedule.target.filter(|target| target != name)?;
+    Some(format!(
+        "replaced the schedule {name} (sequence {}), which was due at {} as {target}",
+        last.sequence,
+        show_time_s(schedule.next_us)
+    ))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
@@ -16,6 +47,9 @@ pub(super) struct Checks {
     quiet: bool,
     reported_empty: bool,
     reported_foreign: bool,
+    /// The known schedules of the stream and of the input so far; `None` if replacements are not tracked here.
+    schedule_names: Option<HashSet<String>>,
+    replacements: u64,
 }
 
 impl Checks {
@@ -29,9 +63,20 @@ impl Checks {
             .message
             .as_deref()
             .filter(|message| args.subject.is_none() && message.contains('.') && validate_subject(message).is_ok());
-        if (args.jsonl || possible_subject.is_some())
+        let is_single = !args.atomic && args.message.as_deref().is_some_and(|message| message != "-");
+        let may_replace = !is_single && (args.jsonl || args.target().is_some());
+        if (args.jsonl || may_replace || possible_subject.is_some())
             && let Ok(stream) = client.get_stream(&args.stream).await
         {
+            // In a stream that is partitioned by key, schedules do not replace each other.
+            let partitioning = stream.spec.as_ref().and_then(|spec| spec.partitioning.as_ref());
+            if may_replace && !partitioning.is_some_and(|p| matches!(p.by, Some(By::Key(_)))) {
+                checks.schedule_names = Scheduled::of(client, &stream).await.map(|scheduled| {
+                    let messages = scheduled.messages.into_iter();
+                    let named = messages.filter(|(name, schedule)| schedule.target.as_ref().is_some_and(|t| t != name));
+                    named.map(|(name, _)| name).collect()
+                });
+            }
             checks.spec = stream.spec;
         }
         if let Some(message) = possible_subject.filter(|message| checks.accepts(message)) {
@@ -66,7 +111,32 @@ impl Checks {
             }
             message.subject = subject;
         }
+        let target = target_of(&message);
+        if !parsed.has_subject && !self.has_subject_option && target.is_some_and(|target| target != message.subject) {
+            return Err("a scheduled message with a target needs a `subject`, which names the schedule".to_owned());
+        }
+        self.note_schedule(record, &message.subject, target);
         Ok(message)
+    }
+
+    /// Reports a record that replaces a schedule.
+    pub(super) fn note_schedule(&mut self, record: u64, subject: &str, target: Option<&str>) {
+        let is_named = target.is_some_and(|target| target != subject);
+        let Some(names) = self.schedule_names.as_mut().filter(|_| is_named) else {
+            return;
+        };
+        if !names.contains(subject) {
+            if names.len() < SCHEDULE_NAMES_MAX {
+                names.insert(subject.to_owned());
+            }
+            return;
+        }
+        self.replacements += 1;
+        if self.replacements <= REPLACEMENTS_REPORTED {
+            output::status(format!("record {record} replaces the schedule {subject}"));
+        } else if self.replacements == REPLACEMENTS_REPORTED + 1 {
+            output::status("more records replace schedules; they are not listed");
+        }
     }
 
     fn accepts(&self, subject: &str) -> bool {

@@ -110,6 +110,34 @@ impl PubArgs {
         Ok(())
     }
 
+    /// The subject under which scheduled messages are delivered, from --target or from its header.
+    pub(super) fn target(&self) -> Option<&str> {
+        let mut headers = self.header.iter();
+        let header = headers.find(|(name, _)| name.eq_ignore_ascii_case(schedule::TARGET));
+        header.map(|(_, target)| target.as_str())
+    }
+
+    /// With a target, the subject names the schedule. The default subject would give all schedules the same name, so
+    /// that each replaces the previous one.
+    pub(super) fn check_schedule_name(&self) -> Result<(), Failure> {
+        let is_scheduled = self
+            .header
+            .iter()
+            .any(|(name, _)| name.eq_ignore_ascii_case(schedule::SCHEDULE));
+        match self.target() {
+            Some(target) if is_scheduled && self.subject.is_none() && !self.jsonl && target != self.stream => {
+                let message = "--target requires --subject, which names the schedule; a schedule replaces any other \
+                               of the same name";
+                Err(Failure::usage(message).hint(format!(
+                    "for independent delayed messages, use `--subject {target}` without --target; for a schedule that can \
+                     be replaced, add for instance `--subject {}.timers.NAME`",
+                    self.stream
+                )))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// During a rolling upgrade, the intervals would be counted from the time of the publish.
     pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());

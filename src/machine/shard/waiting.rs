@@ -65,11 +65,19 @@ impl Wait {
         self.at_us.map_or_else(|| stamped.plus_us(self.after_us), TimeUs::new)
     }
 
-    /// When it is due next, after this time: it keeps its rhythm, and what was missed is not made up for.
-    fn next(self, stamped: TimeUs, now: TimeUs) -> TimeUs {
+    /// The time from which the intervals of a repeating message are counted: its start time, or else its append time.
+    fn origin(self, stamped: TimeUs, level: u32) -> TimeUs {
+        match self.at_us {
+            Some(start) if self.repeats && level >= 3 => TimeUs::new(start),
+            Some(_) | None => stamped,
+        }
+    }
+
+    /// The first time after `now` that is a whole number of intervals after `origin`. Missed deliveries are skipped.
+    fn next(self, origin: TimeUs, now: TimeUs) -> TimeUs {
         let every = self.after_us.max(1);
-        let passed = now.get().saturating_sub(stamped.get()) / every;
-        stamped.plus_us((passed + 1).saturating_mul(every))
+        let passed = now.get().saturating_sub(origin.get()) / every;
+        origin.plus_us((passed + 1).saturating_mul(every))
     }
 }
 
@@ -261,8 +269,13 @@ impl ShardMachine {
             let mut left = self.retained_of(from, &schedule.runs);
             let stamped = stored.plus_us(early_by(&expire.early, stored.get()));
             let mut begin = wait.first(stamped).max(due);
+            let origin = wait.origin(stamped, work.level());
+            if origin < stamped {
+                // A start time in the past only sets the phase.
+                begin = begin.max(wait.next(origin, stamped));
+            }
             if wait.repeats && begin <= self.repeated_until {
-                begin = wait.next(stamped, self.repeated_until);
+                begin = wait.next(origin, self.repeated_until);
             }
             if begin > now {
                 self.put_wait(sink, begin, (stored, posting, wait), left);
@@ -289,7 +302,7 @@ impl ShardMachine {
                     break;
                 }
             }
-            self.put_wait(sink, wait.next(stamped, now), (stored, posting, wait), again);
+            self.put_wait(sink, wait.next(origin, now), (stored, posting, wait), again);
             if !left.is_empty() {
                 self.put_wait(sink, due, (stored, posting, wait), left);
                 next = Some(due);
