@@ -12,6 +12,7 @@ mod cli;
 mod cli_arguments;
 mod cli_input;
 mod cli_schedules;
+mod cli_terminal;
 mod cli_views;
 mod client;
 mod cluster_of_one;

@@ -1,14 +1,12 @@
 //! `mainstem consume`.
 
+mod job;
 mod source;
 
 use std::io::{self, BufWriter, Write as _};
-use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 
 use super::annotations;
 use super::connect::{Connect, Globals};
@@ -27,7 +25,7 @@ const PAGE: u32 = 100;
 /// Prints the messages of a consumer, and ends when there are none left. With --follow, waits for more
 ///
 /// With --ack a message is acknowledged once it is printed, with --exec once the command has succeeded. Otherwise it is returned,
-/// and comes again. SIGINT and SIGTERM let a command that runs come to its end.
+/// and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal kills it.
 #[derive(Debug, Args)]
 pub struct ConsumeArgs {
     /// The stream
@@ -212,10 +210,13 @@ impl ConsumeArgs {
                         fate = &mut running => fate?,
                         _ = signals.next() => {
                             is_over = true;
+                            if !self.quiet {
+                                output::status("waiting for the running command to finish; a second signal kills it");
+                            }
                             tokio::select! {
                                 fate = &mut running => fate?,
-                                // Asked again: it ends at once, and the message comes again.
-                                _ = signals.next() => return Ok(()),
+                                // Dropping `running` kills the command. Its message is returned, and does not count.
+                                _ = signals.next() => Fate::Unused,
                             }
                         }
                     }
@@ -227,7 +228,7 @@ impl ConsumeArgs {
                     if self.ack { Fate::Done } else { Fate::Unused }
                 }
             };
-            done.messages += 1;
+            done.messages += u64::from(self.exec.is_none() || fate != Fate::Unused);
             if fate == Fate::Failed {
                 done.failed += 1;
                 done.dead += u64::from(spec.max_deliver > 0 && taken.attempt >= spec.max_deliver);
@@ -261,20 +262,7 @@ impl ConsumeArgs {
     }
 
     async fn run_command(&self, command: &str, message: &StoredMessage, attempt: u32) -> Result<Fate, Failure> {
-        let mut child = Command::new("sh")
-            .args(["-c", command])
-            .env("MAINSTEM_SUBJECT", &message.subject)
-            .env("MAINSTEM_SHARD", message.shard.to_string())
-            .env("MAINSTEM_SEQUENCE", message.sequence.to_string())
-            .env("MAINSTEM_ATTEMPT", attempt.to_string())
-            .stdin(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
-        if let Some(mut input) = child.stdin.take() {
-            // A command need not read its input.
-            let _ = input.write_all(&message.payload).await;
-        }
-        let status = child.wait().await?;
+        let status = job::run(command, message, attempt).await?;
         if !status.success() && !self.quiet {
             output::status(format!(
                 "{}:{}: the command ended with {status}",

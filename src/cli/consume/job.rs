@@ -1,0 +1,50 @@
+//! Runs the command of `consume --exec` for one message.
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
+
+use crate::client::StoredMessage;
+
+/// A running command. Dropping it kills the command and every process that it has started.
+struct Job(Child);
+
+impl Drop for Job {
+    #[allow(unsafe_code)]
+    fn drop(&mut self) {
+        if let Some(group) = self.0.id().and_then(|pid| libc::pid_t::try_from(pid).ok()) {
+            // SAFETY: takes only numbers. The child leads the group and has not been reaped, so the id is not reused.
+            unsafe { libc::kill(-group, libc::SIGKILL) };
+        }
+    }
+}
+
+/// Runs the command in a session of its own. A terminal sends Ctrl-C to its whole foreground process group, which would
+/// interrupt the command. In a mere background group, a command that prompts on `/dev/tty` would be stopped and hold its
+/// message forever; without a controlling terminal, it fails instead.
+#[allow(unsafe_code)]
+pub(super) async fn run(command: &str, message: &StoredMessage, attempt: u32) -> io::Result<ExitStatus> {
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", command])
+        .env("MAINSTEM_SUBJECT", &message.subject)
+        .env("MAINSTEM_SHARD", message.shard.to_string())
+        .env("MAINSTEM_SEQUENCE", message.sequence.to_string())
+        .env("MAINSTEM_ATTEMPT", attempt.to_string())
+        .stdin(Stdio::piped());
+    // SAFETY: `setsid` is async-signal-safe, and the closure does not allocate.
+    unsafe {
+        shell.pre_exec(|| match libc::setsid() {
+            -1 => Err(io::Error::last_os_error()),
+            _ => Ok(()),
+        });
+    }
+    let mut job = Job(shell.spawn()?);
+    if let Some(mut input) = job.0.stdin.take() {
+        // A command need not read its input.
+        let _ = input.write_all(&message.payload).await;
+    }
+    job.0.wait().await
+}
