@@ -10,6 +10,7 @@ mod bad_days;
 mod bad_input;
 mod cli;
 mod cli_arguments;
+mod cli_consume;
 mod cli_input;
 mod cli_schedules;
 mod cli_terminal;

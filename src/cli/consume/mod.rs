@@ -3,6 +3,7 @@
 mod job;
 mod source;
 
+use std::collections::HashMap;
 use std::io::{self, BufWriter, Write as _};
 use std::time::Duration;
 
@@ -10,17 +11,24 @@ use clap::Args;
 
 use super::annotations;
 use super::connect::{Connect, Globals};
+use super::consumer::{Backlog, skipped_note};
 use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
 use super::scheduled::Scheduled;
 use super::signals::Signals;
 use super::units::{self, show_count, show_time_us};
+use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
 use source::{Fate, Source, Taken};
 
 /// Messages that a single call brings.
 const PAGE: u32 = 100;
+/// The delay before a failed message is redelivered, if neither --retry-after nor the consumer's back-off sets one.
+const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
+/// Without --follow and without a delivery limit, the command runs at most this often for one message. Otherwise a message
+/// that always fails would keep `consume` from exiting.
+const RUNS_PER_MESSAGE_MAX: u32 = 3;
 
 /// Prints the messages of a consumer, and ends when there are none left. With --follow, waits for more
 ///
@@ -40,9 +48,10 @@ pub struct ConsumeArgs {
     /// in its environment
     #[arg(long, value_name = "COMMAND", conflicts_with = "ack", value_parser = command)]
     exec: Option<String>,
-    /// With --exec: after a failure, deliver the message again after this time
-    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
-    retry_after: Duration,
+    /// With --exec: redeliver a failed message after this time. Without --follow and without a delivery limit, a message is tried at most
+    /// three times before `consume` exits [default: the consumer's --backoff, or else 1s]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
+    retry_after: Option<Duration>,
     /// Wait for more messages
     #[arg(long, short = 'f')]
     follow: bool,
@@ -86,6 +95,8 @@ struct Done {
     failed: u64,
     /// Of those that failed: delivered as often as allowed.
     dead: u64,
+    /// The consumer had nothing more to deliver.
+    is_drained: bool,
 }
 
 impl ConsumeArgs {
@@ -94,6 +105,9 @@ impl ConsumeArgs {
         let consumer = client.get_consumer(&self.stream, &self.name).await?;
         let spec = consumer.spec.clone().unwrap_or_default();
         self.check(&spec)?;
+        if !self.quiet {
+            self.warn_at_start(&consumer, &spec);
+        }
         let left = self.count.unwrap_or(u64::MAX);
         let page = if self.exec.is_some() { 1 } else { PAGE };
         let mut source = match self.follow {
@@ -117,12 +131,18 @@ impl ConsumeArgs {
         };
         let mut done = Done::default();
         let consumed = self.consume(&mut source, &spec, &mut done).await;
+        // Must be asked before the messages that were only printed are returned.
+        let blocked = if done.is_drained {
+            self.blocked_by_limit(&client).await
+        } else {
+            None
+        };
         let ended = source.end().await;
         consumed?;
         ended?;
         if !self.quiet {
             output::status(self.summary(&spec, &done));
-            if done.messages == 0 && left > 0 && !self.follow {
+            if done.messages == 0 && left > 0 && !self.follow && blocked.is_none() {
                 output::status(why_none(&client, &consumer).await);
                 let scheduled = Scheduled::of_name(&client, &self.stream).await;
                 if let Some(note) = scheduled.and_then(|scheduled| scheduled.matching(&spec.filters).note()) {
@@ -130,12 +150,59 @@ impl ConsumeArgs {
                 }
             }
         }
+        if let Some(blocked) = blocked {
+            output::warning(blocked);
+        }
         match done.failed {
             // Those that failed have come again since.
             _ if self.follow => Ok(()),
             0 => Ok(()),
             _ => Err(Failure::new(Exit::Failed, "the command failed for some messages")),
         }
+    }
+
+    /// Whether messages are printed and then returned to the consumer.
+    fn only_prints(&self, spec: &ConsumerSpec) -> bool {
+        !self.ack && self.exec.is_none() && spec.ack() != AckPolicy::None
+    }
+
+    fn warn_at_start(&self, consumer: &Consumer, spec: &ConsumerSpec) {
+        if self.follow && self.only_prints(spec) {
+            output::warning(format!(
+                "without --ack or --exec, the printed messages stay unacknowledged, and other workers of {} do not get them \
+                 meanwhile; `mainstem sub {} --follow` reads without affecting the consumer",
+                self.name, self.stream
+            ));
+        }
+        if let Some(skipped) = skipped_note(consumer) {
+            output::warning(skipped);
+        }
+    }
+
+    /// A warning if the limit on unacknowledged messages, rather than the end of the stream, has stopped the delivery.
+    async fn blocked_by_limit(&self, client: &Client) -> Option<String> {
+        let consumer = client.get_consumer(&self.stream, &self.name).await.ok()?;
+        let limit = match consumer.spec.as_ref()?.max_ack_pending {
+            0 => ACK_PENDING_DEFAULT,
+            limit => limit.into(),
+        };
+        let left = Backlog::of(consumer.shards.iter().filter(|shard| shard.pending >= limit));
+        (left.messages > 0).then(|| {
+            format!(
+                "stopped at the consumer's --max-ack-pending of {} unacknowledged messages; {} messages are left. \
+                 Acknowledge messages to continue, or read them all with `mainstem sub {}`",
+                show_count(limit),
+                left.describe(),
+                self.stream
+            )
+        })
+    }
+
+    /// The delay before a message is redelivered after this attempt has failed.
+    fn retry_delay(&self, spec: &ConsumerSpec, attempt: u32) -> Duration {
+        let step = spec.backoff_us.get(attempt.saturating_sub(1) as usize);
+        let backoff = step.or(spec.backoff_us.last()).copied().map(Duration::from_micros);
+        self.retry_after.or(backoff).unwrap_or(RETRY_AFTER_DEFAULT)
     }
 
     /// Refuses what would lose messages, or cannot work.
@@ -157,8 +224,7 @@ impl ConsumeArgs {
             }
             AckPolicy::None | AckPolicy::All | AckPolicy::Explicit | AckPolicy::Unspecified => {}
         }
-        let only_looks = !self.ack && self.exec.is_none() && spec.ack() != AckPolicy::None;
-        if only_looks && self.follow && spec.max_deliver > 0 {
+        if self.only_prints(spec) && self.follow && spec.max_deliver > 0 {
             let what = format!(
                 "{name} limits the deliveries of a message: what --follow only shows would become dead letters"
             );
@@ -194,13 +260,26 @@ impl ConsumeArgs {
     async fn consume(&self, source: &mut Source<'_>, spec: &ConsumerSpec, done: &mut Done) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
         let mut signals = Signals::watch()?;
+        let bounds_retries = !self.follow && spec.max_deliver == 0;
+        let mut failures: HashMap<(u32, u64), u32> = HashMap::new();
         while self.count.is_none_or(|count| done.messages < count) {
             let left = self.count.map_or(u64::MAX, |count| count - done.messages);
             let next = tokio::select! {
                 next = source.next(left) => next?,
                 _ = signals.next() => return Ok(()),
             };
-            let Some(taken) = next else { break };
+            let Some(taken) = next else {
+                done.is_drained = true;
+                break;
+            };
+            let position = (taken.message.shard, taken.message.sequence);
+            if failures
+                .get(&position)
+                .is_some_and(|runs| *runs >= RUNS_PER_MESSAGE_MAX)
+            {
+                source.settle(taken, Fate::Unused, Duration::ZERO);
+                continue;
+            }
             let mut is_over = false;
             let fate = match &self.exec {
                 Some(command) => {
@@ -231,9 +310,17 @@ impl ConsumeArgs {
             done.messages += u64::from(self.exec.is_none() || fate != Fate::Unused);
             if fate == Fate::Failed {
                 done.failed += 1;
+                if bounds_retries {
+                    *failures.entry(position).or_default() += 1;
+                }
                 done.dead += u64::from(spec.max_deliver > 0 && taken.attempt >= spec.max_deliver);
             }
-            source.settle(taken, fate, self.retry_after);
+            let delay = if fate == Fate::Failed {
+                self.retry_delay(spec, taken.attempt)
+            } else {
+                Duration::ZERO
+            };
+            source.settle(taken, fate, delay);
             if is_over {
                 return Ok(());
             }
@@ -250,7 +337,9 @@ impl ConsumeArgs {
         spec: &ConsumerSpec,
     ) -> Result<Fate, Failure> {
         let waits = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
-        let third = Duration::from_micros(waits.unwrap_or(30_000_000)) / 3;
+        // The progress reports also keep older servers from removing the consumer as inactive.
+        let timeout_us = waits.unwrap_or(30_000_000).min(spec.inactive_us.unwrap_or(u64::MAX));
+        let third = Duration::from_micros(timeout_us) / 3;
         let running = self.run_command(command, &taken.message, taken.attempt);
         tokio::pin!(running);
         loop {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+pub(super) use self::show::{Backlog, skipped_note};
 use self::show::{list, show, until_text};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};

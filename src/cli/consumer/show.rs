@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format};
 use crate::cli::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
-use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec, ReplayPolicy};
+use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 
 /// Sums over all shards: not looked at yet, pending, dead letters, delivered, acknowledged.
 fn totals(consumer: &Consumer) -> [u64; 5] {
@@ -17,6 +17,60 @@ fn totals(consumer: &Consumer) -> [u64; 5] {
         shards.iter().map(|shard| shard.delivered).sum(),
         shards.iter().map(|shard| shard.acknowledged).sum(),
     ]
+}
+
+/// The number of matching messages that have not been delivered yet.
+pub(in crate::cli) struct Backlog {
+    pub(in crate::cli) messages: u64,
+    is_upper_bound: bool,
+}
+
+impl Backlog {
+    /// Older servers do not report a backlog; the distance to the end of the shard is an upper bound.
+    pub(in crate::cli) fn of<'a>(shards: impl IntoIterator<Item = &'a ConsumerShard>) -> Self {
+        let (mut messages, mut is_upper_bound) = (0, false);
+        for shard in shards {
+            let count = shard.backlog.unwrap_or(shard.tail.saturating_sub(shard.next));
+            messages += count;
+            is_upper_bound |= count > 0 && (shard.backlog.is_none() || shard.backlog_is_upper_bound);
+        }
+        Backlog {
+            messages,
+            is_upper_bound,
+        }
+    }
+
+    pub(in crate::cli) fn describe(&self) -> String {
+        let bound = if self.is_upper_bound { "up to " } else { "" };
+        format!("{bound}{}", show_count(self.messages))
+    }
+}
+
+fn skipped(consumer: &Consumer) -> u64 {
+    consumer.shards.iter().map(|shard| shard.skipped).sum()
+}
+
+/// A note about the messages that were deleted before the consumer acknowledged them, if there are any.
+pub(in crate::cli) fn skipped_note(consumer: &Consumer) -> Option<String> {
+    let has_filters = consumer.spec.as_ref().is_some_and(|spec| !spec.filters.is_empty());
+    let count = skipped(consumer);
+    (count > 0).then(|| {
+        format!(
+            "{}{} messages were deleted by a limit or a purge before this consumer acknowledged them",
+            if has_filters { "up to " } else { "" },
+            show_count(count)
+        )
+    })
+}
+
+fn shard_json(shard: &ConsumerShard) -> Value {
+    json!({
+        "shard": shard.index, "next": shard.next, "ack_floor": shard.ack_floor, "pending": shard.pending,
+        "delivered": shard.delivered, "acknowledged": shard.acknowledged, "dead_letters": shard.dead_letters,
+        "tail": shard.tail, "sessions": shard.sessions, "silent": shard.silent, "holder": shard.holder,
+        "ack_times": shard.ack_times, "backlog": shard.backlog,
+        "backlog_is_upper_bound": shard.backlog_is_upper_bound, "skipped": shard.skipped,
+    })
 }
 
 fn json_of(consumer: &Consumer) -> Value {
@@ -31,12 +85,10 @@ fn json_of(consumer: &Consumer) -> Value {
         "headers_only": spec.headers_only, "metadata": spec.metadata,
         "bytes_per_second": spec.bytes_per_second, "replay": spec.replay().as_str_name(),
         "behind": behind, "pending": pending, "dead_letters": dead, "delivered": delivered, "acknowledged": acknowledged,
-        "shards": consumer.shards.iter().map(|shard| json!({
-            "shard": shard.index, "next": shard.next, "ack_floor": shard.ack_floor, "pending": shard.pending,
-            "delivered": shard.delivered, "acknowledged": shard.acknowledged, "dead_letters": shard.dead_letters,
-            "tail": shard.tail, "sessions": shard.sessions, "silent": shard.silent, "holder": shard.holder,
-            "ack_times": shard.ack_times,
-        })).collect::<Vec<_>>(),
+        "backlog": consumer.shards.iter().map(|shard| shard.backlog).sum::<Option<u64>>(),
+        "backlog_is_upper_bound": consumer.shards.iter().any(|shard| shard.backlog_is_upper_bound),
+        "skipped": skipped(consumer),
+        "shards": consumer.shards.iter().map(shard_json).collect::<Vec<_>>(),
     })
 }
 
@@ -75,9 +127,11 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
     let mut table = output::table(&[
         "name",
         "filters",
+        ">backlog",
         ">behind",
         ">pending",
         ">dead letters",
+        ">skipped",
         ">acknowledged",
         "state",
     ]);
@@ -93,9 +147,14 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
         table.add_row([
             spec.name,
             spec.filters.join(", "),
+            Backlog::of(&consumer.shards).describe(),
             show_count(behind),
             show_count(pending),
             show_count(dead),
+            Some(skipped(consumer))
+                .filter(|count| *count > 0)
+                .map(show_count)
+                .unwrap_or_default(),
             show_count(acknowledged),
             state,
         ]);
@@ -166,6 +225,11 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
             },
         ),
     ];
+    let [behind, ..] = totals(consumer);
+    let backlog = Backlog::of(&consumer.shards).describe();
+    pairs.push(("backlog", format!("{backlog} matching messages are not delivered yet")));
+    pairs.push(("behind", format!("{} sequences, of any subject", show_count(behind))));
+    pairs.extend(skipped_note(consumer).map(|note| ("skipped", note)));
     if let Some(times) = ack_times(consumer) {
         pairs.push(("acknowledged lately", times));
     }
@@ -190,6 +254,7 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         ">next",
         ">tail",
         ">ack floor",
+        ">backlog",
         ">pending",
         ">dead letters",
         ">sessions",
@@ -207,6 +272,11 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
             figure(shard.next),
             figure(shard.tail),
             figure(shard.ack_floor),
+            if shard.silent {
+                "?".to_owned()
+            } else {
+                Backlog::of([shard]).describe()
+            },
             figure(shard.pending),
             figure(shard.dead_letters),
             figure(shard.sessions.into()),
