@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand, ValueEnum};
-use comfy_table::Table;
 use serde_json::{Value, json};
 
 use super::connect::{Connect, Globals};
@@ -191,7 +190,7 @@ fn ago(time_us: u64) -> String {
     )
 }
 
-fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> Table {
+fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> output::Table {
     let mut table = output::table(&[
         "REMOTE", "NODE", "STATE", "TO", "RTT", "SINCE", "CONNECTS", "CALLS", "WHY",
     ]);

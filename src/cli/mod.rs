@@ -28,6 +28,7 @@ mod shard;
 mod signals;
 mod stream;
 mod subscribe;
+mod table;
 mod units;
 
 use std::process::ExitCode;

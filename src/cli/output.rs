@@ -4,10 +4,11 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use comfy_table::{Cell, CellAlignment, ContentArrangement, Table, presets};
 use serde_json::{Map, Value, json};
 
 use super::failure::Failure;
+pub(super) use super::table::Table;
+use super::table::{terminal_width, wrap};
 use crate::client::StoredMessage;
 
 /// How listings are printed.
@@ -65,33 +66,20 @@ pub(super) fn warning(text: impl std::fmt::Display) {
     status(format_args!("warning: {text}"));
 }
 
-/// A table with these columns; those whose name starts with `>` are aligned to the right.
+/// A table with these columns. A name may start with `>` to align the column to the right, and with `?` to mark it as
+/// minor: it is hidden if the terminal is too narrow, starting from the right. Columns with `??` are hidden first.
 pub(super) fn table(columns: &[&str]) -> Table {
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Dynamic);
-    if !io::stdout().is_terminal() {
-        table.set_content_arrangement(ContentArrangement::Disabled);
-    }
-    table.set_header(columns.iter().map(|c| Cell::new(c.trim_start_matches('>'))));
-    for (i, column) in columns.iter().enumerate() {
-        if let Some(c) = table.column_mut(i).filter(|_| column.starts_with('>')) {
-            c.set_cell_alignment(CellAlignment::Right);
-        }
-    }
-    table
+    Table::new(columns)
 }
 
-/// Names and values, one pair a line, aligned.
+/// Names and values, one pair per line, aligned.
 pub(super) fn pairs(pairs: &[(&str, String)]) -> String {
-    let width = pairs.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
-    let mut text = String::new();
-    for (name, value) in pairs {
-        let value = value.replace('\n', &format!("\n{:width$}  ", ""));
-        text.push_str(&format!("{name:width$}  {value}\n"));
-    }
-    text
+    super::table::pairs(pairs, terminal_width().unwrap_or(usize::MAX))
+}
+
+/// Wraps a line of text for the standard output at spaces, if that is a terminal. Continuation lines are indented.
+pub(super) fn wrapped(text: &str) -> String {
+    wrap(text, terminal_width().unwrap_or(usize::MAX).saturating_sub(4)).join("\n    ")
 }
 
 /// Adds bytes as `name` if they are text, or else as `name_base64`.

@@ -149,3 +149,40 @@ async fn a_second_ctrl_c_kills_the_command_and_its_children() {
     .await;
     assert_eq!(cli.stdout("consume s w --raw"), "x\n");
 }
+
+#[tokio::test]
+async fn tables_fit_the_terminal_without_splitting_values() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    let long = "a-stream-with-a-name-that-takes-more-than-half-of-the-line";
+    cli.stdout("stream create eu-clicks --shards 2");
+    cli.stdout("stream create orders --subjects orders.europe.>,orders.america.>,orders.asia.>");
+    cli.stdout("consumer create orders billing --filter orders.europe.>,orders.america.>");
+    cli.stdout(&format!("pub orders {} --subject orders.europe.1", "x".repeat(70)));
+    let address = node.client_addr();
+    let check = |line: &str, expected: &[&str]| {
+        let (code, screen) = Terminal::start(&cli, &words(line)).finish();
+        assert_eq!(code, Some(0), "{screen}");
+        let widest = screen.lines().map(|line| line.chars().count()).max().unwrap();
+        assert!(widest <= COLUMNS.into(), "{line}:\n{screen}");
+        for text in expected {
+            assert_contains(&screen, text);
+        }
+    };
+    check("stream ls", &["eu-clicks", "orders.america.>", "messages", "active"]);
+    check("stream info orders", &["messages", "1 of 1"]);
+    check("stream report", &["eu-clicks", "1 of 1"]);
+    check("stream view orders", &["orders.europe.1", " ago"]);
+    check("consumer ls orders", &["billing", "backlog", "orders.america.>"]);
+    check("consumer info orders billing", &["ack floor"]);
+    check("shard ls", &["eu-clicks/1", "quorum"]);
+    check("cluster nodes", &[&address, "active"]);
+    check("cluster report", &["eu-clicks/1"]);
+    check("cluster settings", &["default"]);
+    cli.stdout(&format!("stream create {long}"));
+    check("stream ls", &[long, "active"]);
+
+    let piped = cli.stdout("stream ls");
+    assert_eq!(piped.lines().count(), 4, "{piped}");
+    assert_contains(&piped, "created");
+}

@@ -2,9 +2,7 @@
 
 use std::collections::HashMap;
 
-use comfy_table::Table;
-
-use crate::cli::output;
+use crate::cli::output::{self, Table};
 use crate::cli::units::{show_age_us, show_count, show_duration_us, show_lag, show_size, show_time_us};
 use crate::client::proto::{
     GetClusterResponse, GetReportResponse, GroupReport, Node, NodeState, PlanResponse, Problem, ReplicaChangeReason,
@@ -139,7 +137,7 @@ fn on_its_way(report: &GetReportResponse) -> Option<Table> {
     if changing.is_empty() && report.moves.is_empty() {
         return None;
     }
-    let mut table = output::table(&["on its way", "why", ">for", ">left", ">rate", "waits for"]);
+    let mut table = output::table(&["on its way", "why", ">for", ">left", ">?rate", "waits for"]);
     for group in changing {
         let Some(change) = &group.change else { continue };
         let shards: Vec<_> = report.shards.iter().filter(|s| s.group_id == group.group_id).collect();
@@ -216,14 +214,14 @@ fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetRe
     let groups = group_names(report);
     let mut table = output::table(&[
         "shard",
-        "group",
-        ">led for",
-        ">term",
+        "?group",
+        ">?led for",
+        ">?term",
         "replicas",
         "quorum",
-        "last quorum ack",
+        "?last quorum ack",
         ">messages",
-        ">size",
+        ">?size",
         "notes",
     ]);
     for shard in shards {
@@ -291,7 +289,7 @@ pub(super) fn report(
     with_groups: bool,
 ) -> String {
     let groups = group_names(report);
-    let mut page = format!("{}\n", summary_line(report));
+    let mut page = format!("{}\n", output::wrapped(&summary_line(report)));
     if let Some(meta) = &report.meta {
         page.push_str(&format!(
             "meta group: {}, quorum {}, term {}\n",
@@ -316,7 +314,7 @@ pub(super) fn report(
         .filter(|g| g.shards == 0 && (with_groups || g.change.is_some()))
         .collect();
     if !empty.is_empty() {
-        let mut table = output::table(&["group without shards", "replicas", "quorum", ">term", "notes"]);
+        let mut table = output::table(&["group without shards", "replicas", "quorum", ">?term", "notes"]);
         for group in empty {
             table.add_row([
                 format!("g{}", group.group_id),
@@ -341,7 +339,9 @@ pub(super) fn report(
 fn problems(problems: &[Problem]) -> String {
     let mut text = String::new();
     for problem in problems {
-        text.push_str(&format!("\n! {}\n  next: {}\n", problem.text, problem.next));
+        let what = output::wrapped(&format!("! {}", problem.text));
+        let next = output::wrapped(&format!("  next: {}", problem.next));
+        text.push_str(&format!("\n{what}\n{next}\n"));
     }
     text
 }
@@ -350,23 +350,24 @@ pub(super) fn health(report: &GetReportResponse, well: bool) -> String {
     // Continuously changing figures do not count as a change.
     let line = summary_line(report);
     let verdict = if well { "healthy" } else { "unhealthy" };
-    format!("{verdict}: {line}\n{}", problems(&report.problems))
+    let line = output::wrapped(&format!("{verdict}: {line}"));
+    format!("{line}\n{}", problems(&report.problems))
 }
 
 pub(super) fn nodes(nodes: &[Node]) -> Table {
     let mut table = output::table(&[
         "node",
-        "id",
+        "??id",
         "zone",
         "state",
         "clients",
-        "peers",
+        "??peers",
         ">replicas",
         ">leaders",
-        ">size",
-        ">free",
-        "meta",
-        "version",
+        ">?size",
+        ">?free",
+        "?meta",
+        "?version",
         "notes",
     ]);
     for node in nodes {

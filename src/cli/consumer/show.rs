@@ -131,8 +131,12 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
         ">behind",
         ">pending",
         ">dead letters",
-        ">skipped",
-        ">acknowledged",
+        if consumers.iter().any(|consumer| skipped(consumer) > 0) {
+            ">skipped"
+        } else {
+            ">?skipped"
+        },
+        ">?acknowledged",
         "state",
     ]);
     for consumer in consumers {
@@ -151,10 +155,7 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
             show_count(behind),
             show_count(pending),
             show_count(dead),
-            Some(skipped(consumer))
-                .filter(|count| *count > 0)
-                .map(show_count)
-                .unwrap_or_default(),
+            show_count(skipped(consumer)),
             show_count(acknowledged),
             state,
         ]);
@@ -252,12 +253,12 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
     let mut table = output::table(&[
         ">shard",
         ">next",
-        ">tail",
+        ">?tail",
         ">ack floor",
         ">backlog",
         ">pending",
         ">dead letters",
-        ">sessions",
+        ">?sessions",
     ]);
     for shard in &consumer.shards {
         let figure = |number: u64| {

@@ -141,8 +141,8 @@ impl ViewArgs {
     }
 }
 
-fn table(messages: &[StoredMessage]) -> comfy_table::Table {
-    let mut table = output::table(&[">shard", ">sequence", "time", "subject", ">size", "payload"]);
+fn table(messages: &[StoredMessage]) -> output::Table {
+    let mut table = output::table(&[">shard", ">sequence", "time", "subject", ">?size", "payload"]);
     for m in messages {
         table.add_row([
             m.shard.to_string(),

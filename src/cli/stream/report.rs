@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use clap::Args;
-use comfy_table::Table;
 use serde_json::json;
 
 use crate::cli::cluster::{groups_json, quorum, shard_page, shards_json};
 use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, FormatArg};
+use crate::cli::output::{self, Format, FormatArg, Table};
 use crate::cli::units::{show_count, show_size};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, ReplicaState, ShardReport};

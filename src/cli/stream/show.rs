@@ -1,11 +1,10 @@
 //! Output about streams, as text and JSON.
 
-use comfy_table::Table;
 use serde_json::{Value, json};
 
 use super::timed;
 use crate::cli::cluster::{last_quorum_ack, led_for, quorum};
-use crate::cli::output;
+use crate::cli::output::{self, Table};
 use crate::cli::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
 use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
@@ -71,12 +70,12 @@ pub(super) fn list(streams: &[Stream]) -> Table {
     let mut table = output::table(&[
         "name",
         "subjects",
-        ">shards",
-        ">replicas",
+        ">??shards",
+        ">??replicas",
         ">messages",
-        ">size",
-        "last message",
-        "created",
+        ">?size",
+        "?last message",
+        "??created",
         "state",
     ]);
     for stream in streams {
@@ -240,13 +239,13 @@ pub(super) fn shards(stream: &Stream, report: &GetReportResponse) -> Table {
         ">first",
         ">next",
         ">messages",
-        ">size",
-        "last message",
-        ">led for",
-        ">term",
+        ">?size",
+        "?last message",
+        ">?led for",
+        ">?term",
         "replicas",
         "quorum",
-        "last quorum ack",
+        "?last quorum ack",
         "notes",
     ]);
     for shard in &stream.shards {
