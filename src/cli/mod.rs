@@ -28,6 +28,7 @@ mod shard;
 mod signals;
 mod stream;
 mod subscribe;
+mod suggest;
 mod table;
 mod units;
 

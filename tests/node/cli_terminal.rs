@@ -186,3 +186,19 @@ async fn tables_fit_the_terminal_without_splitting_values() {
     assert_eq!(piped.lines().count(), 4, "{piped}");
     assert_contains(&piped, "created");
 }
+
+#[tokio::test]
+async fn an_edit_that_cannot_be_undone_asks_first() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s");
+    for (answer, is_denied) in [("n\n", false), ("y\n", true)] {
+        let mut terminal = Terminal::start(&cli, &words("stream edit s --deny-purge"));
+        terminal.wait_for("cannot be undone");
+        terminal.press(answer);
+        terminal.finish();
+        assert_eq!(cli.json(&words("stream info s --format json"))["deny_purge"], is_denied);
+    }
+    // Scripts are not asked.
+    assert_contains(&cli.stderr("stream edit s --deny-delete"), "cannot be undone");
+}

@@ -13,6 +13,7 @@ mod cli_arguments;
 mod cli_consume;
 mod cli_input;
 mod cli_schedules;
+mod cli_streams;
 mod cli_terminal;
 mod cli_views;
 mod client;

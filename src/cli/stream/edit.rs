@@ -57,6 +57,32 @@ impl Edit {
         limits
     }
 
+    pub(super) fn changes_limits(&self) -> bool {
+        self.paths.iter().any(|path| path.starts_with("limits."))
+    }
+
+    /// The stream as it is now, and what the change will forbid permanently; `None` if that needs no confirmation.
+    pub(super) async fn new_denial(&self, client: &Client) -> Result<Option<(Stream, String)>, ClientError> {
+        if self.yes || !(self.spec.deny_purge || self.spec.deny_delete) {
+            return Ok(None);
+        }
+        let stream = client.get_stream(&self.spec.name).await?;
+        let before = stream.spec.clone().unwrap_or_default();
+        let denied = match (
+            self.spec.deny_purge && !before.deny_purge,
+            self.spec.deny_delete && !before.deny_delete,
+        ) {
+            (true, true) => "Purging and deleting single messages",
+            (true, false) => "Purging",
+            (false, true) => "Deleting single messages",
+            (false, false) => return Ok(None),
+        };
+        Ok(Some((
+            stream,
+            format!("{denied} will be denied in stream {}", self.spec.name),
+        )))
+    }
+
     /// Whether the change adds or removes replicas.
     pub(super) fn moves_replicas(&self) -> bool {
         self.paths.iter().any(|path| path == "replicas" || path == "placement")

@@ -20,7 +20,7 @@ pub(super) struct Losses {
 impl Losses {
     /// `None` if nothing would be removed, or if that cannot be determined: then the change itself returns the error.
     pub(super) async fn of(client: &Client, edit: &Edit) -> Option<Self> {
-        if !edit.paths.iter().any(|path| path.starts_with("limits.")) {
+        if !edit.changes_limits() {
             return None;
         }
         let stream = client.get_stream(&edit.spec.name).await.ok()?;

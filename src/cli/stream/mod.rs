@@ -13,6 +13,7 @@ mod show;
 mod spec;
 mod subjects;
 mod timed;
+mod warnings;
 
 use std::time::Duration;
 
@@ -68,8 +69,8 @@ enum StreamCommand {
     Report(report::ReportArgs),
     /// Change a stream; only what is named is changed
     ///
-    /// Tighter limits remove the stored messages that are beyond them. On a terminal it asks first. Otherwise it proceeds, and prints
-    /// the number of removed messages to the standard error.
+    /// Tighter limits remove the stored messages that are beyond them. --deny-purge and --deny-delete cannot be undone. In both cases,
+    /// the command asks first on a terminal. Otherwise it proceeds, and reports the effect on the standard error.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
     /// Remove a stream; for a while, `undelete` brings it back
@@ -150,7 +151,9 @@ impl StreamArgs {
         match self.command {
             StreamCommand::Create(args) => {
                 let (spec, format) = args.spec()?;
-                let (stream, existed) = client.create_stream(spec).await?;
+                let (stream, existed) = client.create_stream(spec.clone()).await?;
+                warnings::about_limits(&spec);
+                warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
                     return output::json(&json!({ "existed": existed, "stream": show::json(&stream) }));
                 }
@@ -232,12 +235,24 @@ impl StreamArgs {
                 if let Some(losses) = losses.as_ref().filter(|_| can_ask()) {
                     confirm(false, &losses.question())?;
                 }
-                // Another stream may have got the name while the question was open.
-                let client = match &losses {
-                    Some(losses) => client.meaning(&losses.counted),
+                let denial = edit.new_denial(&client).await?;
+                if let Some((_, denial)) = denial.as_ref().filter(|_| can_ask()) {
+                    confirm(false, &format!("{denial}. This cannot be undone. Continue?"))?;
+                }
+                // Another stream may have taken the name while the prompt was open.
+                let confirmed = losses.as_ref().map(|losses| &losses.counted);
+                let client = match confirmed.or(denial.as_ref().map(|(stream, _)| stream)) {
+                    Some(stream) => client.meaning(stream),
                     None => client,
                 };
                 let stream = edit.carry_out(&client).await?;
+                if let Some((_, denial)) = denial.filter(|_| !can_ask()) {
+                    output::status(format!("{denial}; this cannot be undone"));
+                }
+                if let Some(spec) = stream.spec.as_ref().filter(|_| edit.changes_limits()) {
+                    warnings::about_limits(spec);
+                }
+                warnings::about_sources(&client, &edit.spec.sources).await;
                 if let Some(losses) = losses.filter(|_| !can_ask()) {
                     output::status(losses.note());
                 }

@@ -172,6 +172,9 @@ pub(super) fn pairs(stream: &Stream) -> Vec<(&'static str, String)> {
             match limits.discard() {
                 DiscardPolicy::Unspecified | DiscardPolicy::Old => "the oldest messages make room",
                 DiscardPolicy::New if spec.discard_new_per_subject => "new messages are refused, also by subject",
+                DiscardPolicy::New if spec.max_per_subject > 0 => {
+                    "new messages are refused, but a full subject deletes its oldest message"
+                }
                 DiscardPolicy::New => "new messages are refused",
             }
             .to_owned(),

@@ -220,7 +220,7 @@ pub(super) struct EditArgs {
     /// answers or nobody leads the stream]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
-    /// Do not ask before new limits remove stored messages
+    /// Do not ask before new limits remove stored messages, or before a change that cannot be undone
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
     #[command(flatten)]

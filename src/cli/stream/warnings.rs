@@ -1,0 +1,53 @@
+//! Warnings about stream settings that are valid, but probably do not do what the user expects.
+
+use super::messages::unmatched;
+use crate::cli::{output, suggest};
+use crate::client::Client;
+use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
+
+/// Warns about limits that delete messages although the other settings suggest that none is lost.
+pub(super) fn about_limits(spec: &StreamSpec) {
+    let limits = spec.limits.unwrap_or_default();
+    let discards_new = limits.discard() == DiscardPolicy::New;
+    let is_queue = matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue);
+    if spec.max_per_subject > 0 && !spec.discard_new_per_subject && (discards_new || is_queue) {
+        output::warning(format!(
+            "when a subject has {} messages (--max-per-subject), a new message deletes the oldest one, even if no consumer \
+             has acknowledged it; `--discard new-per-subject` rejects the new message instead",
+            spec.max_per_subject
+        ));
+    }
+    if is_queue && !discards_new && (limits.max_messages.is_some() || limits.max_bytes.is_some()) {
+        output::warning(
+            "when the stream is full, its oldest messages are deleted, even if no consumer has acknowledged them; \
+             `--discard new` rejects new messages instead",
+        );
+    }
+    if is_queue && limits.max_age_us.is_some() {
+        output::warning("messages older than --max-age are deleted, even if no consumer has acknowledged them");
+    }
+}
+
+/// Warns about sources that will deliver nothing. They are allowed, because a source may be created later.
+pub(super) async fn about_sources(client: &Client, sources: &[StreamSource]) {
+    for source in sources {
+        let linked = client.of_cluster(&source.cluster).ok();
+        let client = linked.as_ref().filter(|_| !source.cluster.is_empty()).unwrap_or(client);
+        let problem = match client.get_stream(&source.stream).await {
+            Ok(_) if source.filter.is_empty() => None,
+            Ok(_) => unmatched(client, &source.stream, std::slice::from_ref(&source.filter)).await,
+            Err(error) if error.is_not_found() => {
+                let streams = client.list_streams("").await.unwrap_or_default();
+                Some(match suggest::similar_stream(&streams, &source.stream) {
+                    Some(name) => format!("there is no such stream; did you mean {name}?"),
+                    None => error.message,
+                })
+            }
+            // The other cluster may be offline; `mirror ls` shows the state of each source.
+            Err(_) => None,
+        };
+        if let Some(problem) = problem {
+            output::warning(format!("the source {source} delivers nothing: {problem}"));
+        }
+    }
+}
