@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::context::{self, Context};
 use super::failure::Failure;
+use super::output::shell_word;
 use super::units;
 use crate::client::{Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 
@@ -124,6 +125,28 @@ impl Connect {
     pub(super) fn namespace(&self, globals: &Globals) -> Result<String, Failure> {
         let named = self.with(globals).config(env)?.namespace;
         Ok(if named.is_empty() { "default".to_owned() } else { named })
+    }
+
+    /// The flags that another command needs to reach the same streams, each with a leading space.
+    pub(super) fn flags(&self, globals: &Globals) -> String {
+        let connect = self.with(globals);
+        let path = |path: Option<PathBuf>| path.map(|path| path.display().to_string());
+        let flags = [
+            ("server", Some(connect.server.join(",")).filter(|list| !list.is_empty())),
+            ("context", connect.context),
+            ("cluster", connect.cluster),
+            ("namespace", connect.namespace),
+            ("tls-ca", path(connect.tls_ca)),
+            ("tls-cert", path(connect.tls_cert)),
+            ("tls-key", path(connect.tls_key)),
+            ("tls-server-name", connect.tls_server_name),
+        ];
+        let given = flags
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!(" --{name} {}", shell_word(&value?))));
+        given
+            .chain(connect.no_learn.then(|| " --no-learn".to_owned()))
+            .collect()
     }
 
     /// Fills in the flags from before the command that were not repeated after it.

@@ -82,6 +82,16 @@ pub(super) fn wrapped(text: &str) -> String {
     wrap(text, terminal_width().unwrap_or(usize::MAX).saturating_sub(4)).join("\n    ")
 }
 
+/// Quotes a text for a POSIX shell, if necessary.
+pub(super) fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/@+".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}
+
 /// Adds bytes as `name` if they are text, or else as `name_base64`.
 pub(super) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {

@@ -36,3 +36,46 @@ async fn a_source_that_delivers_nothing_gets_a_warning() {
         "no subjects that match views.>",
     );
 }
+
+#[tokio::test]
+async fn the_steps_to_change_the_shards_keep_every_other_setting() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    let create = words(
+        "stream create s --namespace shop --subjects a.>,b\\,c --max-age 36h --max-bytes 1234567 --max-messages 900 \
+         --max-message-size 1000 --max-per-subject 3 --discard new-per-subject --duplicate-window 90s --duplicate-ids 77 \
+         --metadata owner=$HOME --first-sequence 5 --deny-purge --deny-delete --dedicated",
+    );
+    cli.ok(&[&create[..], &["--description=-it's \"quoted\""]].concat());
+    cli.stdout("pub s x --subject a.1 --namespace shop");
+    let settings = || {
+        let mut info = cli.json(&words("stream info s --namespace shop --format json"));
+        let object = info.as_object_mut().unwrap();
+        let shards = object["shards"].as_array().unwrap().len();
+        object.retain(|key, _| !["stream_id", "revision", "created_us", "shards", "bytes"].contains(&key.as_str()));
+        (shards, info)
+    };
+    let (_, before) = settings();
+
+    let advice = cli.error(2, "stream edit s --shards 3 --namespace shop");
+    let steps: Vec<_> = advice
+        .lines()
+        .filter_map(|line| line.strip_prefix("    mainstem "))
+        .collect();
+    assert_eq!(steps.len(), 5, "{advice}");
+    let template = cli.command(&[]);
+    for step in steps {
+        let output = std::process::Command::new("sh")
+            .args([
+                "-c",
+                &format!("\"$0\" {}", step.replace("stream rm", "stream rm --yes")),
+            ])
+            .arg(template.get_program())
+            .envs(template.get_envs().filter_map(|(name, value)| Some((name, value?))))
+            .current_dir(node.place())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{step}: {output:?}");
+    }
+    assert_eq!(settings(), (3, before));
+}

@@ -226,7 +226,9 @@ impl StreamArgs {
             }
             StreamCommand::Report(args) => args.run(&client, &self.connect.namespace(globals)?).await,
             StreamCommand::Edit(args) => {
-                args.fixed.check(&client, &args.name).await?;
+                args.fixed
+                    .check(&client, &args.name, &self.connect.flags(globals))
+                    .await?;
                 let edit = args.change()?;
                 let losses = match edit.yes {
                     true => None,

@@ -4,8 +4,9 @@ use clap::Args;
 
 use super::show::partitioning;
 use crate::cli::failure::Failure;
+use crate::cli::output::shell_word;
 use crate::cli::units::show_duration_us;
-use crate::client::proto::{RetentionPolicy, StreamSpec};
+use crate::client::proto::{DiscardPolicy, Limits, Placement, RetentionPolicy, StreamSpec};
 use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
 
 // The fixed flags of `stream create`. `stream edit` takes them only to say why it cannot change them.
@@ -43,57 +44,191 @@ impl Fixed {
         flags.into_iter().find(|(is_given, _)| *is_given).map(|(_, flag)| flag)
     }
 
-    /// Fails if any of the flags was given, and says what to do instead.
-    pub(super) async fn check(&self, client: &Client, name: &str) -> Result<(), Failure> {
+    /// Fails if any of the flags was given, and says what to do instead. `connection` has the flags that the suggested
+    /// commands need to reach the same stream.
+    pub(super) async fn check(&self, client: &Client, name: &str, connection: &str) -> Result<(), Failure> {
         let what = match (self.other(), &self.shards, &self.partition_by) {
             (Some(flag), _, _) => flag,
             (None, Some(_), _) => "the number of shards",
             (None, None, Some(_)) => "what decides a message's shard",
             (None, None, None) => return Ok(()),
         };
-        let spec = client.get_stream(name).await.ok().and_then(|stream| stream.spec);
-        let hint = match spec.filter(|spec| self.other().is_none() && can_be_imported(spec)) {
-            Some(spec) => self.steps(name, &spec),
-            None => format!(
-                "create another stream with `--source {name}`, and create the consumers again; `mainstem stream info {name}` shows \
-                 which settings it needs"
-            ),
+        let stream = client.get_stream(name).await?;
+        let spec = stream.spec.unwrap_or_default();
+        let mut flags = Flags::of(&spec);
+        let hint = if self.other().is_none() && stream.written_in.is_empty() && can_be_imported(&spec) {
+            flags.shards = self.shards.clone().unwrap_or(flags.shards);
+            flags.partition_by = self.partition_by.clone().unwrap_or(flags.partition_by);
+            flags.steps(name, connection)
+        } else {
+            format!(
+                "create another stream with `--source {name}` and subjects of its own, and create the consumers again. The \
+                 current settings are:\n    {} {}",
+                flags.for_create(),
+                flags.after_import.join(" ")
+            )
         };
         Err(Failure::usage(format!("{what} is fixed when a stream is created")).hint(hint))
     }
+}
 
-    /// The commands to type. Publishing everything again repeats old message ids within a short time, so these must not count as
-    /// duplicates.
-    fn steps(&self, name: &str, spec: &StreamSpec) -> String {
-        let shards = self.shards.clone().unwrap_or_else(|| spec.shards.to_string());
-        let by = self.partition_by.clone();
-        let by = by.unwrap_or_else(|| partitioning(spec.partitioning.as_ref()));
-        let mut create = format!("mainstem stream create {name} --shards {shards} --partition-by {by}");
-        if !spec.subjects.is_empty() {
-            let subjects = spec.subjects.iter().map(|subject| subject.replace(',', "\\,"));
-            create.push_str(&format!(" --subject '{}'", subjects.collect::<Vec<_>>().join(",")));
+/// The flags that reproduce the settings of a stream.
+struct Flags {
+    shards: String,
+    partition_by: String,
+    create: Vec<String>,
+    /// Settings that could reject or silently delete messages while they are published again.
+    after_import: Vec<String>,
+}
+
+fn flag(name: &str, value: impl ToString) -> String {
+    let value = value.to_string();
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("--{name}{separator}{}", shell_word(&value))
+}
+
+fn duration(us: u64) -> String {
+    show_duration_us(us).replace(' ', "")
+}
+
+impl Flags {
+    /// The patterns have no `..`, so a new setting does not compile until it is handled here.
+    fn of(spec: &StreamSpec) -> Self {
+        let StreamSpec {
+            // These two select the stream.
+            namespace: _,
+            name: _,
+            // There is only one level.
+            durability: _,
+            // Set by `stream seal`; a sealed stream gets no import steps.
+            sealed: _,
+            description,
+            subjects,
+            partitioning: partition_by,
+            shards,
+            replicas,
+            limits,
+            duplicate_window_us,
+            duplicate_ids_max,
+            metadata,
+            dedicated,
+            placement,
+            sources,
+            retention: _,
+            max_per_subject,
+            deny_delete,
+            deny_purge,
+            discard_new_per_subject,
+            first_sequence,
+            counters,
+            transform,
+            allow_ttl,
+            delete_marker_ttl_us,
+            allow_rollup,
+            allow_schedules,
+        } = spec;
+        let Limits {
+            max_age_us,
+            max_bytes,
+            max_messages,
+            max_message_bytes,
+            discard,
+        } = limits.unwrap_or_default();
+        let Placement { zones, tags } = placement.clone().unwrap_or_default();
+
+        let mut create = Vec::new();
+        create.extend(
+            subjects
+                .iter()
+                .map(|subject| flag("subject", subject.replace(',', "\\,"))),
+        );
+        create.extend((!description.is_empty()).then(|| flag("description", description)));
+        create.extend((*replicas > 1).then(|| flag("replicas", replicas)));
+        create.extend(match spec.retention() {
+            RetentionPolicy::Unspecified | RetentionPolicy::Limits => None,
+            RetentionPolicy::Interest => Some(flag("retention", "interest")),
+            RetentionPolicy::WorkQueue => Some(flag("retention", "work-queue")),
+        });
+        create.extend((*max_per_subject > 0).then(|| flag("max-per-subject", max_per_subject)));
+        create.extend((*first_sequence > 1).then(|| flag("first-sequence", first_sequence)));
+        create.extend(duplicate_ids_max.map(|ids| flag("duplicate-ids", ids)));
+        create.extend(delete_marker_ttl_us.map(|us| flag("delete-marker-ttl", duration(us))));
+        create.extend(
+            metadata
+                .iter()
+                .map(|(key, value)| flag("metadata", format!("{key}={value}"))),
+        );
+        create.extend(zones.iter().map(|zone| flag("placement", format!("zone={zone}"))));
+        create.extend(
+            tags.iter()
+                .map(|(key, value)| flag("placement", format!("tag:{key}={value}"))),
+        );
+        create.extend(sources.iter().map(|source| flag("source", source)));
+        create.extend(transform.iter().map(|transform| {
+            let filter = if transform.filter.is_empty() {
+                ">"
+            } else {
+                &transform.filter
+            };
+            flag("subject-transform", format!("{filter}={}", transform.subject))
+        }));
+        let switches = [
+            (dedicated, "--dedicated"),
+            (deny_delete, "--deny-delete"),
+            (deny_purge, "--deny-purge"),
+            (counters, "--counters"),
+            (allow_ttl, "--allow-ttl"),
+            (allow_rollup, "--allow-rollup"),
+            (allow_schedules, "--allow-schedules"),
+        ];
+        create.extend(
+            switches
+                .iter()
+                .filter(|(is_on, _)| **is_on)
+                .map(|(_, name)| (*name).to_owned()),
+        );
+
+        let window = duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US);
+        let mut after_import = vec![flag("duplicate-window", duration(window))];
+        after_import.extend(max_age_us.map(|us| flag("max-age", duration(us))));
+        after_import.extend(max_bytes.map(|bytes| flag("max-bytes", bytes)));
+        after_import.extend(max_messages.map(|messages| flag("max-messages", messages)));
+        after_import.extend(max_message_bytes.map(|bytes| flag("max-message-size", bytes)));
+        if discard == i32::from(DiscardPolicy::New) {
+            after_import.push(flag(
+                "discard",
+                if *discard_new_per_subject {
+                    "new-per-subject"
+                } else {
+                    "new"
+                },
+            ));
         }
-        if spec.replicas > 1 {
-            create.push_str(&format!(" --replicas {}", spec.replicas));
+        Flags {
+            shards: shards.to_string(),
+            partition_by: partitioning(partition_by.as_ref()),
+            create,
+            after_import,
         }
-        if spec.max_per_subject > 0 {
-            create.push_str(&format!(" --max-per-subject {}", spec.max_per_subject));
-        }
-        if spec.first_sequence > 1 {
-            create.push_str(&format!(" --first-sequence {}", spec.first_sequence));
-        }
-        if spec.dedicated {
-            create.push_str(" --dedicated");
-        }
-        let window = show_duration_us(spec.duplicate_window_us.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US)).replace(' ', "");
+    }
+
+    fn for_create(&self) -> String {
+        let (shards, by) = (flag("shards", &self.shards), flag("partition-by", &self.partition_by));
+        format!("{shards} {by} {}", self.create.join(" "))
+    }
+
+    /// The commands to run. The import repeats old message ids within a short time, so deduplication is off during it.
+    fn steps(&self, name: &str, connection: &str) -> String {
         format!(
-            "create the stream again, while nobody publishes to it; `mainstem stream info {name}` shows which limits it has to get \
-             again, and its consumers have to be created again:\n\
-             \x20   mainstem sub {name} --jsonl > {name}.jsonl\n\
-             \x20   mainstem stream rm {name}\n\
-             \x20   {create} --duplicate-window 0\n\
-             \x20   mainstem pub {name} --jsonl --file {name}.jsonl\n\
-             \x20   mainstem stream edit {name} --duplicate-window {window}"
+            "stop the publishers, and recreate the stream with these commands. The messages get new sequences and times, \
+             --max-messages and --max-bytes apply to each shard, and the consumers must be created again:\n\
+             \x20   mainstem sub {name}{connection} --jsonl > {name}.jsonl\n\
+             \x20   mainstem stream rm {name}{connection}\n\
+             \x20   mainstem stream create {name}{connection} {} --duplicate-window 0\n\
+             \x20   mainstem pub {name}{connection} --jsonl --file {name}.jsonl\n\
+             \x20   mainstem stream edit {name}{connection} {}",
+            self.for_create(),
+            self.after_import.join(" ")
         )
     }
 }
