@@ -27,9 +27,9 @@ use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::input::encoding::Input;
 use super::input::{Defaults, OldLines, Records};
-use super::output;
 use super::units::{self, show_count};
-use crate::client::{Client, ClientError, Codec, Expect, Message, Publisher, RecordFields};
+use super::{output, suggest};
+use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
 
 /// How long messages are retried by default.
 const RETRY_FOR: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ const MARK_BYTES: u64 = 64 << 10;
 /// stored it stops, and names it: what is before it is stored, what is behind it is not.
 #[derive(Debug, Args)]
 pub struct PubArgs {
-    /// The stream
+    /// The stream, or a subject with dots, which selects the stream that has it
     stream: String,
 
     /// The message; `-` or nothing: read the standard input
@@ -219,7 +219,8 @@ impl PubArgs {
     pub(super) async fn run(mut self, globals: &Globals) -> Result<(), Failure> {
         self.add_asked()?;
         let client = self.connect.client(globals)?;
-        self.publish(&client).await
+        self.resolve_subject(&client).await?;
+        suggest::for_missing_stream(&client, self.publish(&client).await).await
     }
 
     async fn publish(self, client: &Client) -> Result<(), Failure> {
@@ -233,20 +234,27 @@ impl PubArgs {
         }
     }
 
-    /// If the user gave a subject instead of a stream, the hint must not suggest creating a stream with an impossible
-    /// name.
-    fn refused(&self, e: ClientError) -> Failure {
-        let is_missing = e.reason == "STREAM_NOT_FOUND";
-        let mut failure = Failure::from(e);
-        if let Some((stream, _)) = self.stream.split_once('.').filter(|(s, _)| is_missing && !s.is_empty()) {
-            let name = &self.stream;
-            failure.message = format!("there is no stream {name}, and a name has no dots [STREAM_NOT_FOUND]");
-            return failure.hint(format!(
-                "`mainstem pub {stream} --subject {name}` publishes to stream {stream}; `mainstem stream create {stream} \
-                 --subjects '{stream}.>'` makes it"
-            ));
-        }
-        failure
+    /// Accepts a subject in place of the stream, as `nats pub` does. A stream name has no dots, so this is unambiguous.
+    async fn resolve_subject(&mut self, client: &Client) -> Result<(), Failure> {
+        let Some((prefix, _)) = self.stream.split_once('.').filter(|_| self.subject.is_none()) else {
+            return Ok(());
+        };
+        let streams = client.list_streams("").await?;
+        let Some(stream) = suggest::stream_for_subject(&streams, &self.stream) else {
+            let message = format!(
+                "no stream has the name or the subject {} [STREAM_NOT_FOUND]",
+                self.stream
+            );
+            let hint = match suggest::similar_stream(&streams, prefix) {
+                Some(stream) => format!("`mainstem stream info {stream}` shows the subjects of stream {stream}"),
+                None => format!("`mainstem stream create {prefix} --subjects '{prefix}.>'` creates a stream for it"),
+            };
+            let mut failure = Failure::new(Exit::NotFound, message).hint(hint);
+            failure.outcome = "nothing was changed".into();
+            return Err(failure);
+        };
+        self.subject = Some(std::mem::replace(&mut self.stream, stream.to_owned()));
+        Ok(())
     }
 
     fn subject(&self) -> &str {
@@ -281,10 +289,7 @@ impl PubArgs {
             }
         };
         let replaced = schedule_replaced_by(client, &self.stream, &message).await;
-        let acks = client
-            .publish(&self.stream, vec![message], self.expect())
-            .await
-            .map_err(|e| self.refused(e))?;
+        let acks = client.publish(&self.stream, vec![message], self.expect()).await?;
         let ack = acks
             .first()
             .ok_or_else(|| Failure::new(Exit::Failed, "the server sent no ack"))?;
@@ -353,8 +358,7 @@ impl PubArgs {
             .on_batch(move |report| on_batch.note(report))
             .on_wait(move |report| on_wait.waits(report))
             .open()
-            .await
-            .map_err(|e| self.refused(e))?;
+            .await?;
         let publisher = Arc::new(publisher);
         let mut stops = Stops::watch(self.retry_for)?;
         let begun = Instant::now();

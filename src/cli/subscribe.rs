@@ -12,6 +12,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
 use super::scheduled::Schedule;
 use super::stream::messages::{ends, unmatched};
+use super::suggest;
 use super::units::{self, Begin, Subjects, show_age_us, show_count, show_size, show_time_us};
 use crate::client::proto;
 use crate::client::{Client, MessageBatch, ReadEvent, Reader, RecordView, Start, StoredMessage};
@@ -166,6 +167,10 @@ impl SubArgs {
             output::status("--delimiter is used with --raw only");
         }
         let client = self.connect.client(globals)?.with_consistency(self.consistency.get());
+        suggest::for_missing_stream(&client, self.read(client.clone()).await).await
+    }
+
+    async fn read(self, client: Client) -> Result<(), Failure> {
         let start = self.from.clone().start(&client).await?;
         let mut builder = client
             .reader(&self.stream)

@@ -257,6 +257,12 @@ impl From<Status> for ClientError {
         if let Some(why) = connect_failure(&status) {
             return ClientError::local(Code::Unavailable, reason::UNREACHABLE, why);
         }
+        // tonic tries to decode the body of a plain HTTP response, and appends the HTTP status to the decoding error.
+        if status.message().ends_with("response with status: 404 Not Found") {
+            let message = "this address is not a client port: an HTTP server responds there with 404 Not Found; use the client \
+                           address of a node, not its monitoring address";
+            return ClientError::invalid(reason::BAD_CONFIG, message);
+        }
         // Not an error of Mainstem: it comes from a proxy, the transport or this library's own limits.
         let code = match has_expired(&status) {
             true => Code::DeadlineExceeded,

@@ -87,3 +87,35 @@ async fn the_purge_prompt_states_the_selection_and_the_count() {
         assert_contains(&cli.error(2, &format!("stream purge s{options}")), prompt);
     }
 }
+
+#[tokio::test]
+async fn subjects_and_typos_lead_to_the_right_stream() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create SALES --subjects sales.>");
+    cli.stdout("pub sales.eu.3 hi");
+    cli.stderr_with_input("pub sales.us.{n}", b"a\nb\n");
+    assert_eq!(cli.stdout("sub SALES --raw --filter sales.eu.3,sales.us.2"), "hi\nb\n");
+    assert_contains(&cli.error(3, "pub orders.eu hi"), "stream create orders");
+    assert_contains(&cli.error(3, "sub sales.>"), "`mainstem sub SALES --filter 'sales.>'`");
+    for line in [
+        "pub sales hi",
+        "sub SALSE",
+        "stream info sales",
+        "consumer ls sales",
+        "consume sales w",
+    ] {
+        assert_contains(&cli.error(3, line), "did you mean SALES?");
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_kind_of_address_is_explained() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    for command in ["stream ls", "pub s x", "sub s"] {
+        let error = cli.error(2, &format!("{command} -s {}", node.monitor_addr()));
+        assert_contains(&error, "not a client port");
+        assert_contains(&error, "nothing was changed");
+    }
+}

@@ -16,6 +16,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
 use super::scheduled::Scheduled;
 use super::signals::Signals;
+use super::suggest;
 use super::units::{self, show_count, show_time_us};
 use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
@@ -102,6 +103,10 @@ struct Done {
 impl ConsumeArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
+        suggest::for_missing_stream(&client, self.run_with(client.clone()).await).await
+    }
+
+    async fn run_with(self, client: Client) -> Result<(), Failure> {
         let consumer = client.get_consumer(&self.stream, &self.name).await?;
         let spec = consumer.spec.clone().unwrap_or_default();
         self.check(&spec)?;

@@ -15,6 +15,7 @@ use super::failure::{Exit, Failure};
 use super::output::{self, Format, FormatArg, message_json};
 use super::scheduled::Scheduled;
 use super::stream::messages::unmatched;
+use super::suggest;
 use super::units::{self, Begin, Subjects, show_count};
 use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, MessagePosition, ReplayPolicy, StartPosition};
 use crate::client::{Client, StoredMessage};
@@ -440,6 +441,10 @@ async fn note_scheduled(client: &Client, stream: &str, filters: &[String], forma
 impl ConsumerArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
+        suggest::for_missing_stream(&client, self.run_with(client.clone()).await).await
+    }
+
+    async fn run_with(self, client: Client) -> Result<(), Failure> {
         let now = client.server_info().await?.time_us;
         let pause = async |which: Which, until: Option<u64>| {
             let spec = ConsumerSpec {

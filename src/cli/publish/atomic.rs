@@ -43,8 +43,7 @@ impl PubArgs {
         for (subject, sequence) in &self.expect_subject {
             expect = expect.subject(subject, *sequence);
         }
-        let acks = client.publish_atomic(&self.stream, messages, expect).await;
-        let acks = acks.map_err(|e| self.refused(e))?;
+        let acks = client.publish_atomic(&self.stream, messages, expect).await?;
         let (Some(first), Some(last)) = (acks.first(), acks.last()) else {
             return Err(Failure::new(Exit::Failed, "the server sent no ack"));
         };

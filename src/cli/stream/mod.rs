@@ -27,6 +27,7 @@ use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
 use super::scheduled::Scheduled;
+use super::suggest;
 use super::units::{self, show_duration_us, show_time_us};
 use crate::client::Client;
 use crate::client::proto::{Stream, StreamState};
@@ -148,6 +149,10 @@ fn micros(duration: Duration) -> u64 {
 impl StreamArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         let client = self.connect.client(globals)?;
+        suggest::for_missing_stream(&client, self.run_with(client.clone(), globals).await).await
+    }
+
+    async fn run_with(self, client: Client, globals: &Globals) -> Result<(), Failure> {
         match self.command {
             StreamCommand::Create(args) => {
                 let (spec, format) = args.spec()?;
