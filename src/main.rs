@@ -33,7 +33,11 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let matches = Mainstem::command().get_matches();
+    let tree = cli::with_shorthands(Mainstem::command());
+    let matches = match tree.clone().try_get_matches() {
+        Ok(matches) => matches,
+        Err(error) => return cli::report_parse_error(&tree, error),
+    };
     let Mainstem { globals, command } = Mainstem::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let runs_a_node = !matches!(command, Command::Client(_));
     if let Some(flag) = globals.given().filter(|_| runs_a_node) {
@@ -44,6 +48,6 @@ fn main() -> ExitCode {
         Command::Dev(args) => node::dev(&args, cli::goes_elsewhere()),
         Command::Server(args) => node::server(&args),
         Command::Rescue(args) => node::rescue(&args).into(),
-        Command::Client(command) => cli::run(*command, &globals, Mainstem::command(), &matches),
+        Command::Client(command) => cli::run(*command, &globals, tree, &matches),
     }
 }

@@ -1,8 +1,12 @@
 //! Rules that apply to the arguments of every client command.
 
-use clap::{ArgMatches, Command};
+use std::process::ExitCode;
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::failure::Failure;
+use super::{equivalents, suggest};
 
 /// Arguments for which an empty value has a meaning of its own, or is checked elsewhere.
 const MAY_BE_EMPTY: &[&str] = &[
@@ -16,6 +20,55 @@ const MAY_BE_EMPTY: &[&str] = &[
     "server",
     "global_server",
 ];
+
+/// Adds `--json` as a shorthand to every command that has `--format`.
+pub fn with_shorthands(command: Command) -> Command {
+    let command = command.mut_subcommands(with_shorthands);
+    let has = |long: &str| command.get_arguments().any(|arg| arg.get_long() == Some(long));
+    if !has("format") || has("json") {
+        return command;
+    }
+    let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
+    command
+        .arg(json.hide(true).conflicts_with("format"))
+        .mut_arg("format", |format| format.default_value_if("json", "true", "json"))
+}
+
+/// Prints a parse error, or the help or version. Unknown flags and commands that exist in NATS get a pointer to their
+/// equivalent.
+pub fn report_parse_error(tree: &Command, mut error: clap::Error) -> ExitCode {
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    let is_unknown = matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand);
+    let unknown = context(ContextKind::InvalidArg).or_else(|| context(ContextKind::InvalidSubcommand));
+    let suggested = context(ContextKind::SuggestedArg);
+    if let Some(unknown) = unknown.filter(|_| is_unknown) {
+        let (mut command, mut path) = (tree, Vec::new());
+        for word in std::env::args_os().skip(1) {
+            if let Some(subcommand) = command.find_subcommand(word) {
+                path.push(subcommand.get_name());
+                command = subcommand;
+            }
+        }
+        if let Some(advice) = equivalents::advice(&path, &unknown) {
+            let command = [&["mainstem"], &path[..]].concat().join(" ");
+            return Failure::usage(format!("`{command}` has no `{unknown}`"))
+                .hint(advice)
+                .report();
+        }
+        // clap also suggests flags that merely share a few letters, such as --source for --storage.
+        let is_related = |flag: &str| {
+            let (typed, flag) = (unknown.trim_start_matches('-'), flag.trim_start_matches('-'));
+            let extends = |long: &str, short: &str| long.starts_with(short) || long.ends_with(short);
+            extends(flag, typed) || extends(typed, flag) || suggest::typo_distance(typed, flag).is_some()
+        };
+        if suggested.is_some_and(|flag| !is_related(&flag)) {
+            error.remove(ContextKind::SuggestedArg);
+            // The usage line repeats the suggestion.
+            error.remove(ContextKind::Usage);
+        }
+    }
+    error.exit()
+}
 
 /// Rejects empty values. In the protocol, an empty string often means "all" or "any", so an unset shell variable would
 /// silently widen a command.

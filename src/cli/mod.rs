@@ -12,6 +12,7 @@ mod consumer;
 mod context;
 mod copying;
 mod counter;
+mod equivalents;
 mod failure;
 mod gateway;
 mod info;
@@ -36,6 +37,7 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
+pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;
 pub use failure::{Exit, Failure};
 

@@ -24,7 +24,7 @@ pub(super) enum Format {
 /// `--format`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct FormatArg {
-    /// How to print
+    /// The output format (`--json` is short for `--format json`)
     #[arg(long, value_enum, default_value_t = Format::Table)]
     pub(super) format: Format,
 }

@@ -13,7 +13,7 @@ use super::output::{self, message_json, printable};
 use super::scheduled::Schedule;
 use super::stream::messages::{ends, unmatched};
 use super::suggest;
-use super::units::{self, Begin, Subjects, show_age_us, show_count, show_size, show_time_us};
+use super::units::{self, Begin, Position, Subjects, show_age_us, show_count, show_size, show_time_us};
 use crate::client::proto;
 use crate::client::{Client, MessageBatch, ReadEvent, Reader, RecordView, Start, StoredMessage};
 
@@ -24,10 +24,22 @@ pub struct SubArgs {
     /// The stream
     stream: String,
 
-    /// Where to begin: beginning, new, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a duration ago
-    /// (10m)
-    #[arg(long, value_name = "WHERE", default_value = "beginning", value_parser = units::begin)]
-    from: Begin,
+    /// Where to begin: beginning, new, a sequence, SHARD:SEQUENCE (only that shard), last-N (of each shard), a time
+    /// (2026-01-31T12:00:00Z), or a duration ago (10m). As in NATS, --all, --new, --last, --since and --start-sequence work too
+    #[arg(
+        long, aliases = ["since", "start-sequence"], value_name = "WHERE", default_value = "beginning", value_parser = from,
+        default_value_ifs = [("new", "true", "new"), ("last", "true", "last")], group = "start"
+    )]
+    from: (Option<u32>, Begin),
+
+    #[arg(id = "all", long = "all", hide = true, group = "start")]
+    _all: bool,
+
+    #[arg(id = "new", long = "new", hide = true, group = "start")]
+    _new: bool,
+
+    #[arg(id = "last", long = "last", hide = true, group = "start")]
+    _last: bool,
 
     /// Go on with new messages
     #[arg(long, short = 'f')]
@@ -35,7 +47,7 @@ pub struct SubArgs {
 
     /// Only messages whose subject matches, e.g. `orders.*.eu` or `orders.>`; several with commas between them (`\,` is a
     /// comma within one), or repeated
-    #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
+    #[arg(long, alias = "subject", value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
 
     /// Exit after this many messages
@@ -51,7 +63,7 @@ pub struct SubArgs {
     raw: bool,
 
     /// Print each message as a line of JSON, as `mainstem pub --jsonl` reads it
-    #[arg(long)]
+    #[arg(long, alias = "json")]
     jsonl: bool,
 
     /// With --raw: what follows each payload, with the escapes \n \r \t \0 \\ [default: \n]
@@ -75,6 +87,14 @@ pub struct SubArgs {
 }
 
 type Bytes = std::vec::Vec<u8>;
+
+/// Parses `--from` into the shard that it selects, if any, and the start.
+fn from(text: &str) -> Result<(Option<u32>, Begin), String> {
+    match units::position(text) {
+        Ok(position) => Ok((position.shard, units::begin(&position.sequence.to_string())?)),
+        Err(_) => Ok((None, units::begin(text)?)),
+    }
+}
 
 /// `--consistency`.
 #[derive(Debug, Clone, Copy, Args)]
@@ -171,11 +191,13 @@ impl SubArgs {
     }
 
     async fn read(self, client: Client) -> Result<(), Failure> {
-        let start = self.from.clone().start(&client).await?;
-        let mut builder = client
-            .reader(&self.stream)
-            .from(start.clone())
-            .shards(self.shard.iter().copied());
+        let (shard, begin) = self.from.clone();
+        let start = begin.start(&client).await?;
+        let shards = match start {
+            Start::Sequence(sequence) => Position { shard, sequence }.shards(&self.shard)?,
+            Start::Beginning | Start::New | Start::TimeUs(_) | Start::Last(_) | Start::Cursor(_) => self.shard.clone(),
+        };
+        let mut builder = client.reader(&self.stream).from(start.clone()).shards(shards);
         if let Some(time) = self.retry_for {
             builder = builder.retry_for(time);
         }

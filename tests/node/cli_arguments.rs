@@ -119,3 +119,59 @@ async fn a_wrong_kind_of_address_is_explained() {
         assert_contains(&error, "nothing was changed");
     }
 }
+
+#[tokio::test]
+async fn nats_flags_are_accepted_or_their_equivalent_is_named() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream add s --max-msgs -1 --max-bytes=-1 --max-age -1 --max-msg-size -1 --max-msgs-per-subject -1");
+    cli.stderr_with_input("pub s --subject s.{n}", b"a\nb\nc\n");
+    assert_eq!(
+        cli.json(&words("stream ls --json"))[0]["limits"]["max_messages"],
+        serde_json::Value::Null
+    );
+    for (flags, expected) in [
+        ("--all", "a\nb\nc\n"),
+        ("--new", ""),
+        ("--last", "c\n"),
+        ("--since 1h --subject s.2", "b\n"),
+        ("--start-sequence 3", "c\n"),
+    ] {
+        assert_eq!(cli.stdout(&format!("sub s --raw {flags}")), expected, "{flags}");
+    }
+    cli.error(2, "sub s --all --last");
+    let create = "consumer add s w --pull --deliver last --wait 5s --max-deliver -1 --max-pending -1 --json";
+    let consumer = cli.json(&words(create));
+    assert_eq!(consumer["ack_wait_us"], 5_000_000);
+    assert_eq!(consumer["max_ack_pending"], 1_000_000);
+    assert_eq!(cli.stdout("consume s w --raw"), "c\n");
+
+    assert_contains(&cli.error(2, "con next s w"), "mainstem consume STREAM CONSUMER");
+    assert_contains(&cli.error(2, "pub s x --count=3"), "head -n N");
+    assert_contains(&cli.error(2, "str add t --storage file"), "stored on disk");
+    assert_contains(&cli.error(2, "sub s --folow"), "--follow");
+    assert!(!cli.error(2, "sub s --lust").contains("--cluster"));
+}
+
+#[tokio::test]
+async fn printed_positions_are_valid_arguments() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s --shards 4 --first-sequence 1000");
+    cli.stderr_with_input("pub s --subject s.{n}", b"a\nb\nc\nd\ne\nf\n");
+    let listing = cli.stdout("sub s");
+    let line = listing.lines().find(|line| !line.starts_with("0:")).unwrap();
+    let (position, payload) = (line.split(' ').next().unwrap(), line.rsplit(' ').next().unwrap());
+    assert_eq!(cli.stdout(&format!("stream get s {position}")), payload);
+    assert_eq!(
+        cli.stdout(&format!("sub s --raw -n 1 --from {position}")).trim(),
+        payload
+    );
+    assert_eq!(cli.stdout("sub s --from 1,000").lines().count(), 6);
+    assert_contains(
+        &cli.error(2, &format!("stream get s {position} --shard 0")),
+        "another shard",
+    );
+    cli.stdout(&format!("stream delete-message s {position} -y"));
+    cli.error(3, &format!("stream get s {position}"));
+}

@@ -70,7 +70,7 @@ pub struct ConsumeArgs {
     #[arg(long, short = 'n', value_name = "N", value_parser = units::count)]
     count: Option<u64>,
     /// Print each message as a line of JSON
-    #[arg(long)]
+    #[arg(long, alias = "json")]
     jsonl: bool,
     /// Print the payloads only, each on a line
     #[arg(long, conflicts_with = "jsonl")]

@@ -1,14 +1,15 @@
 //! `mainstem consumer`.
 
 mod show;
+mod spec;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand};
 
 pub(super) use self::show::{Backlog, skipped_note};
 use self::show::{list, show, until_text};
+use self::spec::{CreateArgs, EditArgs, From, micros};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
@@ -16,8 +17,8 @@ use super::output::{self, Format, FormatArg, message_json};
 use super::scheduled::Scheduled;
 use super::stream::messages::unmatched;
 use super::suggest;
-use super::units::{self, Begin, Subjects, show_count};
-use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, MessagePosition, ReplayPolicy, StartPosition};
+use super::units::{self, Begin, Position, show_count};
+use crate::client::proto::{ConsumerSpec, MessagePosition};
 use crate::client::{Client, StoredMessage};
 
 /// Create, list, change and remove consumers: the cluster remembers what they have got and acknowledged
@@ -112,7 +113,7 @@ enum DlqCommand {
         #[command(flatten)]
         which: Which,
         /// Print each as a line of JSON
-        #[arg(long)]
+        #[arg(long, alias = "json")]
         jsonl: bool,
     },
     /// Deliver dead letters again, as if for the first time
@@ -120,265 +121,34 @@ enum DlqCommand {
         #[command(flatten)]
         which: Which,
         /// Only these: SHARD:SEQUENCE, as `ls` shows them [default: all]
-        #[arg(value_parser = position)]
-        letters: Vec<MessagePosition>,
+        #[arg(value_parser = units::position)]
+        letters: Vec<Position>,
     },
     /// Drop dead letters: they are done
     Rm {
         #[command(flatten)]
         which: Which,
         /// Only these: SHARD:SEQUENCE, as `ls` shows them [default: all]
-        #[arg(value_parser = position)]
-        letters: Vec<MessagePosition>,
+        #[arg(value_parser = units::position)]
+        letters: Vec<Position>,
         /// Do not ask
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Ack {
-    /// Each message is acknowledged
-    Explicit,
-    /// An ack is for the message and all before it in its shard
-    All,
-    /// A message is done when it is delivered
-    None,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Sharing {
-    /// Its clients share the messages
-    Shared,
-    /// One client gets all messages in order; another one takes over when it ends
-    Exclusive,
-    /// Its clients share the messages; those of one subject, or key, are with one client at a time, in order
-    Keyed,
-}
-
-impl Ack {
-    fn policy(self) -> i32 {
-        match self {
-            Ack::Explicit => AckPolicy::Explicit,
-            Ack::All => AckPolicy::All,
-            Ack::None => AckPolicy::None,
-        }
-        .into()
+/// A sequence without a shard is accepted if the stream has only one shard.
+async fn positions(client: &Client, stream: &str, given: &[Position]) -> Result<Vec<MessagePosition>, Failure> {
+    if given.iter().any(|position| position.shard.is_none()) && client.get_stream(stream).await?.shards.len() > 1 {
+        let message =
+            format!("stream {stream} has several shards, so a message is named as SHARD:SEQUENCE, such as 0:17");
+        return Err(Failure::usage(message));
     }
-}
-
-impl Sharing {
-    fn mode(self) -> i32 {
-        match self {
-            Sharing::Shared => ConsumerSharing::Shared,
-            Sharing::Exclusive => ConsumerSharing::Exclusive,
-            Sharing::Keyed => ConsumerSharing::Keyed,
-        }
-        .into()
-    }
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Replay {
-    /// As fast as the clients take them
-    Instant,
-    /// With the pauses that were between them when they were stored
-    Original,
-}
-
-/// Where a consumer begins.
-#[derive(Debug, Clone)]
-enum From {
-    LastPerSubject,
-    At(Begin),
-}
-
-impl From {
-    async fn start(self, client: &Client) -> Result<Option<StartPosition>, Failure> {
-        match self {
-            From::LastPerSubject => Ok(None),
-            From::At(begin) => Ok(Some(begin.start(client).await?.into())),
-        }
-    }
-}
-
-fn from(text: &str) -> Result<From, String> {
-    match text {
-        "last-per-subject" => Ok(From::LastPerSubject),
-        text => units::begin(text).map(From::At),
-    }
-}
-
-/// What can be changed later.
-#[derive(Debug, Args)]
-struct Settings {
-    /// Free text
-    #[arg(long)]
-    description: Option<String>,
-    /// A message that is not acknowledged for this time is delivered again [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = units::duration)]
-    ack_wait: Option<Duration>,
-    /// The same for each delivery of a message, e.g. `1s,10s,1m`; the last one is for all further ones. `none`: --ack-wait counts
-    #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
-    backoff: Vec<OrNone>,
-    /// Maximum deliveries of a message; then it is a dead letter. 0: without a limit [default: 0]
-    #[arg(long, value_name = "N")]
-    max_deliver: Option<u32>,
-    /// Deliver no new messages of a shard while this many are not acknowledged [default: 10000]
-    #[arg(long, alias = "max-pending", value_name = "N")]
-    max_ack_pending: Option<u32>,
-    /// Deliver this many bytes a second at most, to all its clients together, e.g. `10MB`; each shard has an equal part. 0: without a limit
-    /// [default: 0]
-    #[arg(long, value_name = "SIZE", value_parser = units::size)]
-    rate_limit: Option<u64>,
-    /// How fast messages are delivered [default: instant]
-    #[arg(long, value_enum)]
-    replay: Option<Replay>,
-    /// Remove the consumer when nobody has used it for this time; `none`: it stays [default: none]
-    #[arg(long, value_name = "DURATION", value_parser = duration_or_none)]
-    inactive: Option<OrNone>,
-    /// A pair of free text; can be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
-    metadata: Vec<(String, String)>,
-}
-
-#[derive(Debug, Args)]
-struct CreateArgs {
-    #[command(flatten)]
-    which: Which,
-    #[command(flatten)]
-    settings: Settings,
-    /// Where it begins: beginning, new, last-per-subject, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a
-    /// duration ago (10m)
-    #[arg(long, value_name = "WHERE", default_value = "beginning", value_parser = from)]
-    from: From,
-    /// Only messages whose subject matches, e.g. `orders.*.eu`; several with commas between them, or repeated
-    #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
-    filter: Vec<Subjects>,
-    /// What clients acknowledge
-    #[arg(long, value_enum, default_value_t = Ack::Explicit)]
-    ack: Ack,
-    /// Who gets the messages
-    #[arg(long, value_enum, default_value_t = Sharing::Shared)]
-    sharing: Sharing,
-    /// Deliver no payloads
-    #[arg(long)]
-    headers_only: bool,
-    #[command(flatten)]
-    format: FormatArg,
-}
-
-/// What cannot be changed. Whoever tries is told so.
-#[derive(Debug, Args)]
-struct Fixed {
-    #[arg(long, hide = true, value_parser = from)]
-    from: Option<From>,
-    #[arg(long, hide = true, value_parser = units::subjects)]
-    filter: Vec<Subjects>,
-    #[arg(long, hide = true, value_enum)]
-    ack: Option<Ack>,
-    #[arg(long, hide = true, value_enum)]
-    sharing: Option<Sharing>,
-    #[arg(long, hide = true)]
-    headers_only: bool,
-}
-
-impl Fixed {
-    async fn read(self, client: &Client, spec: &mut ConsumerSpec, paths: &mut Vec<String>) -> Result<(), Failure> {
-        let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
-        named("start", self.from.is_some());
-        named("filters", !self.filter.is_empty());
-        named("ack", self.ack.is_some());
-        named("sharing", self.sharing.is_some());
-        named("headers_only", self.headers_only);
-        if let Some(from) = self.from {
-            spec.last_per_subject = matches!(from, From::LastPerSubject);
-            spec.start = from.start(client).await?;
-        }
-        spec.filters = self.filter.concat();
-        spec.ack = self.ack.map_or(0, Ack::policy);
-        spec.sharing = self.sharing.map_or(0, Sharing::mode);
-        spec.headers_only = self.headers_only;
-        Ok(())
-    }
-}
-
-#[derive(Debug, Args)]
-struct EditArgs {
-    #[command(flatten)]
-    which: Which,
-    #[command(flatten)]
-    settings: Settings,
-    #[command(flatten)]
-    fixed: Fixed,
-    #[command(flatten)]
-    format: FormatArg,
-}
-
-/// A duration, or `none`.
-#[derive(Debug, Clone, Copy)]
-struct OrNone(Option<Duration>);
-
-fn duration_or_none(text: &str) -> Result<OrNone, String> {
-    match text {
-        "none" => Ok(OrNone(None)),
-        text => units::duration(text).map(|time| OrNone(Some(time))),
-    }
-}
-
-fn pair(text: &str) -> Result<(String, String), String> {
-    let pair = text
-        .split_once('=')
-        .ok_or_else(|| format!("`{text}` is not KEY=VALUE"))?;
-    Ok((pair.0.to_owned(), pair.1.to_owned()))
-}
-
-fn position(text: &str) -> Result<MessagePosition, String> {
-    let bad = || format!("`{text}` is not SHARD:SEQUENCE, e.g. 0:17");
-    let (shard, sequence) = text.split_once(':').ok_or_else(bad)?;
-    Ok(MessagePosition {
-        shard: shard.parse().map_err(|_| bad())?,
-        sequence: sequence.parse().map_err(|_| bad())?,
-    })
-}
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-impl Settings {
-    /// The settings that were given, and their paths.
-    fn read(self, name: String) -> (ConsumerSpec, Vec<String>) {
-        let mut paths = Vec::new();
-        let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
-        named("description", self.description.is_some());
-        named("ack_wait_us", self.ack_wait.is_some());
-        named("backoff_us", !self.backoff.is_empty());
-        named("max_deliver", self.max_deliver.is_some());
-        named("max_ack_pending", self.max_ack_pending.is_some());
-        named("bytes_per_second", self.rate_limit.is_some());
-        named("replay", self.replay.is_some());
-        named("inactive_us", self.inactive.is_some());
-        named("metadata", !self.metadata.is_empty());
-        let spec = ConsumerSpec {
-            name,
-            description: self.description.unwrap_or_default(),
-            ack_wait_us: self.ack_wait.map(micros),
-            backoff_us: self.backoff.into_iter().filter_map(|wait| wait.0.map(micros)).collect(),
-            max_deliver: self.max_deliver.unwrap_or_default(),
-            max_ack_pending: self.max_ack_pending.unwrap_or_default(),
-            bytes_per_second: self.rate_limit.unwrap_or_default(),
-            replay: match self.replay {
-                Some(Replay::Original) => ReplayPolicy::Original,
-                Some(Replay::Instant) | None => ReplayPolicy::Instant,
-            }
-            .into(),
-            inactive_us: self.inactive.and_then(|inactive| inactive.0).map(micros),
-            metadata: self.metadata.into_iter().collect::<BTreeMap<_, _>>(),
-            ..ConsumerSpec::default()
-        };
-        (spec, paths)
-    }
+    let positions = given.iter().map(|position| MessagePosition {
+        shard: position.shard.unwrap_or(0),
+        sequence: position.sequence,
+    });
+    Ok(positions.collect())
 }
 
 /// Fails if fewer dead letters were there than were named.
@@ -549,6 +319,7 @@ impl ConsumerArgs {
             ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl }) => letters(&client, &which, jsonl).await,
             ConsumerCommand::Dlq(DlqCommand::Replay { which, letters }) => {
                 let named = letters.len() as u64;
+                let letters = positions(&client, &which.stream, &letters).await?;
                 let settled = client
                     .settle_dead_letters(&which.stream, &which.name, letters, false)
                     .await?;
@@ -556,8 +327,14 @@ impl ConsumerArgs {
                 output::line(format!("{} messages are delivered again", show_count(settled)))
             }
             ConsumerCommand::Dlq(DlqCommand::Rm { which, letters, yes }) => {
-                confirm(yes, &format!("Drop dead letters of {}?", which.name))?;
                 let named = letters.len() as u64;
+                let letters = positions(&client, &which.stream, &letters).await?;
+                let amount = if named == 0 {
+                    "all".to_owned()
+                } else {
+                    show_count(named)
+                };
+                confirm(yes, &format!("Drop {amount} dead letters of {}?", which.name))?;
                 let settled = client
                     .settle_dead_letters(&which.stream, &which.name, letters, true)
                     .await?;

@@ -9,7 +9,7 @@ use crate::cli::annotations;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, Format, FormatArg, message_json, printable};
 use crate::cli::subscribe::{ConsistencyArg, describe, freshness_json, freshness_note, truncation_note};
-use crate::cli::units::{self, Begin, Moment, Subjects, show_count, show_cursor, show_size, show_time_us};
+use crate::cli::units::{self, Begin, Moment, Position, Subjects, show_count, show_cursor, show_size, show_time_us};
 use crate::client::proto::get_request::By;
 use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
@@ -197,12 +197,13 @@ pub(in crate::cli) fn ends(tails: &[(u32, u64)]) -> String {
 pub(super) struct GetArgs {
     /// The stream
     name: String,
-    /// The message's sequence, or those of several
+    /// The message as SEQUENCE or SHARD:SEQUENCE; several can be given
     #[arg(
         required_unless_present_any = ["last_by_subject", "next_by_subject", "at"],
-        conflicts_with_all = ["last_by_subject", "at"]
+        conflicts_with_all = ["last_by_subject", "at"],
+        value_parser = units::position
     )]
-    sequence: Vec<u64>,
+    sequence: Vec<Position>,
     /// The last message with this subject; can be repeated
     #[arg(long, alias = "last-for", value_name = "SUBJECT", conflicts_with_all = ["at", "shard", "next_by_subject"])]
     last_by_subject: Vec<String>,
@@ -224,8 +225,11 @@ pub(super) struct GetArgs {
 type Got = (StoredMessage, Option<Freshness>);
 
 impl GetArgs {
-    pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
+    pub(super) async fn run(mut self, client: &Client) -> Result<(), Failure> {
         let client = client.clone().with_consistency(self.consistency.get());
+        for position in &mut self.sequence {
+            position.shard = position.shard_or(self.shard)?;
+        }
         if self.sequence.len() + self.last_by_subject.len() > 1 {
             return self.print_several(&client).await;
         }
@@ -251,8 +255,8 @@ impl GetArgs {
     }
 
     /// The message with this sequence, or the next one from there on that matches.
-    fn by(&self, sequence: u64) -> By {
-        let shard = self.shard.unwrap_or(0);
+    fn by(&self, position: Position) -> By {
+        let (shard, sequence) = (position.shard.unwrap_or(0), position.sequence);
         match self.next_by_subject.clone() {
             None => By::Sequence(GetBySequence { shard, sequence }),
             Some(subject) => By::NextBySubject(GetNextBySubject {
@@ -267,7 +271,7 @@ impl GetArgs {
     async fn print_several(&self, client: &Client) -> Result<(), Failure> {
         let lasts = self.last_by_subject.iter().cloned();
         let lasts = lasts.map(|subject| By::LastBySubject(GetLastBySubject { subject }));
-        let wanted = self.sequence.iter().map(|sequence| self.by(*sequence)).chain(lasts);
+        let wanted = self.sequence.iter().map(|position| self.by(*position)).chain(lasts);
         let mut missing = None;
         for found in client.get_many(&self.name, wanted.collect()).await? {
             match found {
@@ -280,8 +284,14 @@ impl GetArgs {
 
     async fn get(&self, client: &Client) -> Result<Got, Failure> {
         match (self.sequence.first().copied(), self.last_by_subject.first(), self.at) {
-            (None, _, _) if self.next_by_subject.is_some() => self.by_sequence(client, 1).await,
-            (Some(sequence), _, _) => self.by_sequence(client, sequence).await,
+            (None, _, _) if self.next_by_subject.is_some() => {
+                let first = Position {
+                    shard: self.shard,
+                    sequence: 1,
+                };
+                self.by_sequence(client, first).await
+            }
+            (Some(position), _, _) => self.by_sequence(client, position).await,
             (None, Some(subject), _) => {
                 let subject = subject.clone();
                 let by = By::LastBySubject(GetLastBySubject { subject });
@@ -311,9 +321,9 @@ impl GetArgs {
         }
     }
 
-    async fn by_sequence(&self, client: &Client, sequence: u64) -> Result<Got, Failure> {
-        let shard = self.shard.unwrap_or(0);
-        let e = match client.get(&self.name, self.by(sequence)).await {
+    async fn by_sequence(&self, client: &Client, position: Position) -> Result<Got, Failure> {
+        let (shard, sequence) = (position.shard.unwrap_or(0), position.sequence);
+        let e = match client.get(&self.name, self.by(position)).await {
             Ok(got) => return Ok(got),
             Err(e) => e,
         };
@@ -332,7 +342,7 @@ impl GetArgs {
         }
         // Each shard has its own sequences.
         Err(match shards.len() {
-            _ if self.shard.is_some() => failure,
+            _ if position.shard.is_some() => failure,
             0 | 1 => failure,
             count => failure.hint(format!(
                 "this was shard 0 of {count}: --shard INDEX names another; `mainstem stream info {}` shows what each has",

@@ -6,6 +6,7 @@ use super::show;
 use crate::cli::confirm::confirm;
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output;
+use crate::cli::units::{self, Position};
 use crate::client::Client;
 use crate::client::proto::StreamSpec;
 
@@ -43,8 +44,9 @@ impl SealArgs {
 pub(super) struct DeleteMessageArgs {
     /// The stream
     name: String,
-    /// The message
-    sequence: u64,
+    /// The message: SEQUENCE or SHARD:SEQUENCE
+    #[arg(value_parser = units::position)]
+    sequence: Position,
     /// Its shard, if the stream has several
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
@@ -55,9 +57,10 @@ pub(super) struct DeleteMessageArgs {
 
 impl DeleteMessageArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let Self { name, sequence, .. } = self;
+        let (name, sequence) = (self.name, self.sequence.sequence);
+        let shard = self.sequence.shard_or(self.shard)?;
         let meant = client.get_stream(&name).await?;
-        if self.shard.is_none() && meant.shards.len() > 1 {
+        if shard.is_none() && meant.shards.len() > 1 {
             let what = format!(
                 "stream {name} has {} shards, each with its own sequences",
                 meant.shards.len()
@@ -71,7 +74,7 @@ impl DeleteMessageArgs {
             &format!("Remove message {sequence} of stream {name}? This cannot be undone."),
         )?;
         let client = client.meaning(&meant);
-        match client.delete_message(&name, self.shard.unwrap_or(0), sequence).await? {
+        match client.delete_message(&name, shard.unwrap_or(0), sequence).await? {
             true => output::status(format!("message {sequence} is removed")),
             false => {
                 let what = format!("stream {name} has no message {sequence}");

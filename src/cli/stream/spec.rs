@@ -27,18 +27,18 @@ struct Settings {
     /// Free text
     #[arg(long)]
     description: Option<String>,
-    /// Remove messages older than this; `none`: never
-    #[arg(long, value_name = "DURATION", value_parser = maybe_duration)]
+    /// Remove messages older than this; `none` or -1: never
+    #[arg(long, value_name = "DURATION", allow_negative_numbers = true, value_parser = maybe_duration)]
     max_age: Option<Maybe>,
-    /// Largest stored size of a shard; `none`: no limit
-    #[arg(long, value_name = "SIZE", value_parser = maybe_size)]
+    /// Largest stored size of a shard; `none` or -1: no limit
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_bytes: Option<Maybe>,
-    /// Most messages in a shard; `none`: no limit
-    #[arg(long, alias = "max-msgs", value_name = "N", value_parser = maybe_count)]
+    /// Most messages in a shard; `none` or -1: no limit
+    #[arg(long, alias = "max-msgs", value_name = "N", allow_negative_numbers = true, value_parser = maybe_count)]
     max_messages: Option<Maybe>,
     /// Largest message: its payload, subject, key, message id and headers, and a few bytes for each of them; `none`: the server's own
     /// limit
-    #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", value_parser = maybe_size)]
+    #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_message_size: Option<Maybe>,
     /// What happens when a limit is reached
     #[arg(long, value_enum)]
@@ -167,7 +167,9 @@ pub(super) struct CreateArgs {
         alias = "max-msgs-per-subject",
         value_name = "COUNT",
         default_value_t = 0,
-        hide_default_value = true
+        hide_default_value = true,
+        allow_negative_numbers = true,
+        value_parser = |text: &str| if text == "-1" { Ok(0) } else { text.parse::<u32>() }
     )]
     max_per_subject: u32,
     /// Messages add to the number kept under their subject, see `mainstem counter`; cannot be changed
@@ -242,7 +244,7 @@ enum Discard {
 }
 
 fn maybe(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<Maybe, String> {
-    if text == "none" {
+    if matches!(text, "none" | "-1") {
         Ok(Maybe(None))
     } else {
         read(text).map(|v| Maybe(Some(v)))

@@ -157,6 +157,17 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
                     Ok(sequence) => Start::Sequence(sequence),
                     Err(_) => return Err(format!("`{text}` is larger than any sequence")),
                 }
+            } else if let Ok(position) = super::position(text) {
+                match position.shard {
+                    Some(shard) => {
+                        return Err(format!(
+                            "`{text}` is a position in shard {shard}, but this start applies to every shard; write {} for that \
+                             sequence in each of them",
+                            position.sequence
+                        ));
+                    }
+                    None => return begin(&position.sequence.to_string()),
+                }
             } else {
                 return moment(text).map(Begin::Moment).map_err(|_| {
                     format!(

@@ -1,0 +1,271 @@
+//! The flags that describe a consumer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use super::Which;
+use crate::cli::failure::Failure;
+use crate::cli::output::FormatArg;
+use crate::cli::units::{self, Begin, Subjects};
+use crate::client::Client;
+use crate::client::model::limits::ACK_PENDING_MAX;
+use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolicy, StartPosition};
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Ack {
+    /// Each message is acknowledged
+    Explicit,
+    /// An ack is for the message and all before it in its shard
+    All,
+    /// A message is done when it is delivered
+    None,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum Sharing {
+    /// Its clients share the messages
+    Shared,
+    /// One client gets all messages in order; another one takes over when it ends
+    Exclusive,
+    /// Its clients share the messages; those of one subject, or key, are with one client at a time, in order
+    Keyed,
+}
+
+impl Ack {
+    pub(super) fn policy(self) -> i32 {
+        match self {
+            Ack::Explicit => AckPolicy::Explicit,
+            Ack::All => AckPolicy::All,
+            Ack::None => AckPolicy::None,
+        }
+        .into()
+    }
+}
+
+impl Sharing {
+    pub(super) fn mode(self) -> i32 {
+        match self {
+            Sharing::Shared => ConsumerSharing::Shared,
+            Sharing::Exclusive => ConsumerSharing::Exclusive,
+            Sharing::Keyed => ConsumerSharing::Keyed,
+        }
+        .into()
+    }
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Replay {
+    /// As fast as the clients take them
+    Instant,
+    /// With the pauses that were between them when they were stored
+    Original,
+}
+
+/// Where a consumer begins.
+#[derive(Debug, Clone)]
+pub(super) enum From {
+    LastPerSubject,
+    At(Begin),
+}
+
+impl From {
+    pub(super) async fn start(self, client: &Client) -> Result<Option<StartPosition>, Failure> {
+        match self {
+            From::LastPerSubject => Ok(None),
+            From::At(begin) => Ok(Some(begin.start(client).await?.into())),
+        }
+    }
+}
+
+fn from(text: &str) -> Result<From, String> {
+    match text {
+        "last-per-subject" | "subject" => Ok(From::LastPerSubject),
+        text => units::begin(text).map(From::At),
+    }
+}
+
+/// What can be changed later.
+#[derive(Debug, Args)]
+pub(super) struct Settings {
+    /// Free text
+    #[arg(long)]
+    description: Option<String>,
+    /// A message that is not acknowledged for this time is delivered again [default: 30s]
+    #[arg(long, alias = "wait", value_name = "DURATION", value_parser = units::duration)]
+    ack_wait: Option<Duration>,
+    /// The same for each delivery of a message, e.g. `1s,10s,1m`; the last one is for all further ones. `none`: --ack-wait counts
+    #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
+    backoff: Vec<OrNone>,
+    /// Maximum deliveries of a message; then it is a dead letter. 0 or -1: no limit [default: 0]
+    #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = |text: &str| limit(text, 0))]
+    max_deliver: Option<u32>,
+    /// Deliver no new messages of a shard while this many are unacknowledged. -1: the highest limit, 1000000 [default: 10000]
+    #[arg(
+        long, alias = "max-pending", value_name = "N", allow_negative_numbers = true,
+        value_parser = |text: &str| limit(text, ACK_PENDING_MAX)
+    )]
+    max_ack_pending: Option<u32>,
+    /// Deliver this many bytes a second at most, to all its clients together, e.g. `10MB`; each shard has an equal part. 0: without a limit
+    /// [default: 0]
+    #[arg(long, value_name = "SIZE", value_parser = units::size)]
+    rate_limit: Option<u64>,
+    /// How fast messages are delivered [default: instant]
+    #[arg(long, value_enum)]
+    replay: Option<Replay>,
+    /// Remove the consumer when nobody has used it for this time; `none`: it stays [default: none]
+    #[arg(long, value_name = "DURATION", value_parser = duration_or_none)]
+    inactive: Option<OrNone>,
+    /// A pair of free text; can be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    metadata: Vec<(String, String)>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct CreateArgs {
+    #[command(flatten)]
+    pub(super) which: Which,
+    #[command(flatten)]
+    pub(super) settings: Settings,
+    /// Where it begins: beginning, new, last-per-subject, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a
+    /// duration ago (10m)
+    #[arg(long, alias = "deliver", value_name = "WHERE", default_value = "beginning", value_parser = from)]
+    pub(super) from: From,
+    /// Only messages whose subject matches, e.g. `orders.*.eu`; several with commas between them, or repeated
+    #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
+    pub(super) filter: Vec<Subjects>,
+    /// What clients acknowledge
+    #[arg(long, value_enum, default_value_t = Ack::Explicit)]
+    pub(super) ack: Ack,
+    /// Who gets the messages
+    #[arg(long, value_enum, default_value_t = Sharing::Shared)]
+    pub(super) sharing: Sharing,
+    /// Deliver no payloads
+    #[arg(long)]
+    pub(super) headers_only: bool,
+    /// Accepted for users of NATS: every consumer is a pull consumer
+    #[arg(id = "pull", long = "pull", hide = true)]
+    _pull: bool,
+    #[command(flatten)]
+    pub(super) format: FormatArg,
+}
+
+/// What cannot be changed. Whoever tries is told so.
+#[derive(Debug, Args)]
+pub(super) struct Fixed {
+    #[arg(long, alias = "deliver", hide = true, value_parser = from)]
+    from: Option<From>,
+    #[arg(long, hide = true, value_parser = units::subjects)]
+    filter: Vec<Subjects>,
+    #[arg(long, hide = true, value_enum)]
+    ack: Option<Ack>,
+    #[arg(long, hide = true, value_enum)]
+    sharing: Option<Sharing>,
+    #[arg(long, hide = true)]
+    headers_only: bool,
+}
+
+impl Fixed {
+    pub(super) async fn read(
+        self,
+        client: &Client,
+        spec: &mut ConsumerSpec,
+        paths: &mut Vec<String>,
+    ) -> Result<(), Failure> {
+        let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
+        named("start", self.from.is_some());
+        named("filters", !self.filter.is_empty());
+        named("ack", self.ack.is_some());
+        named("sharing", self.sharing.is_some());
+        named("headers_only", self.headers_only);
+        if let Some(from) = self.from {
+            spec.last_per_subject = matches!(from, From::LastPerSubject);
+            spec.start = from.start(client).await?;
+        }
+        spec.filters = self.filter.concat();
+        spec.ack = self.ack.map_or(0, Ack::policy);
+        spec.sharing = self.sharing.map_or(0, Sharing::mode);
+        spec.headers_only = self.headers_only;
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EditArgs {
+    #[command(flatten)]
+    pub(super) which: Which,
+    #[command(flatten)]
+    pub(super) settings: Settings,
+    #[command(flatten)]
+    pub(super) fixed: Fixed,
+    #[command(flatten)]
+    pub(super) format: FormatArg,
+}
+
+/// A duration, or `none`.
+#[derive(Debug, Clone, Copy)]
+struct OrNone(Option<Duration>);
+
+fn duration_or_none(text: &str) -> Result<OrNone, String> {
+    match text {
+        "none" => Ok(OrNone(None)),
+        text => units::duration(text).map(|time| OrNone(Some(time))),
+    }
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let pair = text
+        .split_once('=')
+        .ok_or_else(|| format!("`{text}` is not KEY=VALUE"))?;
+    Ok((pair.0.to_owned(), pair.1.to_owned()))
+}
+
+/// A count, where `-1` and `none` stand for `unlimited`.
+fn limit(text: &str, unlimited: u64) -> Result<u32, String> {
+    let count = if matches!(text, "-1" | "none") {
+        unlimited
+    } else {
+        units::count(text)?
+    };
+    u32::try_from(count).map_err(|_| format!("`{text}` is too large"))
+}
+
+pub(super) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Settings {
+    /// The settings that were given, and their paths.
+    pub(super) fn read(self, name: String) -> (ConsumerSpec, Vec<String>) {
+        let mut paths = Vec::new();
+        let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));
+        named("description", self.description.is_some());
+        named("ack_wait_us", self.ack_wait.is_some());
+        named("backoff_us", !self.backoff.is_empty());
+        named("max_deliver", self.max_deliver.is_some());
+        named("max_ack_pending", self.max_ack_pending.is_some());
+        named("bytes_per_second", self.rate_limit.is_some());
+        named("replay", self.replay.is_some());
+        named("inactive_us", self.inactive.is_some());
+        named("metadata", !self.metadata.is_empty());
+        let spec = ConsumerSpec {
+            name,
+            description: self.description.unwrap_or_default(),
+            ack_wait_us: self.ack_wait.map(micros),
+            backoff_us: self.backoff.into_iter().filter_map(|wait| wait.0.map(micros)).collect(),
+            max_deliver: self.max_deliver.unwrap_or_default(),
+            max_ack_pending: self.max_ack_pending.unwrap_or_default(),
+            bytes_per_second: self.rate_limit.unwrap_or_default(),
+            replay: match self.replay {
+                Some(Replay::Original) => ReplayPolicy::Original,
+                Some(Replay::Instant) | None => ReplayPolicy::Instant,
+            }
+            .into(),
+            inactive_us: self.inactive.and_then(|inactive| inactive.0).map(micros),
+            metadata: self.metadata.into_iter().collect::<BTreeMap<_, _>>(),
+            ..ConsumerSpec::default()
+        };
+        (spec, paths)
+    }
+}
