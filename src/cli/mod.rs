@@ -14,6 +14,7 @@ mod copying;
 mod counter;
 mod equivalents;
 mod failure;
+mod flag_names;
 mod gateway;
 mod info;
 mod input;

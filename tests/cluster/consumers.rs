@@ -82,9 +82,9 @@ async fn messages_that_fail_become_dead_letters() {
         &node,
         "consumer create jobs workers --max-deliver 2 --ack-wait 2s --filter jobs.1",
     );
-    let filters = "filters (jobs.1,jobs.2 there, jobs.1 asked)";
+    let filters = "--filter (jobs.1,jobs.2 there, jobs.1 asked)";
     assert!(
-        said.contains(filters) && said.contains("ack_wait_us (1000000 there, 2000000 asked)"),
+        said.contains(filters) && said.contains("--ack-wait (1s there, 2s asked)"),
         "{said}"
     );
     let said = says(&node, "consumer edit jobs workers --filter jobs.1 --ack-wait 2s");

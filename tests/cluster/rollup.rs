@@ -124,7 +124,7 @@ async fn roll_ups_from_the_command_line() {
     assert!(says("stream info s").contains("may replace earlier ones"));
     let denied = says("stream edit s --deny-purge");
     assert!(
-        denied.contains("BAD_SPEC") && denied.contains("allow_rollup"),
+        denied.contains("BAD_SPEC") && denied.contains("--allow-rollup"),
         "{denied}"
     );
     let wrong = says("pub s x -H Mainstem-Rollup:sub");

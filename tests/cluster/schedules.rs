@@ -228,7 +228,7 @@ async fn schedules_from_the_command_line() {
     says("stream create brief --max-age 1m --allow-schedules");
     assert!(says("pub brief x --delay 2m").contains("gone before"));
     assert!(says("pub brief x --at 2999-01-01T00:00:00Z").contains("gone before"));
-    assert!(says("stream create sums --counters --allow-schedules").contains("allow_schedules"));
+    assert!(says("stream create sums --counters --allow-schedules").contains("--allow-schedules"));
 
     says("pub jobs one --delay 300ms");
     says("pub jobs two --at 2020-01-01T00:00:00Z");

@@ -90,7 +90,7 @@ async fn a_time_to_live_from_the_command_line() {
         refused.contains("HEADER_NOT_ALLOWED") && refused.contains("--allow-ttl"),
         "{refused}"
     );
-    assert!(says("stream edit news --delete-marker-ttl 1h").contains("allow_ttl"));
+    assert!(says("stream edit news --delete-marker-ttl 1h").contains("--allow-ttl"));
     says("stream edit news --allow-ttl --delete-marker-ttl 1h");
     let info = says("stream info news");
     assert!(

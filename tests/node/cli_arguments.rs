@@ -175,3 +175,35 @@ async fn printed_positions_are_valid_arguments() {
     cli.stdout(&format!("stream delete-message s {position} -y"));
     cli.error(3, &format!("stream get s {position}"));
 }
+
+#[tokio::test]
+async fn errors_about_settings_name_flags_and_durations() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s --max-age 1h");
+    cli.stdout("consumer create s w --filter s.a_b");
+    for (line, expected) in [
+        (
+            "stream create t --max-age 0",
+            "--max-age: it is 0s; at least 100ms is needed",
+        ),
+        (
+            "stream edit s --max-messages 0",
+            "--max-messages: it is 0; at least 1 is needed",
+        ),
+        (
+            "stream create s --max-age 2h --shards 2",
+            "--shards (1 there, 2 asked); --max-age (1h there, 2h asked)",
+        ),
+        ("stream create a_b!", "\"a_b!\""),
+        (
+            "consumer create s x --inactive 1s",
+            "--inactive: it is 1s; at least 10s is needed",
+        ),
+        ("consumer edit s w --filter s.c", "--filter (s.a_b there, s.c asked)"),
+    ] {
+        let error = String::from_utf8(cli.run(&words(line)).stderr).unwrap();
+        assert_contains(&error, expected);
+        assert!(!error.contains("_us") && !error.contains("bytes_per_second"), "{error}");
+    }
+}

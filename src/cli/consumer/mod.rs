@@ -13,6 +13,7 @@ use self::spec::{CreateArgs, EditArgs, From, micros};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
+use super::flag_names;
 use super::output::{self, Format, FormatArg, message_json};
 use super::scheduled::Scheduled;
 use super::stream::messages::unmatched;
@@ -238,7 +239,10 @@ impl ConsumerArgs {
                     ..spec
                 };
                 let filters = spec.filters.clone();
-                let (consumer, existed) = client.create_consumer(&args.which.stream, spec).await?;
+                let (consumer, existed) = client
+                    .create_consumer(&args.which.stream, spec)
+                    .await
+                    .map_err(flag_names::failure)?;
                 if existed {
                     output::status("it existed already");
                 }
@@ -268,7 +272,10 @@ impl ConsumerArgs {
                     ));
                 }
                 let has_wait = spec.ack_wait_us.is_some();
-                let consumer = client.update_consumer(&args.which.stream, spec, paths).await?;
+                let consumer = client
+                    .update_consumer(&args.which.stream, spec, paths)
+                    .await
+                    .map_err(flag_names::failure)?;
                 let has_backoff = consumer.spec.as_ref().is_some_and(|spec| !spec.backoff_us.is_empty());
                 if has_wait && has_backoff {
                     output::status("its backoff goes before the ack wait: `--backoff none` removes it");

@@ -25,6 +25,7 @@ use self::spec::{CreateArgs, EditArgs};
 use super::confirm::{can_ask, confirm};
 use super::connect::{Connect, Globals};
 use super::failure::Failure;
+use super::flag_names;
 use super::output::{self, Format, FormatArg};
 use super::scheduled::Scheduled;
 use super::suggest;
@@ -156,7 +157,7 @@ impl StreamArgs {
         match self.command {
             StreamCommand::Create(args) => {
                 let (spec, format) = args.spec()?;
-                let (stream, existed) = client.create_stream(spec.clone()).await?;
+                let (stream, existed) = client.create_stream(spec.clone()).await.map_err(flag_names::failure)?;
                 warnings::about_limits(&spec);
                 warnings::about_sources(&client, &spec.sources).await;
                 if format == Format::Json {
@@ -252,7 +253,7 @@ impl StreamArgs {
                     Some(stream) => client.meaning(stream),
                     None => client,
                 };
-                let stream = edit.carry_out(&client).await?;
+                let stream = edit.carry_out(&client).await.map_err(flag_names::failure)?;
                 if let Some((_, denial)) = denial.filter(|_| !can_ask()) {
                     output::status(format!("{denial}; this cannot be undone"));
                 }

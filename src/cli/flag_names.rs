@@ -1,0 +1,119 @@
+//! Rewrites the server's errors about settings in terms of the command line: flags instead of protocol fields, and
+//! durations instead of microseconds.
+
+use super::failure::Failure;
+use super::units::show_duration_us;
+use crate::client::ClientError;
+
+/// Fields whose flag is not simply the field's name with hyphens, without `limits.` and `_us`.
+const RENAMED: &[(&str, &str)] = &[
+    ("limits.max_message_bytes", "--max-message-size"),
+    ("duplicate_ids_max", "--duplicate-ids"),
+    ("discard_new_per_subject", "--discard new-per-subject"),
+    ("bytes_per_second", "--rate-limit"),
+    ("last_per_subject", "--from last-per-subject"),
+    ("partitioning", "--partition-by"),
+    ("transform", "--subject-transform"),
+    ("sources", "--source"),
+    ("filters", "--filter"),
+    ("start", "--from"),
+];
+
+/// Words of the protocol that are not fields, or whose field has no flag.
+const WITHOUT_FLAG: &[&str] = &[
+    "name",
+    "durability",
+    "sealed",
+    "paths",
+    "update_mask",
+    "time_us",
+    "paused_until_us",
+];
+
+fn flag_of(field: &str) -> String {
+    match RENAMED.iter().find(|(name, _)| *name == field) {
+        Some((_, flag)) => (*flag).to_owned(),
+        None => format!(
+            "--{}",
+            field
+                .trim_start_matches("limits.")
+                .trim_end_matches("_us")
+                .replace('_', "-")
+        ),
+    }
+}
+
+/// Splits a message into words and the single characters between them. Quoted text is one piece.
+fn pieces(mut text: &str) -> Vec<&str> {
+    let is_word = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-');
+    let mut pieces = Vec::new();
+    while let Some(first) = text.chars().next() {
+        let end = match first {
+            '"' | '`' => text[1..].find(first).map_or(text.len(), |end| end + 2),
+            first if is_word(first) => text.find(|c| !is_word(c)).unwrap_or(text.len()),
+            first => first.len_utf8(),
+        };
+        let (piece, rest) = text.split_at(end);
+        pieces.push(piece);
+        text = rest;
+    }
+    pieces
+}
+
+/// Translates one clause. `in_microseconds` carries over from the previous clause, as in "ttl_us: it is 0; at least 5".
+fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) -> String {
+    // A message starts with the list of invalid fields, and a list of fixed fields may end it.
+    let heading = clause.split_once(": ").map(|(fields, _)| fields).filter(|_| is_first);
+    let listed = heading
+        .or(clause.strip_suffix(" cannot be changed"))
+        .unwrap_or_default();
+    let is_list = listed.split(", ").all(|field| !field.contains(' '));
+    let mut translated = String::new();
+    let (mut offset, mut in_value) = (0, false);
+    for piece in pieces(clause) {
+        offset += piece.len();
+        let rest = &clause[offset..];
+        // A difference reads "field (OLD there, NEW asked)", and its values are the user's own text.
+        let is_compared = rest.starts_with(" (") && rest.contains(" there, ");
+        let is_identifier = piece.starts_with(|c: char| c.is_ascii_lowercase())
+            && (piece.starts_with("limits.") || !piece.contains(['.', '-']));
+        let is_marked = piece.contains('_') || is_compared || (is_list && offset <= listed.len());
+        if is_identifier && is_marked && !in_value && !WITHOUT_FLAG.contains(&piece) {
+            *in_microseconds = piece.ends_with("_us") && !rest.starts_with(": there are");
+            in_value = is_compared;
+            translated.push_str(&flag_of(piece));
+        } else if let Some(us) = piece.parse().ok().filter(|_| *in_microseconds) {
+            translated.push_str(&show_duration_us(us));
+        } else {
+            translated.push_str(piece);
+        }
+    }
+    translated
+}
+
+fn translate(message: &str) -> String {
+    let unbounded = format!(" to {} is allowed", u64::MAX);
+    let mut in_microseconds = false;
+    let mut clauses = Vec::new();
+    for (index, clause) in message.split("; ").enumerate() {
+        let clause = match (clause.strip_suffix(&unbounded), clause.split_once(" (")) {
+            _ if clause.ends_with(" may be changed") => {
+                clauses.push("`--help` lists the settings that can be changed".to_owned());
+                continue;
+            }
+            (Some(least), _) => format!("at least {least} is needed"),
+            (None, Some((least, rest))) if rest.ends_with(" ms) is needed") => format!("{least} is needed"),
+            (None, Some(_) | None) => clause.to_owned(),
+        };
+        clauses.push(translate_clause(&clause, index == 0, &mut in_microseconds));
+    }
+    clauses.join("; ")
+}
+
+/// The failure of a call that creates or changes a stream or a consumer.
+pub(super) fn failure(mut error: ClientError) -> Failure {
+    if error.code == tonic::Code::InvalidArgument || error.reason.ends_with("_DIFFERS") {
+        error.message = translate(&error.message);
+    }
+    error.into()
+}
