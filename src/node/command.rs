@@ -145,6 +145,9 @@ fn command(
     effective.note_misspelt(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()));
     if args.print_config {
         say(effective.print().trim_end());
+        for warning in &effective.warnings {
+            complain(format_args!("warning: {warning}"));
+        }
         return match effective.check() {
             Ok(()) => Exit::Done,
             Err(error) => usage(&error),

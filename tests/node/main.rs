@@ -18,6 +18,7 @@ mod cli_terminal;
 mod cli_views;
 mod client;
 mod cluster_of_one;
+mod config_file;
 mod golden_consumers;
 mod golden_data;
 mod grpc_edge;

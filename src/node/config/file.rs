@@ -107,6 +107,20 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
         }
         (Kind::Ratio, DeValue::Float(number)) => Some(number.as_str().to_owned()),
         (Kind::Switch, DeValue::Boolean(value)) => Some(value.to_string()),
+        (Kind::Hosts | Kind::Pairs, DeValue::Array(items)) => {
+            join(items.iter().map(|item| string(item.get_ref())), ',')
+        }
+        (Kind::Remotes, DeValue::Array(items)) => join(items.iter().map(|item| string(item.get_ref())), ';'),
+        (Kind::Pairs, DeValue::Table(pairs)) => {
+            let pairs = pairs.iter().map(|(key, value)| {
+                let value = value.get_ref();
+                let value = string(value)
+                    .or_else(|| text_of(Kind::Count, value))
+                    .or_else(|| text_of(Kind::Switch, value))?;
+                Some(format!("{}={value}", key.get_ref()))
+            });
+            join(pairs, ',')
+        }
         (
             Kind::Text
             | Kind::Path
@@ -123,6 +137,16 @@ fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
             _,
         ) => None,
     }
+}
+
+fn string(value: &DeValue<'_>) -> Option<String> {
+    value.as_str().map(str::to_owned)
+}
+
+/// Joins the items of an array or table; none if an item is missing or contains the separator.
+fn join(items: impl Iterator<Item = Option<String>>, separator: char) -> Option<String> {
+    let items = items.map(|item| item.filter(|item| !item.contains(separator)));
+    Some(items.collect::<Option<Vec<_>>>()?.join(&separator.to_string()))
 }
 
 fn form_of(kind: Kind) -> String {

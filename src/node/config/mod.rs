@@ -292,24 +292,26 @@ impl Effective {
             origins: BTreeMap::new(),
             warnings: Vec::new(),
         };
+        let home = env("HOME").filter(|home| !home.is_empty());
+        let home = home.as_deref();
         let mut wrong = Vec::new();
         for (setting, text, command) in presets {
-            effective.apply(setting, text, Origin::Command(command), &mut wrong);
+            effective.apply(setting, text, Origin::Command(command), home, &mut wrong);
         }
         let path = args
             .config
             .clone()
             .or_else(|| env("MAINSTEM_CONFIG").filter(|s| !s.is_empty()).map(PathBuf::from));
         if let Some(path) = path {
-            effective.read_file(&path, &mut wrong);
+            effective.read_file(&path, home, &mut wrong);
         }
         for setting in SETTINGS {
             if let Some(text) = env(setting.env) {
-                effective.apply(setting, &text, Origin::Env(setting.env), &mut wrong);
+                effective.apply(setting, &text, Origin::Env(setting.env), home, &mut wrong);
             }
         }
         for (setting, text) in &args.settings {
-            effective.apply(setting, text, Origin::Flag(setting.flag), &mut wrong);
+            effective.apply(setting, text, Origin::Flag(setting.flag), home, &mut wrong);
         }
         effective.complete();
         if wrong.is_empty() {
@@ -342,7 +344,7 @@ impl Effective {
         }
     }
 
-    fn read_file(&mut self, path: &Path, wrong: &mut Vec<String>) {
+    fn read_file(&mut self, path: &Path, home: Option<&str>, wrong: &mut Vec<String>) {
         let input = match std::fs::read_to_string(path) {
             Ok(input) => input,
             Err(error) => {
@@ -363,6 +365,7 @@ impl Effective {
                             path: path.to_owned(),
                             line,
                         },
+                        home,
                         wrong,
                     );
                 }
@@ -374,13 +377,42 @@ impl Effective {
         }
     }
 
-    fn apply(&mut self, setting: &'static Setting, text: &str, origin: Origin, wrong: &mut Vec<String>) {
-        match setting.set(&mut self.config, text) {
+    fn apply(
+        &mut self,
+        setting: &'static Setting,
+        text: &str,
+        origin: Origin,
+        home: Option<&str>,
+        wrong: &mut Vec<String>,
+    ) {
+        let text = self.expand_home(setting, text, home);
+        match text.and_then(|text| setting.set(&mut self.config, &text)) {
             Ok(()) => {
                 self.origins.insert(setting.key(), origin);
             }
             Err(error) => wrong.push(format!("{origin}: {}: {error}", setting.key())),
         }
+    }
+
+    /// Expands a leading `~` in a path, which no shell does for a file or for `--flag=~/path`.
+    fn expand_home(&mut self, setting: &Setting, text: &str, home: Option<&str>) -> Result<String, String> {
+        let rest = text
+            .strip_prefix('~')
+            .filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let Some(rest) = rest.filter(|_| setting.kind == human::Kind::Path) else {
+            return Ok(text.to_owned());
+        };
+        // Earlier versions took `~` literally. A node that has its data there must not start with an empty directory.
+        if Path::new(text).exists() {
+            self.warnings.push(format!(
+                "{}: {text} exists below a directory named `~` in the working directory, and is used as it is; write ./{text} to \
+                 keep it, or move it to the home directory",
+                setting.key()
+            ));
+            return Ok(text.to_owned());
+        }
+        let home = home.ok_or("the path starts with `~`, but HOME is not set; write an absolute path")?;
+        Ok(format!("{home}{rest}"))
     }
 
     /// Warns about variables that look like misspelt ones of ours. They are not refused, because the command line has

@@ -274,6 +274,8 @@ pub fn reference() -> String {
          `mainstem server --print-config` prints what is in effect, as TOML, and where each value came from.\n\n\
          Sizes are written as `65536`, `64KiB`, `128MiB`, `2GiB`, `10GB`; durations as `250ms`, `5s`, `2m`, `1h`. \
          `none` takes away what a lower layer has set.\n\n\
+         In the file, a list may be a TOML array (`join = [\"a:7412\", \"b:7412\"]`), and `tags` may be a table \
+         (`tags = { disk = \"ssd\" }`). A leading `~` in a path is the home directory.\n\n\
          <!-- Made from src/node/config/table.rs; `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync` writes it again. -->\n",
     );
     for (section, about) in SECTIONS {
