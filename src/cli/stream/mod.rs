@@ -9,6 +9,7 @@ mod purge;
 mod recreate;
 mod removal;
 mod report;
+mod roles;
 mod show;
 mod spec;
 mod subjects;
@@ -21,6 +22,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use self::losses::Losses;
+use self::roles::Roles;
 use self::spec::{CreateArgs, EditArgs};
 use super::confirm::{can_ask, confirm};
 use super::connect::{Connect, Globals};
@@ -153,7 +155,7 @@ impl StreamArgs {
         suggest::for_missing_stream(&client, self.run_with(client.clone(), globals).await).await
     }
 
-    async fn run_with(self, client: Client, globals: &Globals) -> Result<(), Failure> {
+    async fn run_with(self, mut client: Client, globals: &Globals) -> Result<(), Failure> {
         match self.command {
             StreamCommand::Create(args) => {
                 let (spec, format) = args.spec()?;
@@ -181,8 +183,14 @@ impl StreamArgs {
                 format,
             } => {
                 let streams = client.list_streams_with(&prefix, removed).await?;
+                let roles = Roles::of(&client, &streams).await;
+                let json_of = |stream| {
+                    let mut json = show::json(stream);
+                    json["role"] = json!(roles.name(stream));
+                    json
+                };
                 match format.format {
-                    Format::Json => output::json(&json!(streams.iter().map(show::json).collect::<Vec<_>>())),
+                    Format::Json => output::json(&streams.iter().map(json_of).collect()),
                     Format::Table if streams.is_empty() => {
                         let namespace = self.connect.namespace(globals)?;
                         output::status(match prefix.as_str() {
@@ -193,7 +201,7 @@ impl StreamArgs {
                         });
                         Ok(())
                     }
-                    Format::Table => output::line(show::list(&streams)),
+                    Format::Table => output::line(show::list(&streams, &roles)),
                 }
             }
             StreamCommand::Info { name, format } => {
@@ -207,7 +215,8 @@ impl StreamArgs {
                     .and_then(|error| error.cluster().map(str::to_owned))
                 {
                     output::status(format!("{name} is in cluster {cluster}"));
-                    (stream, report) = look(&client.of_cluster(&cluster)?).await;
+                    client = client.of_cluster(&cluster)?;
+                    (stream, report) = look(&client).await;
                 }
                 let stream = stream?;
                 if let Err(e) = &report {
@@ -215,15 +224,17 @@ impl StreamArgs {
                 }
                 // Without the report the rest is still shown.
                 let report = report.unwrap_or_default();
+                let roles = Roles::of(&client, std::slice::from_ref(&stream)).await;
                 let scheduled = Scheduled::of(&client, &stream).await;
                 match format.format {
                     Format::Json => {
                         let mut json = show::json_with_quorums(&stream, &report);
+                        json["role"] = json!(roles.name(&stream));
                         json["scheduled"] = json!(scheduled.map(|scheduled| scheduled.json()));
                         output::json(&json)
                     }
                     Format::Table => {
-                        let mut pairs = show::pairs(&stream);
+                        let mut pairs = show::pairs(&stream, &roles);
                         pairs.extend(scheduled.map(|scheduled| ("scheduled", scheduled.summary())));
                         output::data(output::pairs(&pairs).as_bytes())?;
                         output::line(show::shards(&stream, &report))

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::roles::Roles;
 use super::timed;
 use crate::cli::cluster::{last_quorum_ack, led_for, quorum};
 use crate::cli::output::{self, Table};
@@ -21,13 +22,15 @@ fn state(stream: &Stream) -> &'static str {
 }
 
 /// The state of a stream, including problems of its shards.
-fn whole_state(stream: &Stream) -> String {
+fn whole_state(stream: &Stream, roles: &Roles) -> String {
+    let active = roles.name(stream).unwrap_or("active");
     let unled = stream.shards.iter().filter(|s| s.leader_node.is_none()).count();
     match (stream.state(), unled) {
         (StreamState::Active, 1..) => format!(
-            "active; no leader answers for {unled} of {} shards",
+            "{active}; no leader answers for {unled} of {} shards",
             stream.shards.len()
         ),
+        (StreamState::Active, 0) => active.to_owned(),
         (StreamState::Removed, _) => format!(
             "removed; kept until {} (id {})",
             stream.removed_until_us.map(show_time_us).unwrap_or_default(),
@@ -66,7 +69,7 @@ fn total(stream: &Stream) -> (u64, u64) {
     )
 }
 
-pub(super) fn list(streams: &[Stream]) -> Table {
+pub(super) fn list(streams: &[Stream], roles: &Roles) -> Table {
     let mut table = output::table(&[
         "name",
         "subjects",
@@ -91,18 +94,18 @@ pub(super) fn list(streams: &[Stream]) -> Table {
             show_size(bytes),
             last.map(show_time_us).unwrap_or_default(),
             show_time_us(stream.created_us),
-            whole_state(stream),
+            whole_state(stream, roles),
         ]);
     }
     table
 }
 
 pub(super) fn describe(stream: &Stream) -> String {
-    output::pairs(&pairs(stream))
+    output::pairs(&pairs(stream, &Roles::default()))
 }
 
 /// The settings and totals of a stream, as names and values.
-pub(super) fn pairs(stream: &Stream) -> Vec<(&'static str, String)> {
+pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String)> {
     let spec = stream.spec.clone().unwrap_or_default();
     let limits = spec.limits.unwrap_or_default();
     let (messages, bytes) = total(stream);
@@ -189,7 +192,7 @@ pub(super) fn pairs(stream: &Stream) -> Vec<(&'static str, String)> {
         ),
     ]);
     if !stream.written_in.is_empty() {
-        pairs.push(("written in", format!("{}; this is a mirror", stream.written_in)));
+        pairs.push(("written in", roles.writer(stream)));
     }
     if spec.max_per_subject > 0 {
         pairs.push(("of each subject", format!("the last {} messages", spec.max_per_subject)));

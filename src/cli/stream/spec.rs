@@ -155,7 +155,8 @@ pub(super) struct CreateArgs {
     /// What decides a message's shard: `subject`, `key`, or tokens of the subject, e.g. `tokens:1,3`; cannot be changed
     #[arg(long, alias = "partitioning", value_name = "WHAT", default_value = "subject", value_parser = partitioning)]
     partition_by: Partitioning,
-    /// Give every shard a Raft group of its own
+    /// Give each shard a Raft group of its own. Each group takes about 1.7 MiB of memory per replica, and 1,000 idle groups take 0.2 to 0.3
+    /// CPU cores; a node holds at most 512 dedicated groups
     #[arg(long)]
     dedicated: bool,
     /// When messages are removed, apart from the limits; cannot be changed

@@ -1,0 +1,59 @@
+//! The role of this cluster's copy of a stream that another cluster writes.
+
+use std::collections::HashMap;
+
+use crate::client::Client;
+use crate::client::proto::{MirrorRole, Stream};
+
+/// Roles by stream id.
+#[derive(Debug, Default)]
+pub(super) struct Roles(HashMap<String, MirrorRole>);
+
+impl Roles {
+    /// Asks only if one of the streams is written elsewhere. If the request fails, the roles stay unknown.
+    pub(super) async fn of(client: &Client, streams: &[Stream]) -> Self {
+        let mut copies = streams.iter().filter(|stream| !stream.written_in.is_empty());
+        let name = match (copies.next(), copies.next()) {
+            (None, _) => return Roles::default(),
+            (Some(only), None) => only.spec.as_ref().map(|spec| spec.name.as_str()),
+            (Some(_), Some(_)) => None,
+        };
+        let mirrors = client.mirrors(name).await.unwrap_or_default().mirrors;
+        Roles(mirrors.iter().map(|m| (m.stream_id.clone(), m.role())).collect())
+    }
+
+    fn role(&self, stream: &Stream) -> Option<MirrorRole> {
+        let role = self.0.get(&stream.stream_id).copied();
+        role.filter(|_| !stream.written_in.is_empty())
+    }
+
+    /// The role as `mirror ls` names it; `None` if this cluster writes the stream, or if the role is unknown.
+    pub(super) fn name(&self, stream: &Stream) -> Option<&'static str> {
+        match self.role(stream)? {
+            MirrorRole::Mirror => Some("mirror"),
+            MirrorRole::Fenced => Some("taken over"),
+            MirrorRole::HandingOver => Some("being handed over"),
+            MirrorRole::Aside => Some("set aside"),
+            MirrorRole::Writer | MirrorRole::Unspecified => None,
+        }
+    }
+
+    /// The cluster that writes the stream, and what that means for this copy.
+    pub(super) fn writer(&self, stream: &Stream) -> String {
+        let cluster = &stream.written_in;
+        let name = stream.spec.as_ref().map_or("NAME", |spec| &spec.name);
+        match self.role(stream) {
+            Some(MirrorRole::Mirror) => {
+                format!("{cluster}; this is a mirror, which can lag (`mainstem mirror status {name}`)")
+            }
+            Some(MirrorRole::Fenced) => {
+                format!(
+                    "{cluster}, which has taken it over; this copy is out of date (`mainstem mirror rejoin {name}`)"
+                )
+            }
+            Some(MirrorRole::HandingOver | MirrorRole::Aside | MirrorRole::Writer | MirrorRole::Unspecified) | None => {
+                cluster.clone()
+            }
+        }
+    }
+}
