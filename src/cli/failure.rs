@@ -224,7 +224,8 @@ fn hint(e: &ClientError) -> Option<String> {
         "LEADERLESS" | "NO_QUORUM" => "`mainstem cluster health` shows which nodes are missing",
         "HAND_OVER_FAILED" | "NODE_SILENT" => "`mainstem shard ls` shows who leads now and who could",
         "MESSAGE_IDS_FULL" => {
-            "publish more slowly, or let the stream remember more: `mainstem stream edit NAME --duplicate-ids N`"
+            "the stream accepts --duplicate-ids messages with an id per shard within each --duplicate-window: shorten the window \
+             (`mainstem stream edit NAME --duplicate-window 30s`), or raise the limit (`--duplicate-ids 8000000`)"
         }
         "DISK_LOW" => "make room on the node's disk, or purge streams; reading goes on",
         reason::BAD_CONFIG | reason::BAD_MESSAGE => return None,

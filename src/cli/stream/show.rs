@@ -7,6 +7,7 @@ use super::timed;
 use crate::cli::cluster::{last_quorum_ack, led_for, quorum};
 use crate::cli::output::{self, Table};
 use crate::cli::units::{show_count, show_duration_us, show_lag, show_size, show_time_us};
+use crate::client::model::limits::DUPLICATE_IDS_DEFAULT;
 use crate::client::proto::{
     DiscardPolicy, GetReportResponse, GroupReport, Partitioning, Placement, Replica, RetentionPolicy, Shard, Stream,
     StreamState, partitioning::By,
@@ -396,7 +397,7 @@ pub(super) fn json(stream: &Stream) -> Value {
             },
         },
         "duplicate_window_us": spec.duplicate_window_us,
-        "duplicate_ids_max": spec.duplicate_ids_max,
+        "duplicate_ids_max": spec.duplicate_ids_max.unwrap_or(DUPLICATE_IDS_DEFAULT),
         "metadata": spec.metadata,
         "messages": messages,
         "bytes": bytes,

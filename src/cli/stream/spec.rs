@@ -55,7 +55,8 @@ struct Settings {
     /// How long message ids are remembered; 0: not at all [default: 2m]
     #[arg(long, alias = "dupe-window", value_name = "DURATION", value_parser = units::duration)]
     duplicate_window: Option<Duration>,
-    /// How many message ids each shard remembers at most [default: 200000]
+    /// How many message ids each shard remembers at most. Divided by --duplicate-window, this is the highest sustained rate of messages
+    /// with ids [default: 8000000]
     #[arg(long, alias = "duplicate-ids-max", value_name = "N", value_parser = units::count)]
     duplicate_ids: Option<u64>,
     /// A pair of free text, a comma is part of it; can be repeated. An edit leaves the other pairs as they are
