@@ -91,7 +91,12 @@ async fn messages_that_went_with_a_panic_of_a_hook_fail_the_close() {
 async fn flush_reports_that_a_later_batch_may_be_stored() {
     let peer = Peer::start(1).await;
     let faults = [Fault::Reject { reason: "BAD_MESSAGE" }];
-    let unknown = std::iter::repeat_n(Fault::StoreAndDoubt, 1_000);
+    let unknown = Fault::Refuse {
+        reason: "OUTCOME_UNKNOWN",
+        code: Code::Unknown,
+        retry: crate::wire::v1::RetryClass::MayHaveHappened,
+    };
+    let unknown = std::iter::repeat_n(unknown, 1_000);
     peer.state.lock().faults.extend(faults.into_iter().chain(unknown));
     let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(200));
     let publisher = publisher.open().await.unwrap();
