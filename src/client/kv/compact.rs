@@ -18,7 +18,7 @@ use crate::model::instruction::KV_OPERATION;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
 use crate::model::rollup::Rollup;
 use crate::repeat::Repeat;
-use crate::wire::v1;
+use crate::wire::v1::{self, get_request::By};
 
 const PURGED: &str = "PURGE";
 /// Long enough for connected watchers to read the new marker.
@@ -42,21 +42,26 @@ impl Bucket {
         let mut compacted = 0;
         let mut last_batches = Vec::new();
         for (shard, markers) in self.markers().await.map_err(|error| self.explain(error))? {
-            let mut pending: Vec<&[Marker]> = markers.chunks(PUBLISH_MESSAGES_MAX).rev().collect();
+            let mut pending: Vec<Vec<Marker>> = markers.chunks(PUBLISH_MESSAGES_MAX).rev().map(Vec::from).collect();
             let mut last_batch = Vec::new();
-            while let Some(batch) = pending.pop() {
-                match self.replace_markers(batch).await {
+            while let Some(mut batch) = pending.pop() {
+                let has_begun = compacted > 0;
+                let failed = |error| Repeat::ById.after_all(self.explain(error), has_begun);
+                match self.replace_markers(&batch).await {
                     Ok(sequences) => {
                         compacted += batch.len() as u64;
                         last_batch = sequences;
                     }
-                    // Bisects the batch to find the keys that have changed.
                     Err(error) if batch.len() > 1 && is_divisible(&error) => {
-                        let (first, second) = batch.split_at(batch.len() / 2);
-                        pending.extend([second, first]);
+                        if error.is_expectation_failed() {
+                            batch = self.unchanged(batch).await.map_err(failed)?;
+                        }
+                        // Smaller batches make progress even if keys keep changing.
+                        let second = batch.split_off(batch.len() / 2);
+                        pending.extend([second, batch].into_iter().filter(|half| !half.is_empty()));
                     }
                     Err(error) if error.is_expectation_failed() => {}
-                    Err(error) => return Err(Repeat::ById.after_all(self.explain(error), compacted > 0)),
+                    Err(error) => return Err(failed(error)),
                 }
             }
             last_batches.extend(last_batch.into_iter().map(|sequence| (shard, sequence)));
@@ -85,6 +90,22 @@ impl Bucket {
             markers.sort_unstable_by_key(|(_, sequence)| *sequence);
         }
         Ok(shards)
+    }
+
+    /// Those of the markers that are still the last message of their key.
+    async fn unchanged(&self, markers: Vec<Marker>) -> Result<Vec<Marker>, ClientError> {
+        let subjects = markers.iter().map(|(subject, _)| subject.clone());
+        let wanted = subjects.map(|subject| By::LastBySubject(v1::GetLastBySubject { subject }));
+        let found = self.client.get_many(&self.stream, wanted.collect()).await?;
+        let mut unchanged = Vec::new();
+        for (marker, last) in markers.into_iter().zip(found) {
+            match last {
+                Ok(last) if last.sequence == marker.1 => unchanged.push(marker),
+                Err(error) if error.reason != "NO_MESSAGE" => return Err(error),
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(unchanged)
     }
 
     /// Replaces all of these markers, or none. Returns the sequences of the new markers.
