@@ -73,7 +73,7 @@ build-dev: deps ## Build the unoptimised binary that the demos and tests use
 
 install: build ## Install the optimised binary in ~/.local/bin, or under another PREFIX
 	@mkdir -p "$(PREFIX)/bin"
-	@strip --strip-debug -o "$(MAINSTEM).stripped" "$(MAINSTEM)"
+	@strip -o "$(MAINSTEM).stripped" "$(MAINSTEM)"
 	@install -m 755 "$(MAINSTEM).stripped" "$(PREFIX)/bin/mainstem"
 	@echo "installed $(PREFIX)/bin/mainstem"
 	@[[ ":$$PATH:" == *":$(PREFIX)/bin:"* ]] || echo "that is not in your PATH yet: export PATH=\"$(PREFIX)/bin:\$$PATH\""
