@@ -48,6 +48,7 @@ ROUNDS ?= 100
 SCHEDULES ?= 200
 SEEDS ?= 500
 FIGURE ?=
+OPTIONS ?=
 
 .PHONY: help deps env build build-dev install demo demo-regions test test-computing test-waiting test-python test-upgrade check tidy fix bench torture clean-data
 
@@ -110,7 +111,7 @@ test-waiting:
 	$(MAKE) test-python
 
 test-python: ## Only the Python client, against the program that `make test` has built
-	MAINSTEM_PROGRAM="$(CARGO_TARGET_DIR)/debug/mainstem" src/python/check.sh
+	MAINSTEM_PROGRAM="$(MAINSTEM_DEV)" MAINSTEM_SCENARIO_WORKER="$(CARGO_TARGET_DIR)/debug/examples/scenario-worker" src/python/check.sh
 
 # Released commits. Their binaries are built from git, and their data and nodes must work with every later version.
 RELEASED ?= 3a0114e 3f70641
@@ -138,7 +139,7 @@ fix: ## Format, and apply what clippy can
 
 bench: deps ## Run all benchmarks, or one: make bench FIGURE=name
 	cargo build --release --locked --workspace
-	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)")
+	"$(CARGO_TARGET_DIR)/release/mainstem-bench" $(if $(FIGURE),--figure "$(FIGURE)") $(OPTIONS)
 
 torture: build ## Crash rounds, fault schedules of clusters, simulated clusters: make torture ROUNDS=100 SCHEDULES=200 SEEDS=500 SEED=7
 	ROUNDS=$(ROUNDS) $(if $(SEED),SEED=$(SEED)) cargo test --release --locked --workspace --test node -- torture:: --nocapture --test-threads=1

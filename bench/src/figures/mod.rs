@@ -19,6 +19,7 @@ mod regions;
 mod reports;
 mod restart;
 mod rolling;
+mod scaling;
 mod shards;
 
 use std::time::Duration;
@@ -154,6 +155,30 @@ pub const ALL: &[Figure] = &[
         about: "10,000 idle consumers of one stream: a tenth of a core, 300 MiB more, 2 s to go on after a kill",
         time_max: TIME_MAX,
         measure: |lab, name| Box::pin(durable::idle(lab, name)),
+    },
+    Figure {
+        name: "fan-out-2k",
+        about: "one message with 2,000 connected filtered consumers: 4 log entries, 3 x the CPU time of one consumer",
+        time_max: TIME_MAX,
+        measure: |lab, name| Box::pin(scaling::fan_out(lab, name)),
+    },
+    Figure {
+        name: "ids-5m",
+        about: "publishing with message ids for 5 minutes: 50,000 a second, under 256 MiB more memory",
+        time_max: TIME_MAX,
+        measure: |lab, name| Box::pin(scaling::message_ids(lab, name)),
+    },
+    Figure {
+        name: "kv-200k",
+        about: "loading and overwriting 200,000 keys: 13 x the CPU time of 20,000",
+        time_max: TIME_MAX,
+        measure: |lab, name| Box::pin(scaling::bucket_size(lab, name)),
+    },
+    Figure {
+        name: "interest-2k",
+        about: "an interest stream with 2,000 filtered consumers: 2 x the CPU time of 200",
+        time_max: TIME_MAX,
+        measure: |lab, name| Box::pin(scaling::interest(lab, name)),
     },
     Figure {
         name: "r3-consume-128",
