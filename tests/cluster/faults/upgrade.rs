@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::machine::CLUSTER_VERSION;
+use mainstem::wire::VERSION_2;
 
 use super::random::{name_of, streams};
 use super::verify;
@@ -66,6 +67,35 @@ async fn administer(cluster: &Cluster, name: &str) {
     }
 }
 
+fn create_consumer_and_bucket(cluster: &Cluster) {
+    let server = cluster[0].client_addr();
+    ok(&server, "stream create jobs --replicas 3 --retention interest");
+    ok(&server, "consumer create jobs w --filter jobs.a");
+    ok(&server, "kv create settings --replicas 3");
+}
+
+/// Uses the consumer and the bucket through every node.
+fn use_consumer_and_bucket(cluster: &Cluster) {
+    for (i, server) in cluster.addresses().iter().enumerate() {
+        for subject in ["a", "b"] {
+            ok(
+                server,
+                &format!(
+                    "pub jobs --subject jobs.{subject} {subject}{i} --msg-id {} -q",
+                    rand::random::<u64>()
+                ),
+            );
+        }
+        assert_eq!(
+            ok(server, "consume jobs w --ack --raw --no-learn").trim(),
+            format!("a{i}")
+        );
+        ok(server, "kv rm settings key");
+        ok(server, &format!("kv put settings key {i} --create"));
+        assert_eq!(ok(server, "kv get settings key").trim(), i.to_string());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released program: make test-upgrade"]
 async fn a_cluster_is_upgraded_node_by_node() {
@@ -82,16 +112,33 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let crowd = Crowd::start(&history, &cluster.addresses(), &streams, seed);
     let more = async || history.wait_acked(history.acked_batches() + 100).await;
     more().await;
+    let info = cluster[0].api().await.info().await.unwrap();
+    let released_version = if info.features.iter().any(|feature| feature == VERSION_2) {
+        2
+    } else {
+        1
+    };
+    let has_consumers = released_version >= 2;
+    if has_consumers {
+        create_consumer_and_bucket(&cluster);
+    }
 
     for (i, program) in [(0, None), (1, None), (1, Some(released)), (1, None)] {
         restart_with(&mut cluster, i, program).await;
         more().await;
+        if has_consumers {
+            use_consumer_and_bucket(&cluster);
+        }
     }
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;
-    assert_eq!(version(0).await, 1, "one node does not know the next version");
+    assert_eq!(
+        version(0).await,
+        released_version,
+        "one node does not know the next version"
+    );
     administer(&cluster, "mixed").await;
-    // The released program would take it for a purge of everything, and so would an entry of level 1.
-    for server in cluster.addresses() {
+    // A server or an entry of level 1 would treat the deletion of one message as a purge of everything.
+    for server in cluster.addresses().into_iter().filter(|_| released_version == 1) {
         let mut config = ClientConfig::new([server.clone()]);
         (config.learn_nodes, config.retry_for) = (false, Duration::ZERO);
         let removed = Client::new(config).unwrap().delete_message("mixed", 0, 6).await;
@@ -107,6 +154,10 @@ async fn a_cluster_is_upgraded_node_by_node() {
     .await;
     more().await;
     administer(&cluster, "upgraded").await;
+    if !has_consumers {
+        create_consumer_and_bucket(&cluster);
+    }
+    use_consumer_and_bucket(&cluster);
 
     let counts = crowd.stop().await;
     let tally = verify::at_every_node(&cluster, &history, &names).await;
@@ -162,12 +213,15 @@ async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
             old_client(us, "sub orders --raw -q").is_ok_and(|read| read.lines().eq(["before", "between", "between"]))
         })
         .await;
-        let refused = old_client(us, "pub orders astray").unwrap_err();
-        assert!(refused.contains("eu"), "{refused}");
+        // The first release does not follow a redirect to another region.
+        if let Err(refused) = old_client(us, "pub orders redirected") {
+            assert!(refused.contains("eu"), "{refused}");
+        }
         ok(&us.node.client_addr(), "mirror promote orders");
         old_client(us, "pub orders after").unwrap();
         until("the former writer follows", async || {
-            old_client(eu, "sub orders --raw -q").is_ok_and(|read| read.lines().skip(3).eq(["after"]))
+            old_client(eu, "sub orders --raw -q")
+                .is_ok_and(|read| read.lines().skip(3).filter(|line| *line != "redirected").eq(["after"]))
         })
         .await;
     }
