@@ -5,6 +5,7 @@
 //! group stops and loads it again.
 
 pub mod consumer;
+mod filter_index;
 pub mod group;
 pub mod meta;
 pub mod outcome;
@@ -13,6 +14,7 @@ pub mod port;
 pub mod shard;
 
 pub use consumer::{AckTimes, Claimed, Consumed, ConsumerStatus, DEAD_LETTERS_SHOWN, dead_letters_of};
+pub use filter_index::FilterIndex;
 pub use group::{GroupMachine, GroupOutcome, is_adoptable, waits_for};
 pub use meta::{LOST, MetaMachine, MetaOutcome, MetaRefusal};
 pub use outcome::{

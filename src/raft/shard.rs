@@ -1,7 +1,8 @@
 //! What a replica publishes about a shard to the layers above: positions, figures and the most recent batches. Only
 //! apply writes it.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -9,6 +10,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 
 use super::coming::Coming;
+use super::consumer_statuses::ConsumerStatuses;
+use super::subscriptions::Subscriptions;
 use crate::machine::{ConsumerStatus, Due, Epochs, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::SourceStamp;
@@ -163,13 +166,14 @@ pub struct ShardHandle {
     positions: watch::Sender<Positions>,
     /// Of every message below the published tail.
     epochs: Mutex<Epochs>,
-    consumers: RwLock<BTreeMap<u64, Arc<ConsumerStatus>>>,
+    consumers: RwLock<ConsumerStatuses>,
     /// How far other streams were gathered into this one, at the published tail or before.
     gathered: Mutex<Arc<[SourceStamp]>>,
     recent: Mutex<Recent>,
     budget: Arc<RecentBudget>,
     /// What this node publishes to it as its leader.
     pub coming: Arc<Coming>,
+    pub subscriptions: Arc<Subscriptions>,
 }
 
 impl ShardHandle {
@@ -187,6 +191,7 @@ impl ShardHandle {
             recent: Mutex::default(),
             budget,
             coming: Arc::default(),
+            subscriptions: Arc::default(),
         })
     }
 
@@ -298,21 +303,25 @@ impl ShardHandle {
 
     /// For apply only: called after the write to `state/`, before the answers.
     pub(super) fn publish(&self, positions: Positions) {
-        self.positions.send_if_modified(|known| {
-            let is_changed = *known != positions;
-            *known = positions;
-            is_changed
+        self.subscriptions.advance(positions.tail, || {
+            self.positions
+                .send_if_modified(|known| std::mem::replace(known, positions) != positions);
         });
     }
 
     /// A consumer, as of the last applied entry.
     pub fn consumer(&self, id: u64) -> Option<Arc<ConsumerStatus>> {
-        self.consumers.read().get(&id).cloned()
+        self.consumers.read().get(id)
+    }
+
+    /// Up to `max` consumers in name order, starting at `from`.
+    pub fn consumers_by_name(&self, from: Bound<&str>, max: usize) -> Vec<Arc<ConsumerStatus>> {
+        self.consumers.read().by_name(from, max)
     }
 
     /// All consumers, by id.
     pub fn consumers(&self) -> Vec<Arc<ConsumerStatus>> {
-        self.consumers.read().values().cloned().collect()
+        self.consumers.read().all()
     }
 
     /// For apply only.
@@ -320,23 +329,17 @@ impl ShardHandle {
         if changed.is_empty() {
             return;
         }
-        let mut known = self.consumers.write();
-        for id in changed {
-            match machine.consumer(*id) {
-                Some(state) => drop(known.insert(*id, Arc::new(state.status()))),
-                None => drop(known.remove(id)),
-            }
-        }
+        self.consumers.write().update(machine, changed);
     }
 
     /// For apply only.
     pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
-        let all = machine.consumers().map(|(id, state)| (id, Arc::new(state.status())));
-        *self.consumers.write() = all.collect();
+        *self.consumers.write() = ConsumerStatuses::of(machine);
     }
 
     /// For apply only: adds a batch that was just written.
     pub(super) fn push_recent(&self, batch: StoredBatch) {
+        self.subscriptions.record(&batch);
         let mut recent = self.recent.lock();
         if recent.batches.back().is_some_and(|b| b.end() != batch.base) {
             self.clear_locked(&mut recent);

@@ -19,6 +19,7 @@ mod counters;
 mod dedicated;
 mod dev;
 mod faults;
+mod filtered_consumers;
 mod gateways;
 mod joining;
 mod kv;

@@ -7,6 +7,7 @@ mod consumer_acks;
 mod consumer_pace;
 mod consumers;
 mod counters;
+mod filter_index;
 mod guards;
 mod handed_out;
 mod message_ids;

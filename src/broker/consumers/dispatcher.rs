@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::backlog::first_unclaimed;
 use super::keys::KeyReader;
+use super::matches::Matches;
 use super::ranks::{Ranks, Stock};
 use super::supply::{LOOK, Pace, Supply};
 use crate::base::clock::Clock;
@@ -62,6 +64,7 @@ pub(super) struct Dispatcher {
     pub broker: Weak<Broker>,
     /// Of a keyed consumer, once it was needed.
     pub keys: Option<KeyReader>,
+    pub matches: Matches,
     pub pace: Pace,
     pub ranks: Ranks,
     pub calls: mpsc::Receiver<Call>,
@@ -170,6 +173,12 @@ impl Dispatcher {
                 Err(error) => self.finish(chosen, Err(error), &mut waiting),
             }
         }
+        // Later calls go to a new dispatcher.
+        self.calls.close();
+        while let Ok(call) = self.calls.try_recv() {
+            let _ = call.reply.send(CallOutcome::Elsewhere);
+        }
+        self.flush_unmatched().await;
     }
 
     fn term(&self) -> Term {
@@ -252,7 +261,7 @@ impl Dispatcher {
     /// The calls that go into the next entry: those with acks, and as many claims as there are messages for. Also answers
     /// those that only wait for messages.
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
-        let behind = supply.until.get().saturating_sub(status.next);
+        let behind = supply.until.get().saturating_sub(supply.first.get());
         let new = if status.has_room { behind } else { 0 };
         let again = if supply.is_due { status.pending } else { 0 };
         let mut available = match supply.has_any {
@@ -265,7 +274,9 @@ impl Dispatcher {
         }
         let has_any = available > 0;
         let mut stock = Stock {
-            behind: behind + status.new_messages,
+            behind: supply
+                .backlog
+                .map_or(behind + status.new_messages, |backlog| backlog.messages),
             unacknowledged: status.pending - status.new_messages,
         };
         if self.ranks.matter() {
@@ -308,7 +319,12 @@ impl Dispatcher {
                 continue;
             }
             if let Some(claim) = &mut call.consume.claim {
-                claim.max = claim.max.min(allowed);
+                // `allowed` counts matching messages, but a claim counts sequences.
+                let unmatched = supply
+                    .backlog
+                    .filter(|_| allowed > 0)
+                    .map_or(0, |backlog| backlog.before_first_match);
+                claim.max = claim.max.min(allowed.saturating_add(unmatched));
                 if claim.max > 0 && !is_repeated && !status.is_exclusive() {
                     claim.max = claim
                         .max
@@ -366,10 +382,11 @@ impl Dispatcher {
 
     fn figures(&self, has_any: bool) -> pb::RelayConsumed {
         let status = self.shared.consumer(self.consumer).unwrap_or_default();
+        let at = self.shared.positions();
         pb::RelayConsumed {
             has_any,
-            tail: self.shared.positions().tail.get(),
-            next: status.next,
+            tail: at.tail.get(),
+            next: first_unclaimed(&self.shared, &status, &at).get(),
             holder: status.holder.0,
             generation: status.holder.1,
             has_ranks: self.ranks.matter(),
@@ -400,11 +417,10 @@ impl Dispatcher {
         let ends = waiting.iter().filter(|call| may_end(call));
         let wait = ends.map(|call| call.until.saturating_duration_since(now)).min();
         let wait = wait.unwrap_or(supply.again).min(supply.again);
-        let mut positions = self.shared.watch();
+        let expects_match = self.expects_match();
         tokio::select! {
-            // Messages that came since this was looked at are not missed.
-            _ = positions.wait_for(|at| at.tail > supply.tail || at.removed) => {}
-            () = self.shared.coming.after(supply.proposed) => {}
+            () = self.matches.new_messages(&self.shared, supply.tail) => {}
+            () = self.shared.coming.after(supply.proposed), if expects_match => {}
             Some(call) = self.calls.recv() => self.take(call, waiting),
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}
@@ -430,13 +446,15 @@ impl Dispatcher {
             });
             takes_over &= claim.session == 0 || claim.generation != 0;
         }
+        let unmatched = self.unmatched();
         let (keys, deferred_keys) = match claims.is_empty() {
             true => (None, None),
-            false => self.read_keys(supply.until).await,
+            false => self.read_keys(unmatched, supply.until).await,
         };
         let now = self.now();
         let consume = pb::Consume {
             keys,
+            unmatched,
             deferred_keys,
             silent_sessions: self.silent_sessions(now),
             until: match self.pace.is_replaying() {

@@ -82,7 +82,11 @@ impl KeyReader {
 
 impl Dispatcher {
     /// Reads the keys that a keyed consumer needs for its next claims: those of new messages, and those of its deferred messages.
-    pub(super) async fn read_keys(&mut self, until: Sequence) -> (Option<pb::Keys>, Option<pb::Keys>) {
+    pub(super) async fn read_keys(
+        &mut self,
+        unmatched: Option<pb::Unmatched>,
+        until: Sequence,
+    ) -> (Option<pb::Keys>, Option<pb::Keys>) {
         let Some(status) = self.shared.consumer(self.consumer).filter(|status| status.is_keyed()) else {
             return (None, None);
         };
@@ -90,8 +94,9 @@ impl Dispatcher {
         if let Some(from) = status.refill_from {
             deferred = self.read_keys_between(&status, from, Sequence::new(status.next)).await;
         }
-        if status.has_room && status.next < until.get() {
-            new = self.read_keys_between(&status, status.next, until).await;
+        let next = unmatched.map_or(status.next, |unmatched| unmatched.upto);
+        if status.has_room && next < until.get() {
+            new = self.read_keys_between(&status, next, until).await;
         }
         (new, deferred)
     }

@@ -1,14 +1,17 @@
 //! Consumers. Each shard's leader hands out its messages (`dispatcher.rs`); any node serves clients, and calls the leaders.
 
+mod backlog;
 mod changes;
 mod dispatcher;
 mod keys;
 mod known;
 mod letters;
 mod liveness;
+mod matches;
 mod ranks;
 mod rate;
 mod replay;
+mod report;
 mod supply;
 mod unused;
 
@@ -27,19 +30,21 @@ pub use self::liveness::silence_timeout;
 use self::changes::Changes;
 use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
 use self::known::Known;
+use self::matches::Matches;
 use self::ranks::Ranks;
+use self::report::figures_of;
 use self::supply::Pace;
 use super::error::ReadError;
 use super::relay::{CallResult, encoded, malformed, refused};
 use super::route::{Ask, READ_PAUSE, Reply};
 use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
+use crate::machine::GroupOutcome;
 use crate::machine::shard::ConsumerConflict;
-use crate::machine::{Claimed, ConsumerStatus, GroupOutcome};
 use crate::model::{GroupId, ShardId};
 use crate::raft::transport::{CallFailure, PeerMethod};
 use crate::raft::{Applied, Group, ProposeError, ShardHandle};
-use crate::wire::{internal as pb, v1};
+use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
@@ -180,6 +185,9 @@ impl Broker {
                         let unused = self.unused_for(&group, &shared, id);
                         figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
                     }
+                    if look.count_backlog {
+                        self.report_backlogs(&group, &shared, &mut found.consumers).await;
+                    }
                     Ok(Answered::Consumers(found))
                 }
                 Err(_) => return elsewhere(),
@@ -260,7 +268,9 @@ impl Broker {
         if let Some(dispatcher) = open.get(&key).filter(|dispatcher| !dispatcher.is_closed()) {
             return dispatcher.clone();
         }
-        open.retain(|_, dispatcher| !dispatcher.is_closed());
+        if open.len() == open.capacity() {
+            open.retain(|_, dispatcher| !dispatcher.is_closed());
+        }
         let (sender, calls) = mpsc::channel(CALLS_MAX);
         let name = format!("consumer {consumer:016x} of {}", shared.shard);
         let dispatcher = Dispatcher {
@@ -271,6 +281,7 @@ impl Broker {
             view: self.view().clone(),
             broker: self.this.clone(),
             keys: None,
+            matches: Matches::default(),
             pace: Pace::default(),
             ranks: Ranks::default(),
             calls,
@@ -321,78 +332,5 @@ fn conflict_to_pb(conflict: ConsumerConflict) -> pb::relay_consumer_set::Conflic
         ConsumerConflict::Overlaps { other } => C::Overlaps(other),
         ConsumerConflict::TooMany => C::TooMany(0),
         ConsumerConflict::Removed => C::Removed(true),
-    }
-}
-
-fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayConsumers {
-    if !look.ids.is_empty() {
-        let revisions = look.revisions.iter().copied().chain(std::iter::repeat(0));
-        let wanted = look.ids.iter().copied().zip(revisions);
-        let lacks = |(id, revision): &(u64, u64)| {
-            let status = shared.consumer(*id);
-            status.is_none_or(|status| status.consumer.revision < *revision)
-        };
-        return pb::RelayConsumers {
-            missing: wanted.filter(lacks).map(|(id, _)| id).collect(),
-            ..pb::RelayConsumers::default()
-        };
-    }
-    let tail = shared.positions().tail.get();
-    let name_of = |status: &ConsumerStatus| status.consumer.spec.clone().unwrap_or_default().name;
-    let mut found: Vec<_> = shared
-        .consumers()
-        .into_iter()
-        .map(|status| (name_of(&status), status))
-        .collect();
-    found.retain(|(name, _)| match look.name.as_str() {
-        "" => *name > look.after,
-        wanted => name == wanted,
-    });
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
-    found.truncate(look.max.max(1) as usize);
-    let dead = found.first().filter(|_| look.dead_from > 0 && !look.name.is_empty());
-    let reasons = dead
-        .into_iter()
-        .flat_map(|(_, status)| status.reasons.range(look.dead_from..));
-    let reasons = reasons
-        .map(|(sequence, reason)| (*sequence, reason.to_string()))
-        .collect();
-    let dead = dead.map(|(_, status)| {
-        status
-            .dead_letters
-            .iter()
-            .filter(|d| d.first.get() + d.count > look.dead_from)
-    });
-    let dead = dead.into_iter().flatten();
-    let is_list = look.name.is_empty();
-    pb::RelayConsumers {
-        dead: Claimed::to_numbers(dead),
-        reasons,
-        tail,
-        missing: Vec::new(),
-        consumers: found.iter().map(|(_, status)| figures(status, tail, is_list)).collect(),
-    }
-}
-
-/// `is_list`: where it began in a thousand shards is not reported for each of a thousand consumers.
-fn figures(status: &ConsumerStatus, tail: u64, is_list: bool) -> pb::ConsumerFigures {
-    let mut consumer = status.consumer.clone();
-    if is_list {
-        consumer.starts.clear();
-    }
-    pb::ConsumerFigures {
-        consumer: Some(consumer),
-        shard: Some(v1::ConsumerShard {
-            next: status.next,
-            ack_floor: status.ack_floor,
-            pending: status.pending,
-            delivered: status.delivered,
-            acknowledged: status.acknowledged,
-            dead_letters: status.dead,
-            tail,
-            sessions: u32::try_from(status.sessions.len()).unwrap_or(u32::MAX),
-            ..v1::ConsumerShard::default()
-        }),
-        unused_us: 0,
     }
 }

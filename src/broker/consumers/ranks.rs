@@ -98,6 +98,15 @@ impl Ranks {
         self.sessions.values().any(|known| known.standing.priority > 0)
     }
 
+    /// The highest `min_behind` among the sessions.
+    pub fn min_behind_max(&self) -> u64 {
+        self.sessions
+            .values()
+            .map(|known| known.standing.min_behind)
+            .max()
+            .unwrap_or(0)
+    }
+
     /// Whether any session may have any message.
     pub fn are_equal(&self) -> bool {
         let is_plain = |standing: &pb::Standing| {

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::backlog::Backlog;
 use super::dispatcher::{Dispatcher, PAUSE};
+use super::matches::RECOUNT_INTERVAL;
 use super::rate::Rate;
 use super::replay::Replay;
 use crate::broker::error::ReadError;
@@ -18,6 +20,10 @@ pub(super) struct Supply {
     pub tail: Sequence,
     /// Messages from here on are not delivered yet, if they never were.
     pub until: Sequence,
+    /// The first unclaimed sequence that may match the consumer's filters.
+    pub first: Sequence,
+    /// Present if a filtered consumer has a session with `min_behind`.
+    pub backlog: Option<Backlog>,
     pub has_any: bool,
     /// Some were delivered, or returned, and are to be delivered now.
     pub is_due: bool,
@@ -57,7 +63,9 @@ impl Dispatcher {
 
     pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
         let proposed = self.shared.coming.begun();
-        let tail = self.shared.positions().tail;
+        let at = self.shared.positions();
+        let (tail, first) = (at.tail, self.first_candidate(status, &at));
+        let counted = self.counted_backlog(status, &at).await;
         let now = Instant::now();
         let limit = self.bytes_per_second(status);
         Rate::limit(&mut self.pace.rate, limit, now);
@@ -72,15 +80,18 @@ impl Dispatcher {
             }
         };
         let time = self.now();
-        let has_any = pause.is_none() && status.has_any(until, time);
-        let is_coming =
-            self.is_simple(status) && status.takes_new(time) && self.shared.coming.has_after(self.claimed_behind);
+        let has_any = pause.is_none() && status.has_any(first, until, time);
+        let is_coming = self.is_simple(status)
+            && status.takes_new(time)
+            && self.expects_match()
+            && self.shared.coming.has_after(self.claimed_behind);
         // What is due already and cannot be had is not waited for.
         let waiting = status.next_time.filter(|next| *next > time);
         let waiting = waiting.map(|next| Duration::from_micros(next.get() - time.get()));
         let due = due.map(|due| due.saturating_duration_since(now));
         let again = match (pause, has_any) {
             (Some(pause), _) => pause,
+            (None, true) if counted.is_some_and(|(_, is_stale)| is_stale) => RECOUNT_INTERVAL,
             // Whoever waits is not to have it.
             (None, true) => LOOK,
             (None, false) => waiting.into_iter().chain(due).min().unwrap_or(LOOK),
@@ -88,6 +99,8 @@ impl Dispatcher {
         Supply {
             tail,
             until,
+            first,
+            backlog: counted.map(|(backlog, _)| backlog),
             has_any,
             is_due: status.is_due(time),
             is_coming,

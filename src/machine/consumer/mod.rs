@@ -11,6 +11,7 @@ mod lost;
 mod reasons;
 mod runs;
 mod settle;
+mod skipped;
 mod status;
 
 use std::collections::BTreeMap;
@@ -41,6 +42,8 @@ const RUNS_MAX: usize = 1 << 20;
 const TIME_BACK_US: u64 = 30_000_000;
 /// The number of undelivered messages that a keyed consumer reads ahead while it has a key to deliver. See [`deferred`].
 const AHEAD_MAX: u64 = 65_536;
+/// The most ranges in [`ConsumerStatus::returned_unused`].
+const RETURNED_UNUSED_MAX: usize = 64;
 /// Runs of dead letters that clients see at a time.
 pub const DEAD_LETTERS_SHOWN: usize = 1_000;
 
@@ -107,6 +110,8 @@ pub struct Done {
     pub acknowledged: Vec<Range<u64>>,
     /// Not for this consumer.
     pub passed: Vec<Range<u64>>,
+    /// The number of claimed messages that turned out to be deleted, or not to be for this consumer.
+    undeliverable: u64,
     times: AckTimes,
 }
 
@@ -129,6 +134,8 @@ pub struct ConsumerState {
     generation: u64,
     delivered: u64,
     acknowledged: u64,
+    /// Messages that were deleted before their delivery.
+    skipped: u64,
     time: TimeUs,
     /// When new messages were last claimed.
     advanced: TimeUs,
@@ -163,6 +170,7 @@ impl ConsumerState {
             generation: 0,
             delivered: 0,
             acknowledged: 0,
+            skipped: 0,
             time: TimeUs::new(0),
             advanced: TimeUs::new(0),
             letters: Arc::default(),
@@ -208,6 +216,7 @@ impl ConsumerState {
                 generation: state.generation,
                 delivered: state.delivered,
                 acknowledged: state.acknowledged,
+                skipped: state.skipped,
                 time: TimeUs::new(state.time_us),
                 advanced: TimeUs::new(state.advanced_us),
                 letters: Arc::default(),
@@ -246,6 +255,7 @@ impl ConsumerState {
             next: self.next,
             delivered: self.delivered,
             acknowledged: self.acknowledged,
+            skipped: self.skipped,
             sessions: self.sessions.iter().map(session).collect(),
             holder: self.holder,
             generation: self.generation,
@@ -312,9 +322,11 @@ impl ConsumerState {
             ack_floor: first_pending.min(self.deferred.first().unwrap_or(u64::MAX)),
             pending: self.runs.pending() + deferred,
             new_messages: self.runs.new_messages() + deferred,
+            returned_unused: self.runs.returned_unused().take(RETURNED_UNUSED_MAX).collect(),
             dead: self.runs.dead(),
             delivered: self.delivered,
             acknowledged: self.acknowledged,
+            skipped: self.skipped,
             sessions: self
                 .sessions
                 .iter()
@@ -436,6 +448,7 @@ impl ConsumerState {
             let (true, Ok(key)) = ((at..keys.upto).contains(&sequence), u16::try_from(*key)) else {
                 continue;
             };
+            done.undeliverable += sequence - at;
             done.pass(at..sequence);
             at = sequence + 1;
             if self.level >= 3 && (self.deferred.contains(key) || !(has_space || self.may_track(key))) {
@@ -444,6 +457,7 @@ impl ConsumerState {
                 self.runs.add(sequence..at, Run { key, ..Run::NEW });
             }
         }
+        done.undeliverable += keys.upto - at;
         done.pass(at..keys.upto);
         self.next = keys.upto;
     }
@@ -479,7 +493,14 @@ impl ConsumerState {
             self.level = self.level.max(level);
         }
         self.advance(TimeUs::new(consume.time_us));
+        let mut done = Done {
+            undeliverable: self.undelivered_below(floor),
+            ..Done::default()
+        };
         self.next = self.next.max(floor.get());
+        if let Some(unmatched) = consume.unmatched.filter(|range| level >= 3 && range.from <= self.next) {
+            self.next = self.next.max(unmatched.upto.min(tail.get()));
+        }
         if self.runs.first().is_some_and(|first| first < floor.get()) {
             // What the shard has removed cannot be delivered any more.
             self.runs.change(0..floor.get(), |_, _| None);
@@ -487,7 +508,6 @@ impl ConsumerState {
         let next = self.next;
         self.deferred.trim(floor.get());
         self.return_overdue(&consume.silent_sessions);
-        let mut done = Done::default();
         let settled = consume
             .settled
             .iter()

@@ -177,6 +177,12 @@ impl Runs {
         (again, self.waiting.range(new..).next().copied())
     }
 
+    /// The unkeyed runs that wait for their first delivery.
+    pub fn returned_unused(&self) -> impl Iterator<Item = Range<u64>> {
+        let firsts = self.waiting.range((true, TimeUs::new(0), 0)..);
+        firsts.filter_map(|(_, _, first)| Some(*first..first + self.by_sequence.get(first)?.count))
+    }
+
     /// The runs from this sequence on.
     pub fn from(&self, sequence: u64) -> impl Iterator<Item = (u64, Run)> {
         self.by_sequence.range(sequence..).map(|(first, run)| (*first, *run))

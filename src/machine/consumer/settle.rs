@@ -44,6 +44,7 @@ impl ConsumerState {
         let tracks_losses = self.tracks_losses();
         let mut last_attempt = None;
         let spec = spec_of(&self.consumer);
+        let level = self.level;
         let is_acknowledged = spec.ack() != AckPolicy::None;
         self.runs.change(range, |range, run| {
             let is_held = match run.state {
@@ -75,7 +76,11 @@ impl ConsumerState {
                     None
                 }
                 SettledKind::Passed if is_held => {
-                    done.passed.push(range);
+                    done.undeliverable += run.count;
+                    // The consumer never retained these messages, so from level 3 on they are not scanned for deletion.
+                    if level < 3 {
+                        done.passed.push(range);
+                    }
                     None
                 }
                 SettledKind::Returned if is_held => {

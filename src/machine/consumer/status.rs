@@ -1,5 +1,6 @@
 //! What is known of a consumer outside of its machine.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Claimed;
@@ -17,6 +18,10 @@ pub struct ConsumerStatus {
     pub pending: u64,
     /// Those of them that were never delivered.
     pub new_messages: u64,
+    /// The first ranges of `new_messages`, unless the consumer is keyed. They can include messages that do not match the filters.
+    pub returned_unused: Vec<Range<u64>>,
+    /// Messages that were deleted before their delivery, as of the consumer's last entry.
+    pub skipped: u64,
     pub dead: u64,
     pub delivered: u64,
     pub acknowledged: u64,
@@ -43,6 +48,14 @@ pub struct ConsumerStatus {
 }
 
 impl ConsumerStatus {
+    pub fn name(&self) -> &str {
+        self.consumer.spec.as_ref().map_or("", |spec| &spec.name)
+    }
+
+    pub fn filters(&self) -> &[String] {
+        self.consumer.spec.as_ref().map_or(&[], |spec| &spec.filters)
+    }
+
     pub fn is_exclusive(&self) -> bool {
         self.consumer
             .spec
@@ -82,9 +95,9 @@ impl ConsumerStatus {
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
-    /// Whether a claim would get anything, in a shard with this tail.
-    pub fn has_any(&self, tail: Sequence, now: TimeUs) -> bool {
-        !self.is_paused(now) && (self.is_due(now) || (self.has_room && self.next < tail.get()))
+    /// Whether a claim would get anything, if the unclaimed messages that may match are those from `first` to below `until`.
+    pub fn has_any(&self, first: Sequence, until: Sequence, now: TimeUs) -> bool {
+        !self.is_paused(now) && (self.is_due(now) || (self.has_room && first < until))
     }
 
     /// Whether a claim would get a new message, if there was one.

@@ -5,14 +5,15 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::ShardMachine;
+use super::consumer_table::name_of;
 use super::newest::Last;
 use super::purge::AffectedBatch;
 use super::trim::{Rule, Work};
 use crate::machine::LoadError;
-use crate::machine::consumer::{Consumed, ConsumerState, Done, filters_of};
+use crate::machine::consumer::{Consumed, ConsumerState, Done};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
+use crate::model::Sequence;
 use crate::model::limits::CONSUMERS_MAX;
-use crate::model::{Filter, Sequence};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 
@@ -34,41 +35,28 @@ pub enum ConsumerConflict {
 /// So many removed consumers are remembered.
 const REMOVED_MAX: usize = 16;
 
-/// The filters of a consumer; `>` if there are none.
-fn filters_or_all(consumer: &pb::ConsumerRecord) -> Vec<Filter> {
-    let filters = filters_of(consumer);
-    match filters.is_empty() {
-        true => Filter::parse(">").into_iter().collect(),
-        false => filters,
-    }
-}
-
-fn name_of(consumer: &pb::ConsumerRecord) -> &str {
-    consumer.spec.as_ref().map_or("", |spec| &spec.name)
-}
-
 impl ShardMachine {
     /// Adds the consumers, by id and part.
     pub fn with_consumers(mut self, records: &[((u64, u64), Bytes)]) -> Result<Self, LoadError> {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
             let parts = records.iter().map(|((_, part), record)| (*part, record.as_ref()));
-            self.consumers.insert(*id, ConsumerState::load(*id, parts)?);
+            self.consumers.insert(ConsumerState::load(*id, parts)?);
         }
         Ok(self)
     }
 
     /// The state of each consumer.
     pub fn consumers(&self) -> impl Iterator<Item = (u64, &ConsumerState)> {
-        self.consumers.iter().map(|(id, state)| (*id, state))
+        self.consumers.values().map(|state| (state.consumer().id, state))
     }
 
     pub fn consumer(&self, id: u64) -> Option<&ConsumerState> {
-        self.consumers.get(&id)
+        self.consumers.get(id)
     }
 
     fn conflict_of(&self, consumer: &pb::ConsumerRecord) -> Option<ConsumerConflict> {
-        let known = self.consumers.get(&consumer.id).map(ConsumerState::consumer);
+        let known = self.consumers.get(consumer.id).map(ConsumerState::consumer);
         if let Some(known) = known.filter(|known| known.revision + 1 != consumer.revision && *known != consumer) {
             return Some(ConsumerConflict::Revision {
                 revision: known.revision,
@@ -77,12 +65,7 @@ impl ShardMachine {
         if known.is_none() && consumer.revision > 1 {
             return Some(ConsumerConflict::Removed);
         }
-        let mut others = self
-            .consumers
-            .values()
-            .map(ConsumerState::consumer)
-            .filter(|other| other.id != consumer.id);
-        if let Some(other) = others.clone().find(|other| name_of(other) == name_of(consumer)) {
+        if let Some(other) = self.namesake(consumer) {
             return Some(ConsumerConflict::Exists(Box::new(other.clone())));
         }
         if known.is_none() && self.consumers.len() >= CONSUMERS_MAX {
@@ -91,16 +74,16 @@ impl ShardMachine {
         if self.config.retention() != RetentionPolicy::WorkQueue {
             return None;
         }
-        let ours = filters_or_all(consumer);
-        let overlaps = |other: &&pb::ConsumerRecord| {
-            let theirs = filters_or_all(other);
-            theirs
-                .iter()
-                .any(|theirs| ours.iter().any(|ours| ours.overlaps(theirs)))
-        };
-        others.find(overlaps).map(|other| ConsumerConflict::Overlaps {
-            other: name_of(other).to_owned(),
+        let other = self.consumers.first_overlap(consumer)?;
+        Some(ConsumerConflict::Overlaps {
+            other: name_of(other.consumer()).to_owned(),
         })
+    }
+
+    /// Another consumer with the same name.
+    fn namesake(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
+        let named = self.consumers.named(name_of(consumer))?.consumer();
+        (named.id != consumer.id).then_some(named)
     }
 
     /// Creates a consumer, or changes it.
@@ -120,8 +103,7 @@ impl ShardMachine {
             return Ok(Err(conflict));
         }
         // One of two with the same name was removed. Only the first shard knows which: this order may be the late one.
-        let mut all = self.consumers.values().map(ConsumerState::consumer);
-        let namesake = all.find(|other| other.id != consumer.id && name_of(other) == name_of(&consumer));
+        let namesake = self.namesake(&consumer);
         let mut may_free = namesake.is_some();
         if let Some(other) = namesake.cloned() {
             if other.id != set.replaces {
@@ -134,7 +116,7 @@ impl ShardMachine {
             0 => self.tail,
             next => Sequence::new(next).clamp(self.floor, self.tail),
         };
-        match self.consumers.get_mut(&id) {
+        match self.consumers.get_mut(id) {
             // Applied twice, it changes nothing.
             Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
             // Whichever change brings this, the shard has missed it until now.
@@ -148,7 +130,7 @@ impl ShardMachine {
             None => {
                 let mut state = ConsumerState::new(consumer, begin);
                 state.add_earlier(set, self.floor);
-                self.consumers.insert(id, state);
+                self.consumers.insert(state);
             }
         }
         self.write_consumer(sink, id);
@@ -180,7 +162,7 @@ impl ShardMachine {
             self.removed_consumers.drain(..excess);
             self.write(sink);
         }
-        let existed = self.consumers.remove(&id).is_some();
+        let existed = self.consumers.remove(id);
         if existed {
             sink.drop_consumer(self.shard, id);
         }
@@ -195,11 +177,15 @@ impl ShardMachine {
         level: u32,
         consume: &pb::Consume,
     ) -> Result<Option<Consumed>, ViewError> {
-        let (floor, tail) = (self.floor, self.tail);
-        let Some(state) = self.consumers.get_mut(&consume.consumer) else {
+        let (floor, tail, has_schedules) = (self.floor, self.tail, self.has_schedules());
+        let Some(state) = self.consumers.get_mut(consume.consumer) else {
             return Ok(None);
         };
         let (consumed, done) = state.consume(level, consume, floor, tail);
+        // Consumers also pass over scheduled messages, which are not lost.
+        if level >= 3 && !has_schedules {
+            state.count_skipped(&done);
+        }
         self.write_consumer(sink, consume.consumer);
         let Done {
             acknowledged, passed, ..
@@ -222,7 +208,7 @@ impl ShardMachine {
 
     fn write_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) {
         let shard = self.shard;
-        if let Some(state) = self.consumers.get_mut(&id) {
+        if let Some(state) = self.consumers.get_mut(id) {
             state.write(|part, record| sink.put_consumer(shard, id, part, record.as_deref()));
         }
     }
@@ -234,33 +220,43 @@ impl ShardMachine {
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
         let ranges = self.done_by_unfiltered(ranges);
-        let filtered = self.consumers.values().filter(|state| state.has_filters());
-        let filtered: Vec<&ConsumerState> = filtered.collect();
-        if filtered.is_empty() {
+        if !self.consumers.has_filtered() {
             return Ok(ranges);
         }
         self.select(view, ranges, |message, subject| {
-            let is_done = |state: &&ConsumerState| !state.wants(subject) || !state.done_of(message.clone()).is_empty();
-            filtered.iter().all(is_done)
+            let needs_it = |state: &ConsumerState| state.done_of(message.clone()).is_empty();
+            !self.consumers.any_filtered(subject, needs_it)
         })
+    }
+
+    /// The messages in this range that a matching consumer has finished. The result may contain a message twice.
+    pub(super) fn done_by_any(&self, view: &dyn ShardView, range: Range<u64>) -> Result<Vec<Range<u64>>, ViewError> {
+        let unfiltered = self.consumers.unfiltered();
+        let mut done: Vec<_> = unfiltered.flat_map(|state| state.done_of(range.clone())).collect();
+        if self.consumers.has_filtered() {
+            done.extend(self.select(view, vec![range], |message, subject| {
+                let is_done = |state: &ConsumerState| !state.done_of(message.clone()).is_empty();
+                self.consumers.any_filtered(subject, is_done)
+            })?);
+        }
+        Ok(done)
     }
 
     /// The messages in these ranges that every consumer without filters is done with.
     pub(super) fn done_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-        let others = self.consumers.values().filter(|state| !state.has_filters());
-        others.fold(ranges, |ranges, state| {
+        self.consumers.unfiltered().fold(ranges, |ranges, state| {
             ranges.into_iter().flat_map(|range| state.done_of(range)).collect()
         })
     }
 
     /// The messages in these ranges that are for this consumer: an ack may also cover what is not.
-    pub(super) fn wanted(
+    fn wanted(
         &self,
         view: &dyn ShardView,
         consumer: u64,
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        match self.consumers.get(&consumer).filter(|state| state.has_filters()) {
+        match self.consumers.get(consumer).filter(|state| state.has_filters()) {
             Some(state) => self.select(view, ranges, |_, subject| state.wants(subject)),
             None => Ok(ranges),
         }
@@ -305,7 +301,7 @@ impl ShardMachine {
         base: Sequence,
     ) -> Result<(), ViewError> {
         let is_kept = self.config.retention() != RetentionPolicy::Interest || self.config.follows;
-        if is_kept || !self.consumers.values().all(ConsumerState::has_filters) {
+        if is_kept || self.consumers.unfiltered().next().is_some() {
             return Ok(());
         }
         let new = base.get()..self.tail.get();

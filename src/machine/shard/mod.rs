@@ -4,6 +4,7 @@
 //! the one that wrote them. Fields that are only a cache are marked as such; they do not affect what an apply writes or
 //! answers.
 
+mod consumer_table;
 mod consumers;
 mod counters;
 mod due;
@@ -38,7 +39,6 @@ use std::ops::Range;
 use prost::Message;
 
 use super::LoadError;
-use super::consumer::ConsumerState;
 use super::outcome::{ExpireOutcome, UpdateOutcome};
 use super::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::MESSAGE_BYTES_MAX;
@@ -56,6 +56,7 @@ pub use producers::batch_digest;
 pub use waiting::Wait;
 pub use wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 
+use consumer_table::ConsumerTable;
 use ids::IdWindow;
 use newest::Newest;
 use producers::Producers;
@@ -143,8 +144,7 @@ pub struct ShardMachine {
     repeated_until: TimeUs,
     /// The highest sequence of a removal marker that has expired; 0 if there is none.
     expired_marker: u64,
-    /// By id.
-    consumers: BTreeMap<u64, ConsumerState>,
+    consumers: ConsumerTable,
     /// Ids of those that were removed last, oldest first.
     removed_consumers: Vec<u64>,
     /// Here consumers may be done with messages that were not removed yet.
@@ -202,7 +202,7 @@ impl ShardMachine {
             next_delivery: None,
             repeated_until: TimeUs::new(0),
             expired_marker: 0,
-            consumers: BTreeMap::new(),
+            consumers: ConsumerTable::default(),
             removed_consumers: Vec::new(),
             unchecked: 0..0,
             head: None,
@@ -277,7 +277,7 @@ impl ShardMachine {
             next_delivery: record.next_delivery_us.map(TimeUs::new),
             repeated_until: TimeUs::new(record.repeated_until_us),
             expired_marker: record.expired_marker,
-            consumers: BTreeMap::new(),
+            consumers: ConsumerTable::default(),
             removed_consumers: record.removed_consumers,
             unchecked: record.unchecked_from..record.unchecked_upto,
             head: None,

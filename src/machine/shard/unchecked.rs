@@ -63,14 +63,7 @@ impl ShardMachine {
         let gone = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
             RetentionPolicy::Interest => self.done_everywhere(view, vec![part])?,
-            RetentionPolicy::WorkQueue => {
-                let of_each = self
-                    .consumers
-                    .iter()
-                    .map(|(id, state)| (*id, state.done_of(part.clone())));
-                let wanted = of_each.map(|(id, done)| self.wanted(view, id, done));
-                wanted.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().collect()
-            }
+            RetentionPolicy::WorkQueue => self.done_by_any(view, part)?,
         };
         let gone = self.but_waiting(view, gone)?;
         self.remove_done(view, sink, gone)

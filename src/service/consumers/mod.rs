@@ -288,10 +288,18 @@ impl Service {
         Ok((runs.flat_map(|run| [run[0].0, run.len() as u64]).collect(), keys))
     }
 
-    /// A consumer with the figures of all shards.
+    /// A consumer with the state of all its shards, including the backlog.
     async fn describe_consumer(&self, known: &Known) -> v1::Consumer {
+        self.report_consumer(known, true).await
+    }
+
+    /// Counting the backlog can take a scan of each shard.
+    async fn report_consumer(&self, known: &Known, count_backlog: bool) -> v1::Consumer {
         let spec = known.spec();
-        let look = named(&spec.name);
+        let look = pb::RelayConsumerLook {
+            count_backlog,
+            ..named(&spec.name)
+        };
         let shards = known.shards.iter().map(async |access| {
             let found = self.look(access, look.clone()).await;
             let found = found.ok().and_then(|found| found.consumers.into_iter().next());
@@ -388,6 +396,7 @@ impl Service {
         };
         let look = pb::RelayConsumerLook {
             after: request.after,
+            count_backlog: true,
             max,
             ..pb::RelayConsumerLook::default()
         };

@@ -186,7 +186,13 @@ fn deferred_keys_are_delivered_once_and_in_order() {
             let acked: Vec<u64> = held
                 .extract_if(.., |at| !is_blocked || keys[*at as usize] > BLOCKED_KEYS)
                 .collect();
-            if acked.is_empty() && !before.has_any(replica.shard().tail(), before.time) {
+            if acked.is_empty()
+                && !before.has_any(
+                    mainstem::model::Sequence::new(before.next),
+                    replica.shard().tail(),
+                    before.time,
+                )
+            {
                 break;
             }
             let acks = pb::Settled {

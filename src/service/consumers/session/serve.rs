@@ -27,7 +27,7 @@ impl Session {
     pub(super) async fn run(&self, input: &mut Input<v1::ConsumeSessionRequest>, claimers: &[Mutex<Claimer>]) {
         let opened = v1::ConsumeOpened {
             stream_id: self.known.stream.id.to_string(),
-            consumer: Some(self.service.describe_consumer(&self.known).await),
+            consumer: Some(self.service.report_consumer(&self.known, false).await),
             session: self.id,
         };
         if self.output.send(Ok(response(Out::Opened(opened))), None).await.is_err() {

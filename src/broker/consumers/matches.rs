@@ -1,0 +1,126 @@
+//! The dispatcher's view of a filtered consumer's matching messages.
+
+use std::time::{Duration, Instant};
+
+use super::backlog::{Backlog, ScanLimit, first_unclaimed};
+use super::dispatcher::Dispatcher;
+use crate::machine::ConsumerStatus;
+use crate::machine::consumer::filters_of;
+use crate::model::Sequence;
+use crate::raft::{Positions, ShardHandle, Subscription};
+use crate::wire::internal as pb;
+
+/// The backlog is counted at most this often for sessions with `min_behind`.
+pub(super) const RECOUNT_INTERVAL: Duration = Duration::from_millis(100);
+/// Counting delays the consumer's other sessions.
+const COUNT_TIME_LIMIT: Duration = Duration::from_millis(30);
+/// Matches counted beyond the highest `min_behind`, and so the most that such a session claims at once.
+const COUNT_MARGIN: u64 = 1_024;
+/// How long an idle dispatcher waits for its last entry.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+struct Counted {
+    backlog: Backlog,
+    at: Instant,
+    /// The consumer's `next`, `new_messages` and revision, the shard's tail and message count, and the threshold at that time.
+    version: [u64; 6],
+    delivered: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Matches {
+    /// Absent for a consumer without filters.
+    subscription: Option<Subscription>,
+    counted: Option<Counted>,
+}
+
+impl Matches {
+    /// Waits until the shard may have a message for the consumer at or after `tail`.
+    pub async fn new_messages(&self, shard: &ShardHandle, tail: Sequence) {
+        match &self.subscription {
+            Some(subscription) => subscription.matched().await,
+            None => drop(shard.watch().wait_for(|at| at.tail > tail || at.removed).await),
+        }
+    }
+}
+
+impl Dispatcher {
+    /// The first unclaimed sequence that may match. Subscribes to the consumer's filters on first use.
+    pub(super) fn first_candidate(&mut self, status: &ConsumerStatus, at: &Positions) -> Sequence {
+        if self.matches.subscription.is_none() && !status.filters().is_empty() {
+            let filters = filters_of(&status.consumer);
+            self.matches.subscription = Some(self.shared.subscriptions.subscribe(self.consumer, filters));
+        }
+        first_unclaimed(&self.shared, status, at)
+    }
+
+    /// Whether the next publish is likely to have a message for this consumer.
+    pub(super) fn expects_match(&self) -> bool {
+        let subscription = self.matches.subscription.as_ref();
+        subscription.is_none_or(Subscription::expects_match)
+    }
+
+    /// The non-matching messages that the next entry can move the consumer past.
+    pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
+        if self.matches.subscription.is_none() || self.view.feature_level() < 3 {
+            return None;
+        }
+        let (status, at) = (self.shared.consumer(self.consumer)?, self.shared.positions());
+        let from = status.next.max(at.floor.get());
+        let upto = first_unclaimed(&self.shared, &status, &at).get();
+        (from < upto).then_some(pb::Unmatched { from, upto })
+    }
+
+    /// Records the progress that is only in memory, before the subscription ends. If this fails, the messages are scanned later.
+    pub(super) async fn flush_unmatched(&self) {
+        let Some(unmatched) = self.unmatched() else { return };
+        let op = pb::group_command::Op::Consume(pb::Consume {
+            shard_id: self.shared.shard.get(),
+            consumer: self.consumer,
+            time_us: self.now().get(),
+            unmatched: Some(unmatched),
+            ..pb::Consume::default()
+        });
+        let flush = self.group.execute(self.view.feature_level(), op);
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.stop.run_until_cancelled(flush)).await;
+    }
+
+    /// The backlog of a filtered consumer, if a session's `min_behind` depends on it, and whether the count is out of date.
+    pub(super) async fn counted_backlog(&mut self, status: &ConsumerStatus, at: &Positions) -> Option<(Backlog, bool)> {
+        let threshold = self.ranks.min_behind_max();
+        if threshold == 0 || self.matches.subscription.is_none() {
+            return None;
+        }
+        let (revision, tail) = (status.consumer.revision, at.tail.get());
+        let version = [status.next, status.new_messages, revision, tail, at.messages, threshold];
+        if let Some(counted) = &self.matches.counted
+            && (counted.version == version || counted.at.elapsed() < RECOUNT_INTERVAL)
+        {
+            let mut backlog = counted.backlog;
+            backlog.messages = backlog
+                .messages
+                .saturating_sub(status.delivered.saturating_sub(counted.delivered));
+            if counted.version != version {
+                backlog.before_first_match = 0;
+            }
+            return Some((backlog, counted.version != version));
+        }
+        let limit = ScanLimit {
+            time: COUNT_TIME_LIMIT,
+            matches: threshold.saturating_add(COUNT_MARGIN),
+        };
+        let broker = self.broker.upgrade()?;
+        let backlog = broker
+            .backlogs(&self.group, &self.shared, &[status], limit)
+            .await
+            .ok()?
+            .pop()?;
+        self.matches.counted = Some(Counted {
+            backlog,
+            at: Instant::now(),
+            version,
+            delivered: status.delivered,
+        });
+        Some((backlog, false))
+    }
+}

@@ -1,0 +1,88 @@
+//! Reports the state of a shard's consumers.
+
+use std::ops::{Bound, Range};
+
+use super::backlog::first_unclaimed;
+use crate::machine::{Claimed, ConsumerStatus};
+use crate::raft::{Positions, ShardHandle};
+use crate::wire::{internal as pb, v1};
+
+pub(super) fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayConsumers {
+    if !look.ids.is_empty() {
+        let revisions = look.revisions.iter().copied().chain(std::iter::repeat(0));
+        let wanted = look.ids.iter().copied().zip(revisions);
+        let lacks = |(id, revision): &(u64, u64)| {
+            let status = shared.consumer(*id);
+            status.is_none_or(|status| status.consumer.revision < *revision)
+        };
+        return pb::RelayConsumers {
+            missing: wanted.filter(lacks).map(|(id, _)| id).collect(),
+            ..pb::RelayConsumers::default()
+        };
+    }
+    let at = shared.positions();
+    let found = if look.name.is_empty() {
+        shared.consumers_by_name(Bound::Excluded(&look.after), look.max.max(1) as usize)
+    } else {
+        let mut found = shared.consumers_by_name(Bound::Included(&look.name), 1);
+        found.retain(|status| status.name() == look.name);
+        found
+    };
+    let dead = found.first().filter(|_| look.dead_from > 0 && !look.name.is_empty());
+    let reasons = dead
+        .into_iter()
+        .flat_map(|status| status.reasons.range(look.dead_from..));
+    let reasons = reasons
+        .map(|(sequence, reason)| (*sequence, reason.to_string()))
+        .collect();
+    let dead = dead.map(|status| {
+        status
+            .dead_letters
+            .iter()
+            .filter(|d| d.first.get() + d.count > look.dead_from)
+    });
+    let dead = dead.into_iter().flatten();
+    let is_list = look.name.is_empty();
+    pb::RelayConsumers {
+        dead: Claimed::to_numbers(dead),
+        reasons,
+        tail: at.tail.get(),
+        missing: Vec::new(),
+        consumers: found
+            .iter()
+            .map(|status| figures(shared, status, &at, is_list))
+            .collect(),
+    }
+}
+
+/// A list omits the start positions, because a page can have a thousand consumers with a thousand shards each.
+fn figures(shared: &ShardHandle, status: &ConsumerStatus, at: &Positions, is_list: bool) -> pb::ConsumerFigures {
+    let mut consumer = status.consumer.clone();
+    if is_list {
+        consumer.starts.clear();
+    }
+    let next = first_unclaimed(shared, status, at).get();
+    let skipped = if status.filters().is_empty() && !at.has_schedules {
+        let below_floor = |range: &Range<u64>| range.end.min(at.floor.get()).saturating_sub(range.start);
+        let undelivered = status.returned_unused.iter().map(below_floor).sum::<u64>();
+        status.skipped + undelivered + at.floor.get().saturating_sub(status.next)
+    } else {
+        0
+    };
+    pb::ConsumerFigures {
+        consumer: Some(consumer),
+        shard: Some(v1::ConsumerShard {
+            next,
+            ack_floor: if status.pending == 0 { next } else { status.ack_floor },
+            pending: status.pending,
+            delivered: status.delivered,
+            acknowledged: status.acknowledged,
+            dead_letters: status.dead,
+            skipped,
+            tail: at.tail.get(),
+            sessions: u32::try_from(status.sessions.len()).unwrap_or(u32::MAX),
+            ..v1::ConsumerShard::default()
+        }),
+        unused_us: 0,
+    }
+}
