@@ -161,6 +161,9 @@ fn hint(e: &ClientError) -> Option<String> {
         ));
     }
     let advice = match e.reason.as_str() {
+        "UNIMPLEMENTED" if e.message.is_empty() => {
+            "the server does not know this request: the address is a peer or gateway port, or the server is too old"
+        }
         reason::UNREACHABLE if e.message.contains("InvalidContentType") => {
             "a server is there, but it speaks no TLS: leave --tls-ca out, and use no context that has it"
         }

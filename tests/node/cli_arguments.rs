@@ -113,6 +113,8 @@ async fn subjects_and_typos_lead_to_the_right_stream() {
 async fn a_wrong_kind_of_address_is_explained() {
     let node = Node::start(Options::plain()).await;
     let cli = Cli { node: &node };
+    let error = cli.error(2, &format!("stream ls -s nats://{}", node.client_addr()));
+    assert_contains(&error, "scheme");
     for command in ["stream ls", "pub s x", "sub s"] {
         let error = cli.error(2, &format!("{command} -s {}", node.monitor_addr()));
         assert_contains(&error, "not a client port");

@@ -79,3 +79,16 @@ async fn the_steps_to_change_the_shards_keep_every_other_setting() {
     }
     assert_eq!(settings(), (3, before));
 }
+
+#[tokio::test]
+async fn the_use_of_the_message_id_limit_is_shown() {
+    let node = Node::start(Options::plain()).await;
+    let cli = Cli { node: &node };
+    cli.stdout("stream create s --duplicate-ids 2 --duplicate-window 1h");
+    cli.stdout("pub s x --msg-id a");
+    assert_contains(&cli.stdout("stream info s"), "1 of 2\n");
+    cli.stdout("pub s x --msg-id b");
+    assert_contains(&cli.stdout("stream info s"), "2 of 2; messages with new ids must wait");
+    assert_eq!(cli.json(&words("stream info s --json"))["shards"][0]["message_ids"], 2);
+    assert_contains(&cli.error(4, "pub s x --msg-id c"), "--duplicate-window");
+}

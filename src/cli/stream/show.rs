@@ -192,6 +192,9 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
             },
         ),
     ]);
+    if spec.duplicate_window_us != Some(0) {
+        pairs.extend(message_ids_in_use(stream).map(|text| ("ids in use", text)));
+    }
     if !stream.written_in.is_empty() {
         pairs.push(("written in", roles.writer(stream)));
     }
@@ -232,6 +235,20 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         pairs.push(("metadata", format!("{key}={value}")));
     }
     pairs
+}
+
+/// The use of the limit on message ids in the fullest shard; `None` if the server does not report it.
+fn message_ids_in_use(stream: &Stream) -> Option<String> {
+    let shards = stream.shards.iter();
+    let (used, limit) = shards.filter_map(|s| s.message_ids.zip(s.message_ids_max)).max()?;
+    let mut text = format!("{} of {}", show_count(used), show_count(limit));
+    if stream.shards.len() > 1 {
+        text.push_str(" in the fullest shard");
+    }
+    if used >= limit {
+        text.push_str("; messages with new ids must wait: shorten --duplicate-window, or raise --duplicate-ids");
+    }
+    Some(text)
 }
 
 /// The part of a report about the group that holds a shard.
@@ -348,6 +365,7 @@ pub(super) fn json(stream: &Stream) -> Value {
                 "index": s.index, "shard_id": s.shard_id, "group_id": s.group_id, "leader_node": s.leader_node,
                 "term": s.term, "floor": s.floor, "tail": s.tail, "messages": s.messages, "bytes": s.bytes,
                 "first_time_us": s.first_time_us, "last_time_us": s.last_time_us, "replicas": replicas,
+                "message_ids": s.message_ids, "message_ids_max": s.message_ids_max,
             })
         })
         .collect();
