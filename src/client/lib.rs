@@ -66,6 +66,8 @@ pub use settings::{AckMode, ConsumerConfig, Discard, PartitionBy, Replay, Retent
 
 pub use crate::model::Codec;
 pub use crate::model::batch::{RecordFields, RecordView};
+#[doc(hidden)]
+pub use crate::model::instruction::EXPIRE_DELETE_MARKERS;
 pub use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, REPLICAS_MAX, SHARDS_MAX};
 pub use crate::model::rollup::Rollup;
 /// The protocol's messages, which admin calls take and return.
