@@ -202,11 +202,11 @@ impl Lab {
 
     /// A reader from the beginning that sees only the positions that the test sets, like one that has read them and
     /// then waited for a processor or the disk.
-    fn reader(&self, filter: Option<&str>) -> (ShardReader, watch::Sender<Positions>) {
+    fn reader(&self, filter: Option<&str>) -> (ShardReader, tokio::sync::watch::Sender<Positions>) {
         let access = self.broker.shard(&self.broker.stream("", "s").unwrap(), 0).unwrap();
         let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
         let mut reader = self.broker.reader(&access, Sequence::FIRST, filters);
-        let shown = watch::Sender::new(self.positions());
+        let shown = tokio::sync::watch::Sender::new(self.positions());
         reader.positions = shown.subscribe();
         (reader, shown)
     }
