@@ -173,3 +173,15 @@ async fn messages_deleted_before_delivery_are_reported_as_skipped() {
     node.restart().await;
     assert_eq!(shard(&client_of(vec![node.client_addr()]), "w").await.skipped, 4);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nak_of_the_last_attempt_makes_a_dead_letter_at_once() {
+    let node = Node::start(Options::plain()).await;
+    let client = client_of(vec![node.client_addr()]);
+    client.create_stream(stream(1, 1)).await.unwrap();
+    says(&node, "consumer create jobs w --filter jobs.1 --max-deliver 1");
+    publish(&client, 0..7).await;
+    says(&node, "consume jobs w --exec false --retry-after 1h");
+    let report = shard(&client, "w").await;
+    assert_eq!((report.dead_letters, report.pending), (1, 0));
+}

@@ -90,6 +90,8 @@ impl ConsumerState {
                         losses: 0,
                         ..run
                     };
+                    // A message that a client returns matches the filters, so the limit applies without the client's node.
+                    let max_deliver = if level >= 3 { spec.max_deliver } else { max_deliver };
                     Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
                 }
                 SettledKind::Unused if is_held => Some(unlooked(run)),
