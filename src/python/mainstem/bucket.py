@@ -308,7 +308,11 @@ class Watch(Sequential[Entry]):
                 continue
             if has_messages:
                 while message := self._reader.take():
-                    self._receive(self._bucket._entry(message))
+                    entry = self._bucket._entry(message)
+                    # Compaction replaces the marker of a key whose deletion was already reported.
+                    is_live = entry.key in self._revisions or entry.key in self._replayed
+                    if is_live or not self._starts_with_values or message.header(_OPERATION) != b"PURGE":
+                        self._receive(entry)
             elif self._reader.caught_up and not self._caught_up:
                 self._finish_snapshot()
             else:

@@ -180,3 +180,15 @@ def test_a_lock_is_shared_with_the_command_line(server: Server, client: Client, 
             waiter.wait(1)
         lock.release()
         assert waiter.wait(30) == 0
+
+
+def test_a_watch_reports_a_deletion_once_despite_compaction(client: Client, stream: str) -> None:
+    bucket = client.create_bucket(stream)
+    bucket.put("a", "1")
+    with bucket.watch() as watch:
+        assert values(watch.until_caught_up()) == [("a", b"1")]
+        bucket.delete("a")
+        assert values([watch.next(timeout=10)]) == [("a", None)]
+        assert bucket.compact() == 1
+        bucket.put("b", "2")
+        assert values([watch.next(timeout=10)]) == [("b", b"2")]
