@@ -52,12 +52,10 @@ fn skipped(consumer: &Consumer) -> u64 {
 
 /// A note about the messages that were deleted before the consumer acknowledged them, if there are any.
 pub(in crate::cli) fn skipped_note(consumer: &Consumer) -> Option<String> {
-    let has_filters = consumer.spec.as_ref().is_some_and(|spec| !spec.filters.is_empty());
     let count = skipped(consumer);
     (count > 0).then(|| {
         format!(
-            "{}{} messages were deleted by a limit or a purge before this consumer acknowledged them",
-            if has_filters { "up to " } else { "" },
+            "{} messages were deleted by a limit or a purge before this consumer received them",
             show_count(count)
         )
     })

@@ -95,7 +95,7 @@ pub(super) struct Settings {
     /// A message that is not acknowledged for this time is delivered again [default: 30s]
     #[arg(long, alias = "wait", value_name = "DURATION", value_parser = units::duration)]
     ack_wait: Option<Duration>,
-    /// The same for each delivery of a message, e.g. `1s,10s,1m`; the last one is for all further ones. `none`: --ack-wait counts
+    /// The ack wait and the default nak delay of each attempt, e.g. `1s,10s,1m`; the last value repeats. `none`: use --ack-wait
     #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
     backoff: Vec<OrNone>,
     /// Maximum deliveries of a message; then it is a dead letter. 0 or -1: no limit [default: 0]

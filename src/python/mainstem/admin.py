@@ -450,7 +450,7 @@ class ConsumerInfo:
 
     @property
     def skipped(self) -> int:
-        """Messages that a limit or a purge deleted before they were acknowledged. With filters, an upper bound."""
+        """Messages that a limit or a purge deleted before their delivery. Not counted with filters or schedules."""
         return sum(shard.skipped for shard in self.proto.shards)
 
     @classmethod
