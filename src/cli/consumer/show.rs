@@ -126,7 +126,7 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
         "name",
         "filters",
         ">backlog",
-        ">behind",
+        ">?behind",
         ">pending",
         ">dead letters",
         if consumers.iter().any(|consumer| skipped(consumer) > 0) {
