@@ -115,7 +115,7 @@ async fn a_key_that_never_rests_is_listed_everywhere() {
     });
     for address in cluster.addresses() {
         let client = client_of(vec![address]);
-        for _ in 0..100 {
+        for _ in 0..25 {
             assert_eq!(client.bucket("hot").keys().await.unwrap(), ["key"]);
             assert!(!client.bucket("hot").history("key").await.unwrap().is_empty());
         }

@@ -176,14 +176,14 @@ fn the_child_process() {
     run::child(scene);
 }
 
-/// The seeds of a scene: `SEED`, or the first `SEEDS`, or as many as usual; a quarter of those where the program is not
-/// optimised, which takes it ten times as long.
+/// The seeds of a scene: `SEED`, or the first `SEEDS`, or `usual`. An unoptimised build is ten times as slow, and runs a tenth of
+/// `usual`.
 fn seeds(usual: u64) -> Vec<u64> {
     if let Ok(seed) = std::env::var("SEED") {
         return vec![seed.parse().expect("SEED is a number")];
     }
     let usual = if cfg!(debug_assertions) {
-        usual.div_ceil(4)
+        usual.div_ceil(10)
     } else {
         usual
     };
@@ -325,7 +325,10 @@ fn orders_at_once() {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    for scene in ["one_group", "changing_groups", "moving_everything", "whole_cluster"] {
+    let scenes = ["one_group", "changing_groups", "moving_everything", "whole_cluster"];
+    // The last two take minutes in an unoptimised build. `make torture` runs them.
+    let count = if cfg!(debug_assertions) { 2 } else { scenes.len() };
+    for scene in scenes.into_iter().take(count) {
         for seed in seeds(1) {
             let (a, b) = (simulate(seed, scene), simulate(seed, scene));
             if let Some(at) = first_difference(&a.trace, &b.trace) {

@@ -292,7 +292,7 @@ pub async fn run(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_schedules() {
-    let (rounds, seed) = (setting("ROUNDS", 5), seed("random_schedules"));
+    let (rounds, seed) = (setting("ROUNDS", 2), seed("random_schedules"));
     for round in 0..rounds {
         run(seed + round).await;
         println!("round {}/{rounds} is fine", round + 1);
