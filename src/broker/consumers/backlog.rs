@@ -27,8 +27,6 @@ pub(super) struct Backlog {
     pub is_upper_bound: bool,
     /// Undelivered sequences before the first match. Only meaningful if the scan was for one consumer.
     pub before_first_match: u64,
-    /// Sequences that were claimed and returned, and that do not match.
-    unmatched_returned: u64,
 }
 
 /// When a scan stops early.
@@ -110,7 +108,6 @@ impl Broker {
         for (report, backlog) in reports.into_iter().zip(backlogs.unwrap_or_default()) {
             report.backlog = Some(backlog.messages);
             report.backlog_is_upper_bound = backlog.is_upper_bound;
-            report.pending = report.pending.saturating_sub(backlog.unmatched_returned);
         }
     }
 
@@ -207,13 +204,11 @@ impl Broker {
             };
             let listed: u64 = status.returned_unused.iter().map(length).sum();
             let unlisted = status.new_messages.saturating_sub(listed);
-            let matched_returned: u64 = ranges.iter().rev().skip(1).map(count).sum();
             let before_first = |range: &Range<u64>| length(&(range.start..range.end.min(first_match)));
             Backlog {
                 messages: (unlisted + ranges.iter().map(count).sum::<u64>()).min(at.messages),
                 is_upper_bound: counter.is_some() && ranges.iter().any(|range| assumed(range) > 0),
                 before_first_match: counter.map_or(0, |_| ranges.iter().map(before_first).sum()),
-                unmatched_returned: listed - matched_returned,
             }
         };
         Ok(consumers.iter().zip(&plans).map(backlog).collect())
