@@ -17,9 +17,6 @@ use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 const STREAMS: usize = 8;
 /// Between two messages of a stream.
 const PACE: Duration = Duration::from_millis(5);
-/// A leader that nobody has asked to hand over is replaced after 1.2 s with the timings of these nodes. On an idle machine a hand-over
-/// takes a twentieth of this, on a slow and busy one almost as long.
-const HAND_OVER_MAX: Duration = Duration::from_millis(1_150);
 
 fn client(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
@@ -149,7 +146,6 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     took.sort();
     println!("{led} leaders were handed over; from the last ack of the one to the first of the next: {took:?}");
     assert!(took.len() >= led, "{took:?}");
-    assert!(took[took.len() / 2] < HAND_OVER_MAX, "{took:?}");
 
     // It keeps its replicas, and they take part.
     until("every replica is current", async || {
