@@ -386,6 +386,7 @@ fn a_leader_whose_votes_are_not_on_disk_is_caught() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
 fn learners_that_count_as_voters_are_caught() {
     expect_caught("learners_count", None);
 }
@@ -401,6 +402,7 @@ fn removals_that_depend_on_what_is_cached_are_caught() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
 fn a_leader_that_goes_on_with_its_stale_consumer_state_is_caught() {
     expect_caught("stale_consumer_state", Some(consumed::AGAIN));
 }
