@@ -45,6 +45,6 @@ pub use rescue::Left;
 pub use shard::{Positions, ShardDirectory, ShardHandle};
 pub use standing::{ReplicaReport, current_of};
 pub use stuck::leave_stuck_disk;
-pub use subscriptions::Subscription;
+pub use subscriptions::{Subscription, Subscriptions};
 pub use types::Applied;
 pub use watch::GroupEvent;
