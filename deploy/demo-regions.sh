@@ -45,7 +45,7 @@ region() {
             $([[ "$name" == *1 ]] && echo --bootstrap) >>"$dir/$name.log" 2>&1 &
         pid[$name]=$!
     done
-    in_region "$region" cluster health --exit-when-healthy --nodes 3 --interval 100ms --within 60s >"$dir/health.txt" 2>&1 ||
+    in_region "$region" cluster health --ignore-mirrors --exit-when-healthy --nodes 3 --interval 100ms --within 60s >"$dir/health.txt" 2>&1 ||
         { cat "$dir/health.txt" >&2; fail "region $region is not healthy"; }
 }
 at() { echo "${client[${1}1]},${client[${1}2]},${client[${1}3]}"; }
