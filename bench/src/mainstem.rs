@@ -34,7 +34,12 @@ pub struct Server {
 impl Server {
     /// Starts one on an empty directory and waits until it is ready.
     pub async fn start(lab: &Lab, sync_ms: Option<u64>) -> Result<Self> {
-        let mut node = Node::new(lab, Vec::new(), sync_ms)?;
+        Self::start_with(lab, Vec::new(), sync_ms).await
+    }
+
+    /// The same, with additional flags.
+    pub async fn start_with(lab: &Lab, flags: Vec<String>, sync_ms: Option<u64>) -> Result<Self> {
+        let mut node = Node::new(lab, flags, sync_ms)?;
         node.launch()?;
         node.ready().await?;
         Ok(Self { nodes: vec![node] })

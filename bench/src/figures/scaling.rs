@@ -12,13 +12,13 @@ use tokio::task::JoinSet;
 
 use crate::lab::{Lab, millis};
 use crate::mainstem::{STREAM, Server};
+use crate::payload::Subjects;
 use crate::report::{Against, Bar, Row, Rows};
 
 /// Enough streams that each pooled Raft group holds one.
 const BYSTANDERS: usize = 8;
 const BYSTANDER_INTERVAL: Duration = Duration::from_millis(100);
 const STALL_MAX_MS: f64 = 250.0;
-const SESSIONS_PER_CONNECTION: usize = 500;
 const PAYLOAD: [u8; 100] = [b'x'; 100];
 
 /// Runs `workload` while publishing to unrelated streams. Returns their longest publish latency in milliseconds.
@@ -95,16 +95,15 @@ async fn create_filtered(client: &Client, consumers: usize) -> Result<()> {
 /// Publishes single messages that each match one of `consumers` connected consumers, and waits for each ack.
 /// Returns the log entries per message, the CPU milliseconds per message, and the longest stall.
 async fn fan_out_round(lab: &Lab, consumers: usize, messages: usize) -> Result<[f64; 3]> {
-    let server = Server::with_stream(lab, 1).await?;
+    // Each consumer session of the Rust client has its own connection.
+    let server = Server::start_with(lab, vec!["--connections-max".into(), "4096".into()], None).await?;
+    server.create(STREAM, 1, Limits::default()).await?;
     let client = server.client().await?;
     create_filtered(&client, consumers).await?;
     let (acked, mut acks) = tokio::sync::mpsc::channel(1);
-    let (mut workers, mut connection) = (JoinSet::new(), client.clone());
+    let mut workers = JoinSet::new();
     for n in 0..consumers {
-        if n % SESSIONS_PER_CONNECTION == 0 {
-            connection = server.client().await?;
-        }
-        let mut consumer = connection.consumer(STREAM, format!("c{n}")).open().await?;
+        let mut consumer = client.consumer(STREAM, format!("c{n}")).open().await?;
         let acked = acked.clone();
         workers.spawn(async move {
             while let Some(message) = consumer.next().await? {
@@ -258,7 +257,8 @@ async fn use_interest(server: &Server, consumers: usize, messages: u64, removed:
     server
         .fill_subjects(STREAM, PAYLOAD.len(), messages, 1, consumers)
         .await?;
-    let mut left = messages / consumers as u64;
+    let (subjects, first) = (Subjects::new(STREAM, consumers), format!("{STREAM}.0"));
+    let mut left = (0..messages).filter(|n| subjects.nth(*n) == first).count() as u64;
     let mut acks = Vec::new();
     while left > 0 {
         let taken = client.consume(STREAM, "c0", acks, 1_000, Duration::ZERO).await?;
