@@ -319,6 +319,7 @@ fn ending_replicas() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
 fn orders_at_once() {
     expect_good("orders_at_once", &seeds(4));
 }
