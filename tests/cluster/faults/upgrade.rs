@@ -90,9 +90,9 @@ fn use_consumer_and_bucket(cluster: &Cluster) {
             ok(server, "consume jobs w --ack --raw --no-learn").trim(),
             format!("a{i}")
         );
-        ok(server, "kv rm settings key");
         ok(server, &format!("kv put settings key {i} --create"));
         assert_eq!(ok(server, "kv get settings key").trim(), i.to_string());
+        ok(server, "kv rm settings key");
     }
 }
 
