@@ -52,7 +52,7 @@ grep -E "$cold" "$work/all" >"$work/cold"
 split --number=l/6 --numeric-suffixes --additional-suffix=.cc "$work/hot" "$work/hot"
 split --number=l/3 --numeric-suffixes --additional-suffix=.cc "$work/cold" "$work/cold"
 
-echo "compiling RocksDB, once for this machine: about 4 minutes on two cores"
+echo "compiling RocksDB, once for this machine: about 5 minutes on two cores"
 {
     for unit in "$work"/hot*.cc; do printf '%s\0' -O2 "$unit" -o "$unit.o"; done
     for unit in "$work"/cold*.cc; do printf '%s\0' -O0 "$unit" -o "$unit.o"; done
