@@ -10,7 +10,7 @@ use crate::client::model::schedule::is_of_schedule;
 /// Longer header values are cut; `--jsonl` prints them in full.
 const VALUE_CHARS_MAX: usize = 200;
 
-/// What the server's own headers mean for a message, followed by the other headers as `NAME: VALUE`.
+/// Describes a message's server-defined headers, followed by the other headers as `NAME: VALUE`.
 fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
     let mut notes = Vec::new();
     let schedule = Schedule::of(headers.iter().copied(), append_time_us);

@@ -1,4 +1,4 @@
-//! What to use instead of commands and flags of the NATS command line that do not exist here.
+//! Equivalents for NATS commands and flags that Mainstem does not have.
 
 /// A command path (which also covers its subcommands), the unknown words, and the advice for them.
 const EQUIVALENTS: &[(&str, &[&str], &str)] = &[

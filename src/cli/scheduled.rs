@@ -20,7 +20,7 @@ pub(super) fn now_us() -> u64 {
     u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// What the headers of a scheduled message specify.
+/// The schedule specified by a message's headers.
 #[derive(Debug, Clone)]
 pub(super) struct Schedule {
     pub(super) next_us: u64,

@@ -14,7 +14,7 @@ use crate::wire::internal as pb;
 pub(super) const RECOUNT_INTERVAL: Duration = Duration::from_millis(100);
 /// Counting delays the consumer's other sessions.
 const COUNT_TIME_LIMIT: Duration = Duration::from_millis(30);
-/// Matches counted beyond the highest `min_behind`, and so the most that such a session claims at once.
+/// Matches counted beyond the highest `min_behind`, which also limits the size of one claim by such a session.
 const COUNT_MARGIN: u64 = 1_024;
 /// How long an idle dispatcher waits for its last entry.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);

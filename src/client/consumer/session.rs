@@ -72,7 +72,7 @@ pub(super) struct Session {
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// The server was told to deliver nothing more.
     is_stopped: bool,
-    /// Acks that settle messages for good were given up: see [`GIVE_UP`](super::line::GIVE_UP).
+    /// Final acks have timed out: see [`GIVE_UP`](super::line::GIVE_UP).
     has_given_up: bool,
     /// With [`v1::AckPolicy::All`]: the acks that were given up. The next ack for their shard includes them.
     given_up: Vec<v1::Ack>,
