@@ -1,8 +1,7 @@
 //! Clusters of real processes.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../harness/mod.rs"]
-mod harness;
+use mainstem_harness as harness;
 
 mod atomic;
 mod catching_up;

@@ -1,8 +1,7 @@
 //! A real server as those outside see it: by the API, the client, the command line and the disk.
 #![allow(clippy::unwrap_used)]
 
-#[path = "../harness/mod.rs"]
-mod harness;
+use mainstem_harness as harness;
 
 mod admin;
 mod admission;

@@ -12,8 +12,7 @@ use mainstem::storage::Store;
 
 use super::damage::{content, copy_dir, open, wait};
 
-#[path = "../harness/faults.rs"]
-mod faults;
+use mainstem_harness::faults;
 
 const GROUP: GroupId = GroupId::new(7);
 

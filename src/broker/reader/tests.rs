@@ -19,10 +19,7 @@ use crate::storage::{Store, StoreOptions};
 use crate::wire::internal::{self as pb, group_command::Op};
 use crate::wire::v1;
 
-#[path = "../../../tests/harness/retained.rs"]
-mod retained;
-
-use retained::{ReceivedEvent, Retained};
+use mainstem_harness::retained::{ReceivedEvent, Retained};
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);

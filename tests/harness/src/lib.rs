@@ -1,7 +1,6 @@
 //! Real `mainstem` processes for tests: started on ports of their own in directories of their own, killed, paused,
 //! robbed of power and started again; spoken to by the generated gRPC code alone, so that nothing of the product
 //! checks itself; and a history that says what must be found afterwards.
-#![allow(dead_code, unused_imports, clippy::unwrap_used)]
 
 pub mod api;
 pub mod batch;
@@ -16,6 +15,7 @@ pub mod load;
 pub mod messages;
 pub mod net;
 pub mod node;
+pub mod retained;
 pub mod traffic;
 
 pub use api::{Api, Failure};
@@ -31,6 +31,13 @@ use std::time::Duration;
 
 /// How long anything may take before a test gives up. Generous: the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the `mainstem` binary that Cargo built with the running test.
+pub fn binary() -> PathBuf {
+    // Test executables are in `<profile>/deps`, and binaries in `<profile>`.
+    let test = std::env::current_exe().unwrap();
+    test.parent().unwrap().with_file_name("mainstem")
+}
 
 /// A number from the environment, or the default.
 pub fn setting(name: &str, default: u64) -> u64 {

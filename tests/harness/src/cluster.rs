@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mainstem::wire::v1;
+use mainstem_client::wire::v1;
 
 use super::net::{Flow, Link, Net, own_address};
 use super::node::{Node, Options};

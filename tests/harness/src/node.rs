@@ -168,7 +168,7 @@ impl Node {
         self.ports = None;
         let log = File::create(self.log_file()).unwrap();
         // `MAINSTEM_BIN` names another one.
-        let usual = || std::env::var_os("MAINSTEM_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_mainstem").into());
+        let usual = || std::env::var_os("MAINSTEM_BIN").unwrap_or_else(|| crate::binary().into());
         let program = self.options.program.clone().map_or_else(usual, Into::into);
         let mut c = match &self.options.namespace {
             None => Command::new(program),

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstem::wire::v1;
-use mainstem::wire::v1::cluster_service_client::ClusterServiceClient;
-use mainstem::wire::v1::gateway_service_client::GatewayServiceClient;
-use mainstem::wire::v1::publish_service_client::PublishServiceClient;
-use mainstem::wire::v1::read_service_client::ReadServiceClient;
-use mainstem::wire::v1::server_service_client::ServerServiceClient;
-use mainstem::wire::v1::stream_service_client::StreamServiceClient;
+use mainstem_client::wire::v1;
+use mainstem_client::wire::v1::cluster_service_client::ClusterServiceClient;
+use mainstem_client::wire::v1::gateway_service_client::GatewayServiceClient;
+use mainstem_client::wire::v1::publish_service_client::PublishServiceClient;
+use mainstem_client::wire::v1::read_service_client::ReadServiceClient;
+use mainstem_client::wire::v1::server_service_client::ServerServiceClient;
+use mainstem_client::wire::v1::stream_service_client::StreamServiceClient;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};

@@ -1,6 +1,6 @@
 //! What a load publishes: subjects, records, codecs, at random from a seed.
 
-use mainstem::wire::v1;
+use mainstem_client::wire::v1;
 use rand::Rng;
 use rand::rngs::StdRng;
 

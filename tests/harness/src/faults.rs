@@ -22,7 +22,7 @@ pub fn library() -> &'static Path {
         }
         let built = build.status().expect("cargo can be run");
         assert!(built.success(), "the preload library does not build");
-        Path::new(env!("CARGO_BIN_EXE_mainstem")).with_file_name("libmainstem_faults.so")
+        crate::binary().with_file_name("libmainstem_faults.so")
     })
 }
 

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 /// A line for a server (or several, by commas): with no settings but those that `config` has, and nothing to read.
 pub fn cli(server: &str, config: impl AsRef<Path>, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_mainstem"));
+    let mut command = Command::new(crate::binary());
     command
         .args(line.split(' '))
         .env("MAINSTEM_SERVER", server)
