@@ -1,5 +1,5 @@
-//! Copies of a shard in other clusters: reads a shard as it is stored, for them to store it likewise, and stores what
-//! another cluster's copy has.
+//! Shard access for mirrors. Reads batches in their stored form to send them to another cluster, and proposes the
+//! batches received from one.
 
 use std::sync::Arc;
 
@@ -13,33 +13,34 @@ use crate::model::{Sequence, ShardId, StoredBatch};
 use crate::raft::{Applied, Group, Positions, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Deleted records that are read at a time.
+/// Maximum number of deleted records returned by one lookup.
 const DELETED_MAX: usize = 100_000;
 
-/// A part of a shard as it is stored.
+/// A range of a shard's batches in their stored form.
 pub struct Part {
-    /// Consecutive. Empty at the tail.
+    /// Consecutive batches. Empty if the reader is at the tail.
     pub batches: Vec<pb::MirroredBatch>,
-    /// The epochs of everything up to their end, and possibly later ones.
+    /// Writer epochs that cover at least these batches.
     pub epochs: Epochs,
-    /// As of before the batches were read.
+    /// The shard's positions before the batches were read.
     pub at: Positions,
-    /// The highest sequence of an expired removal marker, as of after the batches were read.
+    /// Highest sequence of an expired delete marker, sampled after the batches were read.
     pub expired_marker: u64,
 }
 
-/// Reads a shard as it is stored.
+/// Reads the batches of a shard in their stored form.
 pub struct PartReader {
     reader: ShardReader,
 }
 
 impl PartReader {
-    /// Positions as of the last apply.
+    /// Returns the positions as of the last applied entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
     }
 
-    /// The next part, beginning with the batch that holds the first retained message at or after the reader's position.
+    /// Reads the next chunk. It starts with the batch that contains the first retained message at or after the reader's
+    /// position.
     pub async fn next(&mut self) -> Result<Part, ReadError> {
         loop {
             let at = self.reader.positions();
@@ -52,10 +53,10 @@ impl PartReader {
                 .into_iter()
                 .map(|(batch, deleted)| mirrored(batch, deleted))
                 .collect();
-            // The epochs of what was stored a moment ago may not be known yet.
+            // Hold back batches whose epoch has not been published yet.
             batches.retain(|batch| batch.base < below.get());
             let Some(last) = batches.last() else {
-                // It may have been trimmed while it was read.
+                // The batches may have been trimmed during the read.
                 if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
                     continue;
                 }
@@ -76,18 +77,19 @@ impl PartReader {
         }
     }
 
-    /// How far other streams were gathered into this one, with a tail below which all of that is. Known after [`next`](Self::next).
+    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages. Valid after
+    /// [`next`](Self::next).
     pub fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         self.reader.gathered()
     }
 
-    /// Returns when the shard has changed since the last call of [`next`](Self::next).
+    /// Waits until the shard has changed since the last call to [`next`](Self::next).
     pub async fn changed(&mut self) {
         self.reader.changed().await;
     }
 }
 
-/// How many messages of it have a sequence.
+/// Returns the number of records in `batch` that were assigned a sequence.
 pub fn stored_count(batch: &pb::MirroredBatch) -> u64 {
     u64::from(batch.record_count) - batch.rejected.len() as u64
 }
@@ -102,20 +104,20 @@ fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
         deleted,
         batch: batch.batch,
         producer: batch.producer.map(stamp_to_pb),
-        // Whoever stores it reads them from the headers.
+        // The receiving cluster derives the instructions from the headers.
         instructions: None,
     }
 }
 
 impl Broker {
-    /// Reads a shard from this sequence on, as it is stored.
+    /// Returns a reader of stored batches that starts at `from`.
     pub fn parts(&self, access: &ShardAccess, from: Sequence) -> PartReader {
         PartReader {
             reader: self.reader(access, from, None),
         }
     }
 
-    /// Returns when a shard has everything below this sequence, as far as this node knows.
+    /// Waits until the shard's tail, as known to this node, reaches `tail`.
     pub async fn reaches(&self, access: &ShardAccess, tail: Sequence) {
         let mut reader = self.reader(access, tail, None);
         while reader.positions().tail < tail {
@@ -123,7 +125,7 @@ impl Broker {
         }
     }
 
-    /// The epochs in which a shard's messages were written.
+    /// Returns the writer epochs of a shard.
     pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
         match &access.source {
             ShardSource::Here { shared, .. } => Ok(shared.epochs().0),
@@ -131,7 +133,7 @@ impl Broker {
         }
     }
 
-    /// The deleted records of a shard's batches from this base on: a part of them, ascending.
+    /// Returns one page of deleted records, in ascending order, for the batches that start at or after `from`.
     pub async fn deleted(&self, access: &ShardAccess, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         match &access.source {
             ShardSource::Here { shared, .. } => self.deleted_here(shared, from).await,
@@ -142,7 +144,7 @@ impl Broker {
         }
     }
 
-    /// As [`deleted`](Self::deleted), in the local replica.
+    /// Like [`deleted`](Self::deleted), but reads the local replica.
     pub(super) async fn deleted_here(
         &self,
         shared: &ShardHandle,
@@ -159,7 +161,7 @@ impl Broker {
         Ok(deleted.collect())
     }
 
-    /// Whose message ids a shard remembers.
+    /// Returns the sequences of the messages whose IDs the shard keeps for deduplication.
     pub async fn known_ids(&self, access: &ShardAccess) -> Result<pb::KnownIds, ReadError> {
         match &access.source {
             ShardSource::Here { shared, .. } => self.known_ids_here(shared).await,
@@ -168,15 +170,15 @@ impl Broker {
                 let found = remote.find(pb::relay_lookup::What::KnownIds(purged)).await?;
                 found
                     .ids
-                    .ok_or_else(|| ReadError::Unreachable("the other node does not tell message ids".into()))
+                    .ok_or_else(|| ReadError::Unreachable("the other node does not report message IDs".into()))
             }
         }
     }
 
-    /// As [`known_ids`](Self::known_ids), in the local replica.
+    /// Like [`known_ids`](Self::known_ids), but reads the local replica.
     pub(super) async fn known_ids_here(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
         let (state, shard) = (self.groups().state().clone(), shared.shard);
-        // Whatever these count is stored already.
+        // Sample the positions first: everything they count is already stored.
         let at = shared.positions();
         let found = tokio::task::spawn_blocking(move || {
             let blocks = state.id_blocks(shard).map_err(storage)?;
@@ -187,14 +189,14 @@ impl Broker {
         Ok(ids)
     }
 
-    /// The replica here of a shard, if it leads.
+    /// Returns the local replica of a shard if it is the leader and the shard is not moving.
     pub fn led_here(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
         let shared = self.groups().directory().get(shard)?;
         let group = self.groups().get(shared.group()).filter(Group::leads)?;
         shared.target().is_none().then_some((group, shared))
     }
 
-    /// Proposes what another cluster's copy has, for a shard that is led here.
+    /// Proposes mirrored data from another cluster. The local replica must be the leader.
     pub async fn propose_copy(&self, group: &Group, mirror: pb::Mirror) -> Result<ProposedCopy, ProposeError> {
         while self.router().waits_for_disk(group.id) {
             tokio::time::sleep(super::route::DISK_LOOK).await;
@@ -205,15 +207,15 @@ impl Broker {
     }
 }
 
-/// A part of a copy on its way through the log.
+/// Mirrored data that has been proposed but not yet applied.
 pub struct ProposedCopy(crate::model::GroupId, crate::raft::Pending);
 
 impl ProposedCopy {
-    /// Waits until it is applied.
+    /// Waits until the proposal is applied.
     pub async fn outcome(mut self) -> Result<MirrorOutcome, ProposeError> {
         match self.1.wait().await?.2 {
             Applied::Command(GroupOutcome::Mirrored(outcome)) => Ok(outcome),
-            // The shard has moved to another group, or is removed.
+            // The shard was moved to another group or removed.
             Applied::Command(_) | Applied::Done => Err(ProposeError::NotLeader {
                 group: self.0,
                 leader: None,

@@ -1,4 +1,4 @@
-//! What messages add to counters: read from their headers once, before they enter the log.
+//! Parses and validates counter increments. The headers are read once, before the batch is proposed.
 
 use bytes::Bytes;
 
@@ -12,14 +12,15 @@ fn bad(text: String) -> PublishError {
     PublishError::BadMessage(text)
 }
 
-/// Checks that a message has an increment exactly if the stream keeps counters.
+/// Checks that a message has an increment if and only if the stream is a counter stream.
 pub(super) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> Result<(), PublishError> {
     let name = &stream.spec.name;
     if !stream.spec.counters {
         return match record.headers.get(INCREMENT) {
             None => Ok(()),
             Some(_) => Err(bad(format!(
-                "stream {name:?} keeps no counters, so the header {INCREMENT} has no meaning; create a stream with `counters`"
+                "stream {name:?} is not a counter stream, so the header {INCREMENT} is not allowed; create a stream \
+                 with `counters`"
             ))),
         };
     }
@@ -27,36 +28,37 @@ pub(super) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
     let only = increments.next().filter(|_| increments.next().is_none());
     let Some((_, value)) = only else {
         let why = format!(
-            "stream {name:?} keeps counters: each message needs one header {INCREMENT}, which says how much it adds"
+            "stream {name:?} is a counter stream: each message needs exactly one {INCREMENT} header with the amount \
+             to add"
         );
         return Err(bad(why));
     };
     if increment_of(value).is_none() {
         let value = String::from_utf8_lossy(value);
-        let why = format!("the header {INCREMENT} is {value:?}, which is no whole number of 64 bits");
+        let why = format!("the header {INCREMENT} is {value:?}, which is not a 64-bit integer");
         return Err(bad(why));
     }
     match record.payload.is_empty() {
         true => Ok(()),
         false => Err(bad(
-            "a message that adds to a counter has no payload: the total is stored in its place".into(),
+            "a counter increment must have an empty payload, because the server stores the total there".into(),
         )),
     }
 }
 
-/// Checks that a batch has room for the totals.
+/// Checks that the batch stays within the size limit after the counter totals are written into it.
 pub(super) fn check_room(stream: &StreamView, batch: &Bytes) -> Result<(), PublishError> {
     let header = BatchHeader::peek(batch).map_err(|error| PublishError::BadBatch(error.to_string()))?;
     let bytes = header.body_bytes as usize + header.count as usize * TOTAL_BYTES_MAX + 1_024;
     match stream.spec.counters && bytes > BATCH_BYTES_MAX {
         true => Err(PublishError::BadBatch(
-            "it leaves no room for the totals of the counters: make smaller batches".into(),
+            "it would exceed the size limit with the counter totals added; send smaller batches".into(),
         )),
         false => Ok(()),
     }
 }
 
-/// What each message of a checked batch adds; empty: the stream keeps no counters.
+/// Returns the increment of each message in a validated batch. The result is empty unless `stream` is a counter stream.
 pub fn increments(stream: &StreamView, batch: &Bytes) -> Vec<i64> {
     if !stream.spec.counters || batch.is_empty() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Metrics of the data plane. Every handle is created once; updates happen per batch or per entry, never per message.
+//! Metrics of the data plane. Each handle is created once and is updated per batch or per log entry, never per message.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -10,11 +10,11 @@ use super::ingest::Outcome;
 use crate::base::metric_names as names;
 use crate::machine::{AckTimes, ItemOutcome};
 
-/// The handles.
+/// Metric handles of the broker.
 pub struct BrokerMetrics {
     stored: Counter,
     duplicate: Counter,
-    /// By reason: a closed set, of which few ever occur.
+    /// Rejections by reason. The set of reasons is fixed, and each counter is created on first use.
     refused: Mutex<HashMap<&'static str, Counter>>,
     published_messages: Counter,
     published_bytes: Counter,
@@ -48,7 +48,7 @@ impl Default for BrokerMetrics {
 }
 
 impl BrokerMetrics {
-    /// Records the outcome of a batch of this size. A batch that was handed to its shard is counted only here.
+    /// Records the outcome of a batch. A batch that was submitted to its shard must be counted only here.
     pub(super) fn answered(&self, submitted: Instant, bytes: usize, outcome: &Outcome) {
         self.publish_duration.record(submitted.elapsed().as_secs_f64());
         match outcome {
@@ -63,7 +63,7 @@ impl BrokerMetrics {
         }
     }
 
-    /// Records a refused batch or publish; `reason` is listed in `docs/reference/errors.md`.
+    /// Records a rejected publish. `reason` is one of the reasons in `docs/reference/errors.md`.
     pub fn refused(&self, reason: &'static str) {
         let mut refused = self.refused.lock();
         let counter = refused
@@ -72,20 +72,20 @@ impl BrokerMetrics {
         counter.increment(1);
     }
 
-    /// Records how long clients had messages that they have acknowledged.
+    /// Records the time from delivery to ack.
     pub(super) fn acknowledged(&self, times: &AckTimes) {
         for (seconds, messages) in times.seconds() {
             self.consumer_ack.record_many(seconds, messages);
         }
     }
 
-    /// Records an entry with this many batches.
+    /// Records the size of a proposed log entry that contains `items` batches.
     pub(super) fn entry(&self, items: usize, bytes: usize) {
         self.entry_items.record(items as f64);
         self.entry_bytes.record(bytes as f64);
     }
 
-    /// Records messages that were handed to a client's session or answer.
+    /// Records messages sent to a client.
     pub fn read(&self, messages: u64, bytes: u64) {
         self.read_messages.increment(messages);
         self.read_bytes.increment(bytes);

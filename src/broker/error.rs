@@ -1,5 +1,5 @@
-//! Errors of the data plane, one enum per operation. Each error has its reason and its retry class; `api/status.rs`
-//! turns it into a gRPC status.
+//! Errors of the data plane, one enum per operation. Each error has a reason and a retry class, which the `api` module
+//! converts to a gRPC status.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::machine::{PurgeRefusal, Refusal};
 use crate::model::{GroupId, Sequence};
 use crate::raft::ProposeError;
 
-/// How many of a group's nodes can be reached from this node.
+/// The number of a group's voters that are reachable from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reach {
     pub live: usize,
@@ -24,20 +24,21 @@ impl Reach {
     }
 }
 
-/// Why a stream cannot be used.
+/// An error from looking up a stream or shard.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StreamError {
     #[error("there is no stream {name:?} in namespace {namespace:?}")]
     NotFound { namespace: String, name: String },
     #[error(
-        "no stream in namespace {namespace:?} takes the subject {subject:?}; `mainstem stream ls` shows what each takes"
+        "no stream in namespace {namespace:?} accepts the subject {subject:?}; `mainstem stream ls` shows the \
+         subjects of each stream"
     )]
     NoStreamForSubject { namespace: String, subject: String },
     #[error("stream {name:?} is being created; try again")]
     Creating { name: String },
     #[error("stream {name:?} has {shards} shard(s), numbered from 0; there is no shard {shard}")]
     NoSuchShard { name: String, shard: u32, shards: u32 },
-    #[error("shard {shard} of stream {name:?} is not led by this node now{}", leader.as_ref().map(|l| format!("; ask {l}")).unwrap_or_default())]
+    #[error("shard {shard} of stream {name:?} is not led by this node{}", leader.as_ref().map(|l| format!("; ask {l}")).unwrap_or_default())]
     NotLeader {
         name: String,
         shard: u32,
@@ -60,7 +61,7 @@ impl StreamError {
         self.reason().retry
     }
 
-    /// The node to use instead, if one is known.
+    /// Returns the address of the leader, if known.
     pub fn leader(&self) -> Option<String> {
         let StreamError::NotLeader { leader, .. } = self else {
             return None;
@@ -69,30 +70,31 @@ impl StreamError {
     }
 }
 
-/// Why a publish was not acknowledged.
+/// An error from a publish.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PublishError {
     #[error(transparent)]
     Stream(#[from] StreamError),
-    #[error("the batch cannot be read: {0}")]
+    #[error("invalid batch: {0}")]
     BadBatch(String),
     #[error("{0}")]
     BadMessage(String),
-    #[error("subject {subject:?} does not belong to stream {stream:?}, which takes {subjects}")]
+    #[error("subject {subject:?} does not belong to stream {stream:?}, which accepts {subjects}")]
     SubjectNotInStream {
         subject: String,
         stream: String,
         subjects: String,
     },
     #[error(
-        "stream {stream:?} does not allow messages with the header {header}: `mainstem stream edit {stream} {setting}` does"
+        "stream {stream:?} does not allow messages with the header {header}; enable it with `mainstem stream edit \
+         {stream} {setting}`"
     )]
     NotAllowed {
         header: &'static str,
         stream: String,
         setting: &'static str,
     },
-    #[error("a message of {size} bytes is larger than the {max} bytes that are allowed")]
+    #[error("a message of {size} bytes exceeds the limit of {max} bytes")]
     MessageTooLarge { size: u64, max: u64 },
     #[error(
         "record {position} ({subject:?}) belongs to shard {expected}, the batch is for shard {shard}; split by the stream's shard map of epoch {epoch}"
@@ -104,58 +106,62 @@ pub enum PublishError {
         shard: u32,
         epoch: u64,
     },
-    #[error("the batch was split by shard map epoch {got}; the stream's is {current}")]
+    #[error("the batch was split by shard map epoch {got}, but the current epoch is {current}")]
     MapChanged { got: u64, current: u64 },
     #[error("{0}")]
     BadExpectation(String),
-    #[error("the server has as much in hand as it takes ({what}); nothing was stored, slow down and retry")]
+    #[error("the server is overloaded ({what}); nothing was stored, slow down and retry")]
     Overloaded { what: &'static str },
     #[error(
-        "the disk of the node that leads the shard is nearly full ({free} bytes are free, {needed} must be); nothing was stored, free some space or set tighter limits"
+        "the disk of the shard's leader is nearly full ({free} bytes free, {needed} required); nothing was stored, \
+         free some space or set tighter limits"
     )]
     DiskLow { free: u64, needed: u64 },
-    /// The shard's state machine refused it.
+    /// The shard's state machine rejected the batch.
     #[error("{0}")]
     Refused(Refusal),
-    /// The same, but an earlier attempt may still be stored: a call to another node with it was never answered.
-    #[error("{0}; an earlier attempt of this batch may still be stored: send it again under its number")]
+    /// The state machine rejected this attempt, but an earlier attempt was forwarded without a response and may still
+    /// be stored.
+    #[error("{0}; an earlier attempt of this batch may still be stored: resend it with the same producer sequence")]
     Undecided(Refusal),
     #[error("{0}")]
     PurgeRefused(PurgeRefusal),
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The group has no leader, or none that answers, and the wait for one has timed out.
-    #[error("{group} has had no leader that answers for {}.{} s; nothing was stored, try again", waited.as_secs(), waited.subsec_millis() / 100)]
+    /// Timed out waiting for a reachable leader.
+    #[error("{group} has had no reachable leader for {}.{} s; nothing was stored, try again", waited.as_secs(), waited.subsec_millis() / 100)]
     NoLeader { group: GroupId, waited: Duration },
-    /// Too few of the group's nodes can be reached for a quorum.
+    /// Too few of the group's voters are reachable to form a quorum. The batch was not proposed.
     #[error(
-        "{group} has no quorum: {} of its {} nodes are reached, {} are needed; nothing was stored, try again",
+        "{group} has no quorum: {} of its {} nodes are reachable, {} are needed; nothing was stored, try again",
         reach.live,
         reach.replicas,
         reach.needed
     )]
     NoQuorum { group: GroupId, reach: Reach },
-    /// The leader appended it to its log, and too few replicas answer to decide its outcome.
+    /// The leader appended the batch to its log and then lost its quorum, so the outcome is unknown.
     #[error(
-        "{group} has no quorum: {} of its {} nodes are reached, {} are needed; the message was sent before that was known, and is stored if enough of them return with it",
+        "{group} has no quorum: {} of its {} nodes are reachable, {} are needed; the message was already proposed \
+         and may be stored when the quorum is restored",
         reach.live,
         reach.replicas,
         reach.needed
     )]
     Unconfirmed { group: GroupId, reach: Reach },
-    /// Its producer has to send an earlier one again first, so that no ack overtakes another.
+    /// The producer must first resend an earlier batch, so that acks stay in order.
     #[error(
-        "how an earlier batch of this producer ended is not known; nothing of this one was stored: send that one again, then this one"
+        "the outcome of an earlier batch of this producer is unknown; this batch was not stored: resend the earlier \
+         batch first"
     )]
     EarlierUnknown,
-    /// The shard was just moved to another group.
+    /// The shard was moved to another group.
     #[error("the shard has just been moved to {to}; nothing was stored, try again")]
     Moved { to: GroupId },
     #[error("the node is stopping; nothing was stored")]
     Stopping,
-    #[error("the stream was removed while the call was under way; nothing was changed")]
+    #[error("the stream was removed while the request was in progress; nothing was changed")]
     Removed,
-    #[error("data of this node is damaged: {0}")]
+    #[error("data on this node is damaged: {0}")]
     Damaged(String),
 }
 
@@ -196,7 +202,7 @@ impl PublishError {
         }
     }
 
-    /// The record to which it applies, if it is about a single one.
+    /// Returns the position of the offending record, if the error concerns a single record.
     pub fn record(&self) -> Option<u32> {
         let PublishError::Refused(refusal) = self else {
             return None;
@@ -204,7 +210,7 @@ impl PublishError {
         refusal.record()
     }
 
-    /// The actual value, where another was expected.
+    /// Returns the actual value if the error is a mismatch with an expected value.
     pub fn actual(&self) -> Option<u64> {
         if let PublishError::MapChanged { current, .. } = self {
             return Some(*current);
@@ -222,64 +228,69 @@ impl PublishError {
     }
 }
 
-/// Why a read failed.
+/// An error from a read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReadError {
     #[error(transparent)]
     Stream(#[from] StreamError),
     #[error("{0}")]
     BadRequest(String),
-    #[error("the cursor cannot be used, so open a new reader without it: {0}")]
+    #[error("the cursor is invalid; open a new reader without it: {0}")]
     BadCursor(String),
-    #[error("sequence {sequence} is not there: the shard retains {floor} up to {}", tail.get() - 1)]
+    #[error("sequence {sequence} is not retained: the shard retains {floor} up to {}", tail.get() - 1)]
     NotRetained {
         sequence: Sequence,
         floor: Sequence,
         tail: Sequence,
     },
     #[error(
-        "the watch fell behind and may have missed a removal whose marker has expired; read the current values again"
+        "the watch fell behind and may have missed a delete marker that has expired; read the current values again"
     )]
     WatchExpired,
     #[error(
-        "more than {WILDCARD_SUBJECTS_MAX} subjects begin like the filter before its first wildcard; use a more specific filter"
+        "more than {WILDCARD_SUBJECTS_MAX} subjects share the prefix before the filter's first wildcard; use a more \
+         specific filter"
     )]
     FilterTooBroad,
     #[error("sequence {0} was deleted")]
     Deleted(Sequence),
     #[error("no message found {0}")]
     NoMessage(String),
-    /// The leader cannot confirm that it leads; with the reason as text.
-    #[error("{0}; nothing was read, try again, or read what one replica has (consistency local)")]
+    /// The leader could not confirm its leadership. Contains the cause.
+    #[error("{0}; nothing was read: try again, or read from a single replica (consistency local)")]
     Barrier(String),
-    /// No node that could serve the read answers.
+    /// No node that can serve the read responded.
     #[error("the shard cannot be read from this node now: {0}; try again")]
     Unreachable(String),
-    /// A change of a consumer was sent, and no answer came.
-    #[error("the change may have been made, or not: {0}; look, or repeat it")]
+    /// A consumer change was forwarded, but no response arrived.
+    #[error("the outcome of the change is unknown: {0}; check whether it was applied, or repeat it")]
     Unknown(String),
-    /// The local replica no longer serves the read: messages that it lacks may still exist.
-    #[error("the shard cannot be read from this node now: its replica has left this node, or is behind; try again")]
+    /// The local replica was removed or is lagging. Messages that it is missing may exist on other replicas.
+    #[error(
+        "the shard cannot be read from this node now: its replica was removed from this node or is lagging; try again"
+    )]
     Left,
     #[error("the stream was removed while it was being read")]
     Removed,
     #[error("the node is stopping")]
     Stopping,
-    #[error("the server serves as many readers as it takes ({max}); try again later")]
+    #[error("the server has reached its limit of readers ({max}); try again later")]
     Overloaded { max: usize },
     #[error(
-        "the server has as much read as it takes and its clients have not yet fetched; nothing was read, try again"
+        "the server's read memory is used up by messages that clients have not fetched yet; nothing was read, try \
+         again"
     )]
     NoMemory,
     #[error(
-        "the client has taken nothing for {seconds} s while others waited for the memory that its messages hold; begin again after the last message that came"
+        "the client has not read for {seconds} s while other readers waited for memory; resume after the last \
+         message received"
     )]
     NotReading { seconds: u64 },
     #[error("stored data is damaged and is not served: {0}")]
     Damaged(String),
-    #[error("no node that has it can read it, and it is not served: {0}")]
+    #[error("stored data is damaged on every replica and is not served: {0}")]
     DamagedEverywhere(String),
-    #[error("the storage failed: {0}")]
+    #[error("storage failed: {0}")]
     Storage(String),
 }
 

@@ -1,5 +1,7 @@
-//! Proposes expiry for the shards that this node leads, but only if it would remove something, and only while the
-//! clocks agree: a clock that jumped or is wrong must not empty a stream.
+//! Proposes expiry for the shards that this node leads.
+//!
+//! An expiry is proposed only if something is due, and only while the cluster's clocks agree, so that a wrong clock
+//! cannot empty a stream. See `docs/internals/time.md`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,17 +15,20 @@ use crate::model::TimeUs;
 use crate::raft::{Applied, Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// How often deadlines are checked: messages are removed at most this much after their age limit.
+/// Interval between deadline checks, and thus the delay with which a message may expire.
 const EVERY: Duration = Duration::from_millis(250);
 
-/// A leader without answers from a quorum for this long proposes nothing: it would have to wait, and all other shards
-/// with it.
+/// A leader that has had no response from a quorum for this long proposes nothing. The proposal would block and delay
+/// all other shards.
 const QUORUM_AGE: Duration = Duration::from_secs(1);
-/// How long to wait for an expiry to be applied before the next shard has its turn. A later apply does no harm.
+/// Time to wait for an expiry to be applied before moving to the next shard. It is harmless if it is applied later.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// `catch_up` is the way to the catalog: a longer age limit counts from the moment at which it was granted, and not only when the
-/// shard has heard of it. So without the catalog nothing ages out, but messages with a time of their own come and go.
+/// Runs the expiry loop.
+///
+/// `catch_up` synchronizes with the catalog. A raised age limit takes effect when the catalog commits it, even if the
+/// shard has not applied it yet. Age-based retention therefore stops while the catalog is unreachable, but TTLs and
+/// scheduled messages still run.
 pub(super) async fn run<F>(broker: Arc<Broker>, catch_up: impl Fn() -> F + Send, token: CancellationToken)
 where
     F: Future<Output = bool> + Send,
@@ -50,7 +55,7 @@ where
             else {
                 continue;
             };
-            // One at a time, so that expiry does not displace publishes from the log; as many as are needed to finish.
+            // Propose one entry at a time, so that expiry does not starve publishes, and repeat until nothing is due.
             broker.metrics.expiry_runs.increment(1);
             let level = broker.view.feature_level();
             while !token.is_cancelled()
@@ -61,7 +66,7 @@ where
     }
 }
 
-/// The group of a shard with something to expire, if it is led here.
+/// Returns the shard's group if this node leads it and the shard has something to expire.
 fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Option<Group> {
     let at = shard.positions();
     let is_over = |due: Option<TimeUs>, age_us: u64| due.is_some_and(|due| due.get() <= expiry.of_age_us(age_us));
@@ -74,7 +79,7 @@ fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Optio
     group.filter(|group| group.leads_quorum(QUORUM_AGE))
 }
 
-/// Whether the time of a message has come.
+/// Returns `true` if a TTL or a scheduled message is due.
 fn is_timed(shard: &ShardHandle, expiry: &Expiry) -> bool {
     shard
         .positions()
@@ -83,7 +88,8 @@ fn is_timed(shard: &ShardHandle, expiry: &Expiry) -> bool {
         .is_some_and(|due| due.get() <= expiry.now_us())
 }
 
-/// Whether a shard has the settings that its stream has by now. It gets them soon, or is about to be removed.
+/// Returns `true` if the shard has applied the current revision of its stream. Otherwise it is about to be updated or
+/// removed.
 fn has_its_settings(broker: &Broker, shard: &ShardHandle) -> bool {
     let wanted = broker.view.revision_of(shard.shard);
     wanted.is_some_and(|wanted| shard.positions().revision >= wanted)
@@ -97,13 +103,13 @@ fn early(shift: Shift) -> pb::EarlyStamp {
     }
 }
 
-/// Proposes one expiry. True if there is more to remove than one entry may.
+/// Proposes one expiry. Returns `true` if more is due than one log entry may remove.
 async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bool), feature_level: u32) -> bool {
     let (at, shard) = (shard.positions(), shard.shard);
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
         time_us: expiry.of_age_us(at.max_age_us.unwrap_or(0)),
-        // A shard lets nothing age out by a revision that it does not have.
+        // The shard skips age-based retention if it does not have this revision.
         revision: if ages { at.revision.get() } else { u64::MAX },
         ids_us: expiry.of_age_us(at.duplicate_window_us),
         producers_us: expiry.of_age_us(at.producer_idle_us),
@@ -114,7 +120,7 @@ async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bo
         },
     });
     let Ok(outcome) = tokio::time::timeout(ANSWER, group.execute(feature_level, op)).await else {
-        tracing::debug!(%shard, "an expiry is not applied yet; it is looked at again");
+        tracing::debug!(%shard, "expiry was not applied in time; will check again");
         return false;
     };
     match outcome {

@@ -1,4 +1,5 @@
-//! Single messages: by sequence, last of a subject, first at a time, next that matches; several at a time.
+//! Point reads: a message by sequence, the last message of a subject, the first message at a time, or the next match of
+//! a filter. Several reads can be batched.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,25 +18,25 @@ use crate::raft::{Positions, ShardHandle};
 use crate::storage::{Lookups, StateDb};
 use crate::wire::internal as pb;
 
-/// Attempts to find a message while messages are being removed.
+/// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
 const LAST_ATTEMPTS: usize = 5;
-/// A single read reads ahead as little as one of many readers.
+/// A point read limits its read-ahead as if it were one of this many concurrent readers.
 const SINGLE: usize = 32;
 
-/// Which message is meant.
+/// Selects the message that a point read returns.
 #[derive(Debug, Clone)]
 pub enum Wanted {
-    /// The one with exactly this sequence.
+    /// The message with this sequence.
     Sequence(Sequence),
-    /// The newest retained one of this subject.
+    /// The newest retained message of this subject.
     LastBySubject(String),
-    /// The first one that was appended at or after this time.
+    /// The first message appended at or after this time.
     FirstAt(TimeUs),
-    /// The first one from this sequence on that matches.
+    /// The first matching message at or after this sequence.
     Next(Sequence, Option<FilterSet>),
 }
 
-/// A message that was found.
+/// The result of a point read.
 #[derive(Debug, Clone)]
 pub struct Found {
     pub shard: u32,
@@ -46,8 +47,10 @@ pub struct Found {
 
 type InReplica = (Sequence, TimeUs, OwnedRecord);
 
-/// Finds a message in a replica that changes meanwhile, if that takes one step. `None`: another way has to find it, or tell why it is not
-/// there, and note what is damaged.
+/// Fast path: looks up a message in the local replica, which may change concurrently.
+///
+/// On `None`, the caller falls back to the slow path, which finds the message or reports the exact error, and records
+/// any corruption.
 fn find(
     (state, lookups): (&StateDb, &mut Lookups<'_>),
     (shard, at): (ShardId, &Positions),
@@ -55,7 +58,7 @@ fn find(
 ) -> Option<InReplica> {
     let sequence = match wanted {
         Wanted::Sequence(sequence) if *sequence < at.tail => *sequence,
-        // Mostly, the last one that was ever stored is there.
+        // The newest message of a subject is usually still retained.
         Wanted::LastBySubject(subject) => lookups.newest(subject).ok()??,
         Wanted::Sequence(_) | Wanted::FirstAt(_) | Wanted::Next(..) => return None,
     };
@@ -66,7 +69,7 @@ fn find(
     message_in(state, shard, batch, sequence).ok()?
 }
 
-/// A message of a batch that was read. `None`: it is deleted, or the batch was trimmed since.
+/// Extracts a message from a stored batch. Returns `None` if the message was deleted or the batch has been trimmed.
 pub(super) fn message_in(
     view: &StateDb,
     shard: ShardId,
@@ -91,7 +94,7 @@ pub(super) fn message_in(
 }
 
 impl Broker {
-    /// One message of a shard.
+    /// Reads one message from a shard.
     pub async fn get(
         &self,
         stream: &StreamView,
@@ -105,8 +108,8 @@ impl Broker {
         found.into_iter().next().unwrap_or_else(|| Err(left()))
     }
 
-    /// Several messages of a shard: the first of them, and more until they have `bytes_max`. That there is none of them says nothing of
-    /// the others.
+    /// Reads several messages from a shard, each with its own result. Always reads the first, and stops once the
+    /// results exceed `bytes_max`.
     pub async fn get_many(
         &self,
         stream: &StreamView,
@@ -152,7 +155,7 @@ impl Broker {
                     append_time,
                     record,
                 }),
-                // Boxed: its state is large, and rarely needed.
+                // Boxed because the future is large and rarely needed.
                 None => Box::pin(self.look_for(stream, access, wanted, consistency)).await,
             };
             bytes += found.as_ref().map_or(0, |found| found.record.bytes());
@@ -164,7 +167,7 @@ impl Broker {
         Ok(all)
     }
 
-    /// What can be found in the local replica in one step.
+    /// Runs the fast path for each selector on the local replica.
     async fn find_here(
         &self,
         shared: &ShardHandle,
@@ -233,7 +236,7 @@ impl Broker {
         {
             return Ok(found);
         }
-        // It may have been trimmed meanwhile.
+        // The message may have been trimmed during the read.
         let Positions { floor, tail, .. } = access.positions();
         Err(match sequence < floor {
             true => ReadError::NotRetained { sequence, floor, tail },
@@ -249,14 +252,14 @@ impl Broker {
         consistency: Consistency,
     ) -> Result<Found, ReadError> {
         let none = || ReadError::NoMessage(format!("with subject {subject:?} in stream {:?}", stream.spec.name));
-        // Messages may be removed between the two lookups; then another one is the last.
+        // The message may be deleted between the two lookups, in which case another message is now the last.
         for _ in 0..LAST_ATTEMPTS {
             let last = match &access.source {
                 ShardSource::Here { shared, .. } => self.last_by_subject_here(shared, subject).await?,
                 ShardSource::There(remote) => {
                     let what = pb::relay_lookup::What::LastBySubject(subject.to_owned());
                     let last = remote.look_up(what).await?.map(Sequence::new);
-                    // It may be newer than the known positions of the shard.
+                    // The message may be beyond the last known tail.
                     last.inspect(|sequence| remote.reaches(*sequence))
                 }
             };
@@ -267,7 +270,7 @@ impl Broker {
                 return Ok(found);
             }
         }
-        // There is one, but not for long enough: it is looked for again.
+        // Each candidate was deleted before it could be read. This error makes the caller retry.
         Err(left())
     }
 
@@ -292,7 +295,7 @@ impl Broker {
             .ok_or_else(none)
     }
 
-    /// The first message at or after a sequence that was not deleted, and matches.
+    /// Returns the first retained message at or after `from` that matches `filter`.
     async fn next_message(
         &self,
         access: &ShardAccess,
@@ -310,7 +313,7 @@ impl Broker {
         }))
     }
 
-    /// The next message of a reader.
+    /// Returns the next message from `reader`.
     async fn next_of(&self, mut reader: ShardReader) -> Result<Option<InReplica>, ReadError> {
         let (shard, mut attempts) = (reader.shard(), 0);
         loop {
@@ -334,7 +337,7 @@ impl Broker {
     }
 }
 
-/// Whether to retry a read that began then, because its replica has left meanwhile. Returns after a pause.
+/// Waits briefly, then returns whether a read that lost its replica still has time to retry.
 async fn again(begun: Instant) -> bool {
     tokio::time::sleep(READ_PAUSE).await;
     begun.elapsed() < READ_TIMEOUT

@@ -1,4 +1,4 @@
-//! Handles a shard task's calls to another node, and its waits for a leader elsewhere, a new leader, or a new group.
+//! Interprets the responses to publishes that were forwarded to the leader's node, and waits between attempts.
 
 use bytes::Bytes;
 use prost::Message;
@@ -14,17 +14,17 @@ use crate::raft::ProposeError;
 use crate::raft::transport::CallError;
 use crate::wire::internal as pb;
 
-/// The outcome of an entry.
+/// The outcome of the batches in one log entry.
 pub(super) enum EntryOutcome {
     Each(Vec<Outcome>),
     All(PublishError),
-    /// The same, but the other node may still carry it out: it never answered.
+    /// Like `All`, but the other node never responded and may still store the batches.
     Lost(PublishError),
-    /// The shard is not in the group that was called: nothing was done.
+    /// The group does not own the shard. Nothing was stored.
     NoShard,
 }
 
-/// Interprets the answer of the leader's node to an entry.
+/// Interprets the leader's response to a forwarded entry, and updates the router's leader hint.
 pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Result<Bytes, CallError>) -> EntryOutcome {
     let unknown = || EntryOutcome::All(ProposeError::Unknown { group }.into());
     let answer = match answer {
@@ -41,13 +41,12 @@ pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Res
         Some(pb::relay_published::Result::Outcomes(outcomes)) => {
             let outcomes = outcomes.outcomes.into_iter();
             let outcomes: Vec<Outcome> = outcomes.map(|o| outcome_from_pb(group, o)).collect();
-            // A node that no longer leads, or is about to hand over, may not know the new leader: others are asked as
-            // well.
+            // A node that has lost or is transferring leadership may not know the new leader, so try other nodes too.
             match outcomes.iter().all(is_of_no_leader) {
                 true => router.lost(group, node),
                 false => router.leads(group, node),
             }
-            // The leader's node combines them into entries as it likes: some may have been stored before the shard moved.
+            // The leader may split the batches across entries, so some may have been stored before a shard move.
             EntryOutcome::Each(outcomes)
         }
         Some(pb::relay_published::Result::Elsewhere(elsewhere)) => {
@@ -58,7 +57,7 @@ pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Res
     }
 }
 
-/// Whether such an answer comes from a node that does not lead, has stopped, or has no quorum.
+/// Returns `true` if the outcome shows that the responding node is not the leader, has stopped or has no quorum.
 fn is_of_no_leader(outcome: &Outcome) -> bool {
     matches!(
         outcome,
@@ -69,10 +68,10 @@ fn is_of_no_leader(outcome: &Outcome) -> bool {
     )
 }
 
-/// What an unanswered call means for its batches.
+/// Converts a failed peer call into the error for its batches.
 pub(super) fn call_failed(router: &Router, node: NodeId, group: GroupId, e: &CallError) -> PublishError {
     router.lost(group, node);
-    tracing::debug!(%group, %node, error = %e, "a publish could not be passed on");
+    tracing::debug!(%group, %node, error = %e, "failed to forward a publish");
     match e.retry {
         RetryClass::DidNotHappen => ProposeError::NotLeader { group, leader: None }.into(),
         RetryClass::MayHaveHappened => ProposeError::Unknown { group }.into(),
@@ -84,8 +83,8 @@ pub(super) fn call_failed(router: &Router, node: NodeId, group: GroupId, e: &Cal
     }
 }
 
-/// Returns at this time, or earlier: when the local replica learns of a leader, or, for a shard that is moving to
-/// another group, when that group has it.
+/// Sleeps until `until`. Returns early when the local replica learns of a leader or, during a shard move, when the
+/// `target` group owns the shard.
 pub(super) async fn pause(
     router: &Router,
     shard: ShardId,

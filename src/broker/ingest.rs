@@ -1,5 +1,5 @@
-//! The entrance to a shard: a bounded mailbox in front of the task that writes batches to the log, on this node or at
-//! the one that leads the shard (`worker.rs`).
+//! The publish queue of a shard: a bounded mailbox in front of the `Worker`, which proposes batches locally or forwards
+//! them to the leader.
 
 pub mod work;
 
@@ -22,55 +22,55 @@ use crate::machine::ItemOutcome;
 use crate::model::{GroupId, Revision, ShardId};
 use crate::wire::internal as pb;
 
-/// Batches that may wait for a shard. Beyond that a publish is refused as not processed.
+/// Maximum number of batches queued per shard. Further publishes are rejected and are safe to retry.
 pub const MAILBOX_BATCHES: usize = 1_024;
-/// The sequence that marks a query instead of a batch: its answer is the last sequence that its producer has used. It
-/// follows the path of the producer's batches, behind them, and changes nothing, at whatever feature level its entry
-/// is.
+/// Producer sequence that marks an item as a query for the last sequence that the producer has used.
+///
+/// The query is queued behind the producer's batches and changes no state, at any feature level.
 pub(super) const QUERY_SEQUENCE: u64 = u64::MAX;
 /// The outcome of one batch.
 pub type Outcome = Result<ItemOutcome, PublishError>;
 
-/// Where a batch's outcome goes: a channel with room for everything that its session may have in flight, so that
-/// sending never waits.
+/// Destination for the outcome of a batch. The channel has capacity for every batch that the session may have in
+/// flight, so sending never blocks.
 #[derive(Debug)]
 pub struct ReplyTo {
     pub tag: u64,
-    /// When the batch was handed over.
+    /// Time at which the batch was submitted.
     pub submitted: Instant,
     pub channel: mpsc::Sender<(u64, Outcome)>,
 }
 
 impl ReplyTo {
-    /// No caller waits for the outcome any more: the session, the call or the request is over.
+    /// Returns `true` if the session or request has ended, so that no caller is waiting for the outcome.
     pub(super) fn is_abandoned(&self) -> bool {
         self.channel.is_closed()
     }
 
     pub(super) fn send(self, outcome: Outcome) {
-        // The channel cannot be full: the session reserved a place before it handed the batch over. If it is closed,
-        // the client has gone.
+        // The channel cannot be full, because the session reserved a slot before submitting. If it is closed, the
+        // client has disconnected.
         let _ = self.channel.try_send((self.tag, outcome));
     }
 }
 
-/// How a batch is to be stored, besides its expectation.
+/// Options that control how a batch is stored.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Wishes {
-    /// Its producer can divide it.
+    /// The producer is able to split the batch.
     pub divisible: bool,
-    /// All of its messages or none, also if the ids of some are known.
+    /// Store all messages or none, even if some message IDs are duplicates.
     pub atomic: bool,
-    /// On a stream of counters: what each message adds.
+    /// The increment of each message, on a counter stream.
     pub increments: Vec<i64>,
-    /// What the headers of its messages ask for.
+    /// TTLs, schedules and rollups parsed from the message headers.
     pub instructions: Option<pb::Instructions>,
     /// The result of [`work::of_records`]; 0: assume the worst case.
     pub work: u32,
 }
 
 impl Wishes {
-    /// Of a batch that came from another node.
+    /// Extracts the options of a batch forwarded by another node.
     pub(super) fn of(item: &pb::PublishItem) -> Self {
         Self {
             divisible: item.divisible,
@@ -82,54 +82,57 @@ impl Wishes {
     }
 }
 
-/// A validated batch on its way into a shard.
+/// A validated batch that is queued for a shard.
 pub struct Item {
     pub batch: Bytes,
-    /// The digest of the producer's bytes, if `batch` is empty because it is permanently refused.
+    /// Digest of the original bytes, if `batch` was emptied because it is permanently rejected.
     pub digest: Option<u64>,
     pub producer: Option<pb::ProducerStamp>,
     pub expect: Option<crate::wire::v1::Expectation>,
-    /// The stream's revision against which the batch was checked.
+    /// The stream revision that the batch was validated against.
     pub stream_revision: Revision,
-    /// The batch was gathered from another stream.
+    /// Set if the batch was copied from a source stream.
     pub source: Option<pb::SourceStamp>,
     pub wishes: Wishes,
-    /// Memory held since the batch arrived, released when the outcome is known.
+    /// Memory reserved for the batch, released when the outcome is known.
     pub permit: BytePermit,
-    /// It came from another node, which retries by itself: it goes into the log here or is answered immediately.
+    /// The batch was forwarded by another node, which handles retries. It is either proposed locally or failed
+    /// immediately.
     pub relayed: bool,
-    /// An earlier attempt may be stored, and its message ids may be forgotten after this time: it does not go into the log then.
+    /// The batch is not proposed after this time, because an earlier attempt may be stored and its message IDs may have
+    /// left the deduplication window.
     pub until: Option<Instant>,
     pub reply: ReplyTo,
 }
 
-/// Whether a batch is the query of a returning producer.
+/// Returns `true` if the stamp marks a query from a resuming producer.
 pub(super) fn is_query(producer: Option<&pb::ProducerStamp>) -> bool {
     producer.is_some_and(|stamp| stamp.sequence == QUERY_SEQUENCE)
 }
 
-/// A shard's mailbox is full.
+/// The error for a full mailbox.
 const FULL: PublishError = PublishError::Overloaded {
     what: "batches waiting for the shard",
 };
 
-/// A place in a shard's mailbox, released when dropped unfilled.
+/// A reserved slot in a shard's mailbox. Dropping it releases the slot.
 pub struct Reservation<'a>(Slot<'a, Item>);
 
 impl Reservation<'_> {
-    /// Hands the batch over. If the node is stopping, the reply channel may be dropped without an outcome, which is
-    /// then unknown.
+    /// Submits the batch. If the node is stopping, the reply channel may be dropped, in which case the outcome is
+    /// unknown.
     pub fn submit(self, item: Item) {
         self.0.send(item);
     }
 }
 
-/// Producers that have ended their sessions with everything answered, and their last sequences. They go into the
-/// shard's next entry: they alone are not worth one.
+/// Producers that closed their sessions with no batch in flight, and their last sequences. They are piggybacked on the
+/// shard's next log entry.
 #[derive(Clone, Default)]
 pub(super) struct Closed(Arc<Mutex<Vec<pb::ProducerStamp>>>);
 
-/// Further ones are dropped: they are remembered like producers that have not closed.
+/// Maximum number of queued close notices. Further notices are dropped, and the shard treats those producers as still
+/// open.
 const CLOSED_MAX: usize = 4_096;
 
 impl Closed {
@@ -138,7 +141,7 @@ impl Closed {
     }
 }
 
-/// The entrance to a shard.
+/// Handle for submitting batches to a shard.
 #[derive(Clone)]
 pub struct Ingest {
     closed: Closed,
@@ -147,7 +150,7 @@ pub struct Ingest {
 }
 
 impl Ingest {
-    /// Creates the mailbox and the task that serves it. The caller owns the task.
+    /// Creates the mailbox and its worker. The caller must spawn the returned future.
     pub(super) fn new(
         shard: ShardId,
         group: GroupId,
@@ -167,14 +170,15 @@ impl Ingest {
         (ingest, worker.run(token))
     }
 
-    /// Records that these producers have ended their sessions, with everything up to these sequences answered.
+    /// Records that these producers closed their sessions after receiving a response to every batch up to the given
+    /// sequence.
     pub fn closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
         let mut closed = self.closed.0.lock();
         let room = CLOSED_MAX.saturating_sub(closed.len());
         closed.extend(stamps.into_iter().take(room));
     }
 
-    /// Hands a batch over. If it cannot be accepted, "not processed" is sent immediately.
+    /// Submits a batch. If the mailbox is full or closed, the batch is rejected immediately.
     pub fn submit(&self, item: Item) {
         match self.mailbox.try_send(item) {
             Ok(()) => {}
@@ -183,8 +187,8 @@ impl Ingest {
         }
     }
 
-    /// Reserves a place in the mailbox, so that a batch can be handed over later without fail. For requests to several
-    /// shards: all places are reserved before any is filled.
+    /// Reserves a mailbox slot, so that a later submit cannot fail. A request that spans several shards reserves all
+    /// its slots before it fills any.
     pub fn reserve(&self) -> Result<Reservation<'_>, PublishError> {
         match self.mailbox.try_reserve() {
             Ok(slot) => Ok(Reservation(slot)),
@@ -193,7 +197,7 @@ impl Ingest {
         }
     }
 
-    /// Whether the task has ended, so that a new one is needed.
+    /// Returns `true` if the worker has exited.
     pub fn is_closed(&self) -> bool {
         self.mailbox.is_closed()
     }
@@ -204,8 +208,8 @@ fn refuse(metrics: &BrokerMetrics, item: Item, why: PublishError) {
     send_outcome(metrics, counted, item.reply, item.permit, Err(why));
 }
 
-/// Counts an outcome and sends it, which also releases the batch's memory. Batches from other nodes are counted there,
-/// and queries nowhere.
+/// Records an outcome in the metrics, sends it, and releases the batch's memory. Forwarded batches are counted by the
+/// node that received them, and queries are not counted.
 pub(super) fn send_outcome(
     metrics: &BrokerMetrics,
     counted: bool,

@@ -1,4 +1,5 @@
-//! Reads what the headers of messages ask of their shard. It goes into the log beside the batch, so that no apply reads headers.
+//! Parses the TTL, schedule and rollup headers of a batch into instructions. The instructions are stored in the log
+//! next to the batch, so the state machine never parses headers.
 
 use std::collections::BTreeMap;
 
@@ -18,17 +19,17 @@ use crate::model::limits::MAX_AGE_MIN_US;
 use crate::model::schedule::{SCHEDULE, value_of, waits};
 use crate::wire::internal as pb;
 
-/// What the messages of a batch ask for.
+/// Collects the instructions of a batch, record by record.
 #[derive(Default)]
 pub struct Asked {
-    /// Runs of positions by time to live: see [`pb::TimeToLive`].
+    /// Runs of record positions, by TTL. See [`pb::TimeToLive`].
     ttls: BTreeMap<u64, Vec<u32>>,
-    /// Likewise, of messages that wait.
+    /// Runs of record positions, by schedule.
     waits: BTreeMap<Wait, Vec<u32>>,
     replacing: Replacing,
 }
 
-/// Adds a position behind all others to runs: pairs of a first one, and how many.
+/// Appends `position` to a list of `(first, count)` runs. Positions must be pushed in ascending order.
 pub(super) fn push_run(runs: &mut Vec<u32>, position: u32) {
     if let [.., first, count] = runs.as_mut_slice()
         && *first + *count == position
@@ -47,17 +48,18 @@ fn ttl_of(record: &RecordView<'_>) -> Result<Option<u64>, PublishError> {
     match span_us(text) {
         Some(ttl) if ttl >= MAX_AGE_MIN_US => Ok(Some(ttl)),
         Some(_) => Err(PublishError::BadMessage(format!(
-            "the header {TTL} is {text:?}; the shortest time to live is {}",
+            "the header {TTL} is {text:?}; the minimum TTL is {}",
             span_text(MAX_AGE_MIN_US)
         ))),
         None => Err(PublishError::BadMessage(format!(
-            "the header {TTL} is {text:?}; write a time to live in seconds, or as 90s, 15m, 1h30m or 200ms"
+            "the header {TTL} is {text:?}; expected a number of seconds or a duration such as 90s, 15m, 1h30m or \
+             200ms"
         ))),
     }
 }
 
 impl Asked {
-    /// Reads the headers of the next record, which the stream must allow.
+    /// Parses the headers of the next record. Fails if the stream does not allow them.
     pub fn add(&mut self, stream: &StreamView, record: &RecordView<'_>, clock: &Clock) -> Result<(), PublishError> {
         let default_ttl = delete_marker_ttl(stream, record.headers);
         if default_ttl.is_none() && !may_ask(record.headers) {
@@ -95,7 +97,7 @@ impl Asked {
 
     fn push(&mut self, ttl: Option<u64>, wait: Option<Wait>, position: u32) {
         let runs = match (ttl, wait) {
-            // Its time to live begins when it is delivered.
+            // The TTL of a scheduled message starts at its delivery.
             (ttl, Some(wait)) => {
                 let ttl_us = ttl.unwrap_or(0);
                 self.waits.entry(Wait { ttl_us, ..wait }).or_default()
@@ -106,7 +108,7 @@ impl Asked {
         push_run(runs, position);
     }
 
-    /// `None`: nothing.
+    /// Returns the instructions, or `None` if no record has any.
     pub fn instructions(self) -> Option<pb::Instructions> {
         let ttls = self.ttls.into_iter();
         let ttls: Vec<_> = ttls.map(|(ttl_us, runs)| pb::TimeToLive { ttl_us, runs }).collect();
@@ -121,8 +123,10 @@ impl Asked {
     }
 }
 
-/// What a batch that another stream or cluster has accepted asks of this one. What cannot be read was of no effect there, either.
-/// `has_schedules`: messages may wait there.
+/// Derives the instructions for a batch that another stream or cluster has already accepted.
+///
+/// Invalid headers are ignored, because they had no effect at the origin either. `has_schedules` is `true` if the
+/// origin may contain scheduled messages.
 pub fn of_accepted(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> Option<pb::Instructions> {
     if !stream.spec.allow_ttl && !has_schedules {
         return None;

@@ -1,5 +1,5 @@
-//! Finds where the last messages of a shard start. Deleted ones do not count, so the search goes backwards from the
-//! tail.
+//! Finds the sequence at which the last N messages of a shard start. Deleted messages do not count, so the search scans
+//! backwards from the tail.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use crate::raft::{Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// How long to search for deleted messages. Those further back are counted as present.
+/// Time limit for the scan. Messages that it does not reach are assumed not to be deleted.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// The sequence from which on there are `n` messages, or all if there are fewer.
+    /// Returns the sequence of the `n`th message from the end, or the floor if the shard has fewer messages.
     pub(super) async fn last(&self, access: &ShardAccess, n: u64) -> Result<Sequence, ReadError> {
         let at = access.positions();
         if let Some(known) = without_a_look(&at, n) {
@@ -24,7 +24,7 @@ impl Broker {
         }
         let found = match &access.source {
             ShardSource::Here { shared, .. } => self.last_here(shared, n).await?,
-            // Nodes of cluster version 1 do not know this request.
+            // Nodes of cluster version 1 do not support this request.
             ShardSource::There(_) if self.view().feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
             ShardSource::There(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
@@ -34,7 +34,7 @@ impl Broker {
         Ok(found.max(at.floor))
     }
 
-    /// As [`last`](Self::last), in the local replica.
+    /// Like [`last`](Self::last), but reads the local replica.
     pub(super) async fn last_here(&self, shared: &ShardHandle, n: u64) -> Result<Sequence, ReadError> {
         let at = shared.positions();
         if let Some(known) = without_a_look(&at, n) {
@@ -50,7 +50,7 @@ impl Broker {
     }
 }
 
-/// The answer from the positions alone, if all messages are wanted or none was deleted.
+/// Computes the result without a scan, which is possible if `n` covers all messages or none was deleted.
 fn without_a_look(at: &Positions, n: u64) -> Option<Sequence> {
     if n >= at.messages {
         return Some(at.floor);
@@ -59,7 +59,7 @@ fn without_a_look(at: &Positions, n: u64) -> Option<Sequence> {
     is_dense.then(|| Sequence::new(at.tail.get() - n))
 }
 
-/// Searches backwards from `tail` over `n` messages, or until the timeout.
+/// Scans backwards from `tail` until it has passed `n` messages or the timeout expires.
 fn look(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeout: Duration) -> Result<Sequence, ViewError> {
     let begun = Instant::now();
     let (mut at, mut left) = (tail, n);
@@ -70,7 +70,7 @@ fn look(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeout: Durati
         let batch = state.batch_at_or_before(shard, Sequence::new(at.get() - 1))?;
         let Some(batch) = batch else { return Ok(Sequence::FIRST) };
         let Some(deleted) = state.deleted_of(shard, batch.base)? else {
-            // It is being trimmed, as is everything before it.
+            // This batch and all earlier ones are being trimmed.
             return Ok(batch.end());
         };
         let mut deleted = deleted.into_iter().rev().peekable();

@@ -1,4 +1,4 @@
-//! Single reads: by sequence, last by subject, first at a time; and where a reader starts.
+//! Prepares shards for reads: runs the read barrier, selects a replica, and resolves start positions and subjects.
 
 use std::time::{Duration, Instant};
 
@@ -17,24 +17,24 @@ use crate::raft::{BarrierError, Freshness, Group, Positions, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// Groups through which a shard may move during one barrier.
+/// Maximum number of shard moves that one read barrier follows.
 const HOPS: usize = 4;
-/// How long a read waits for a local replica that lacks messages acknowledged before it. Then it goes to another node,
-/// until the replica has caught up.
+/// Time that a read waits for the local replica to reach the read index. After that, reads go to another node until the
+/// replica has caught up.
 const BEHIND: Duration = Duration::from_millis(300);
-/// Shards whose leaders are queried at a time.
+/// Maximum number of concurrent read barriers per request.
 const TOGETHER: usize = 64;
 
-/// How recent the result of a read must be.
+/// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Includes everything acknowledged before the read began.
+    /// The read includes every message acknowledged before it started.
     Linearizable,
-    /// Whatever a replica has applied.
+    /// The read returns the state of one replica, which may be stale.
     Local,
 }
 
-/// Where a reader starts, per shard.
+/// Start position of a reader in each shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
     Beginning,
@@ -44,16 +44,16 @@ pub enum Start {
     Last(u64),
 }
 
-/// After this much silence a replica may lack what others have.
+/// A local replica is considered stale after this long without contact to its leader or quorum.
 const OLD: Duration = Duration::from_secs(5);
-/// The same for one on another node, which tells how it is every 10 s.
+/// The staleness limit for a remote replica, which reports its state only every 10 s.
 const OLD_THERE: Duration = Duration::from_secs(20);
 
-/// Why a local replica cannot serve a read.
+/// The reason that the local replica cannot serve a read.
 enum Unfit {
-    /// It is behind, or gone: another node can serve it.
+    /// The replica is lagging or was removed. Another node can serve the read.
     Here,
-    /// No other node can, either.
+    /// The read would fail on any node.
     Failed(ReadError),
 }
 
@@ -64,9 +64,10 @@ impl From<ReadError> for Unfit {
 }
 
 impl Broker {
-    /// Reads of this shard after this call include every message acknowledged before it. Fails if the stream was
-    /// removed before: another one may have its name. [`ReadError::Left`]: the shard must be [looked up](Self::ready)
-    /// again.
+    /// Runs a read barrier: later reads of this shard include every message acknowledged before the call.
+    ///
+    /// Fails if the stream has been removed, because a new stream may have taken its name. On
+    /// [`ReadError::ReplicaUnavailable`], resolve the shard again with [`ready`](Self::ready).
     pub async fn barrier(&self, access: &ShardAccess) -> Result<(), ReadError> {
         match &access.source {
             ShardSource::There(remote) => remote.barrier().await,
@@ -78,7 +79,7 @@ impl Broker {
         }
     }
 
-    /// As [`barrier`](Self::barrier), for many shards.
+    /// Runs a [`barrier`](Self::barrier) on several shards concurrently.
     pub async fn barriers(&self, accesses: &[ShardAccess]) -> Result<(), ReadError> {
         for some in accesses.chunks(TOGETHER) {
             try_join_all(some.iter().map(|access| self.barrier(access))).await?;
@@ -86,23 +87,24 @@ impl Broker {
         Ok(())
     }
 
-    /// A replica that does not lead gets the leader's read index and waits until it has applied that much. There is no
-    /// wait for one that is far behind, receives a snapshot, or has ended.
+    /// Runs a read barrier on the local replica. A follower fetches the leader's read index and waits until it has
+    /// applied that index. Fails without waiting if the replica is far behind, is installing a snapshot, or has
+    /// stopped.
     async fn barrier_here(&self, shared: &ShardHandle, replica: &Group) -> Result<(), Unfit> {
         let mut group = self.as_it_runs(replica);
         for _ in 0..HOPS {
             self.barrier_of(shared, &group).await?;
-            // If the shard has moved on, according to what the former group or the local replica has applied, the next
-            // group decides.
+            // If the former group or the local replica shows that the shard has moved, repeat the barrier in the next
+            // group.
             let Some(next) = shared.went_on_from(group.id) else {
                 return Ok(still_open(&shared.positions())?);
             };
             group = self.groups().get(next).ok_or(Unfit::Here)?;
         }
-        Err(ReadError::Unreachable("the shard goes from group to group".into()).into())
+        Err(ReadError::Unreachable("the shard keeps moving between groups".into()).into())
     }
 
-    /// A replica that was looked up earlier may have ended and been restarted since.
+    /// Returns the running instance of `replica`, which may have been restarted since it was looked up.
     fn as_it_runs(&self, replica: &Group) -> Group {
         self.groups().get(replica.id).unwrap_or_else(|| replica.clone())
     }
@@ -115,11 +117,10 @@ impl Broker {
         while self.is_alone() || replica.leads() {
             match replica.read_barrier().await {
                 Ok(()) => return Ok(()),
-                // Another replica leads by now.
+                // Leadership has moved to another replica.
                 Err(BarrierError::NotLeader { .. }) if !self.is_alone() => break,
                 Err(BarrierError::Stopped { .. }) if !self.is_alone() => return Err(Unfit::Here),
-                // The leader may get answers again in a moment, or another one be elected. A read at another node waits
-                // as long.
+                // The quorum may recover, or another leader may be elected. Wait as long as a remote read would.
                 Err(BarrierError::NoQuorum { .. }) if !self.is_alone() && begun.elapsed() < READ_TIMEOUT => {
                     tokio::time::sleep(READ_PAUSE).await;
                 }
@@ -138,8 +139,8 @@ impl Broker {
         Err(Unfit::Here)
     }
 
-    /// Whether the leader counts the local replica as behind, or it was found to be and has not yet applied what it
-    /// lacked then. Called for each batch that is read.
+    /// Returns `true` if the leader reports the local replica as lagging, or if the replica has not yet reached a read
+    /// index that it missed earlier. Called for each batch that is read.
     pub(super) fn is_behind(&self, group: GroupId) -> bool {
         if self.groups().is(group, Group::is_behind) {
             return true;
@@ -157,8 +158,8 @@ impl Broker {
         is_behind
     }
 
-    /// Prepares a shard for a read: after a barrier, or at the replica's present state. Returns how to read it from
-    /// here: on another node if the local replica is behind, or has left since the lookup.
+    /// Prepares a shard for a read at the given consistency, and returns the replica to read. Selects a remote replica
+    /// if the local one is lagging or has been removed since the lookup.
     pub async fn ready(&self, access: &ShardAccess, consistency: Consistency) -> Result<ShardAccess, ReadError> {
         let now = self.source_now(access.place.shard);
         let source = now.unwrap_or_else(|| access.source.clone());
@@ -168,7 +169,7 @@ impl Broker {
         })
     }
 
-    /// As [`ready`](Self::ready), for many shards.
+    /// Runs [`ready`](Self::ready) on several shards concurrently.
     pub async fn all_ready(&self, accesses: &mut [ShardAccess], consistency: Consistency) -> Result<(), ReadError> {
         for some in accesses.chunks_mut(TOGETHER) {
             let ready = try_join_all(some.iter().map(|access| self.ready(access, consistency))).await?;
@@ -204,7 +205,7 @@ impl Broker {
         Ok(ShardSource::There(remote))
     }
 
-    /// The node whose replica of the shard is read, and how recent that replica is.
+    /// Returns the node whose replica is read, and the freshness of that replica.
     pub fn freshness(&self, access: &ShardAccess) -> Option<(NodeId, Freshness)> {
         match &access.source {
             ShardSource::Here { group, .. } => Some((self.node(), self.as_it_runs(group).freshness())),
@@ -212,8 +213,8 @@ impl Broker {
         }
     }
 
-    /// Whether the replica that is read may have old positions: it has not heard from its leader for a while or, as the leader, from a
-    /// quorum.
+    /// Returns `true` if the replica may be stale: a follower without recent contact to its leader, or a leader without
+    /// recent contact to a quorum.
     pub fn may_be_old(&self, access: &ShardAccess) -> bool {
         let max = match &access.source {
             ShardSource::Here { group, .. } => OLD.max(group.heartbeat() * 4),
@@ -223,12 +224,13 @@ impl Broker {
         heard.is_some_and(|ago| ago >= max)
     }
 
-    /// A reader of one shard.
+    /// Creates a reader for one shard.
     pub fn reader(&self, access: &ShardAccess, next: Sequence, filters: Option<FilterSet>) -> ShardReader {
         ShardReader::new(self, access.source.clone(), next, filters)
     }
 
-    /// "Not found" in the local replica counts only while the replica is still here.
+    /// Fails if the local replica has been removed. Call this after a read: "not found" is only valid if the replica
+    /// still exists.
     pub(super) fn still_here(&self, shared: &ShardHandle) -> Result<(), ReadError> {
         match self.groups().holds(shared.group()) {
             true => Ok(()),
@@ -236,7 +238,7 @@ impl Broker {
         }
     }
 
-    /// The first sequence of a start position, in a shard that is [`ready`](Self::ready).
+    /// Resolves a start position to a sequence. The shard must be [`ready`](Self::ready).
     pub async fn start_of(
         &self,
         access: &ShardAccess,
@@ -247,8 +249,8 @@ impl Broker {
         Ok(match start {
             Start::Beginning => at.floor,
             Start::New => at.tail,
-            // A replica may not have applied yet what was read elsewhere. Nothing exists beyond what was acknowledged,
-            // and the next messages must not be skipped.
+            // After a barrier, nothing exists beyond the tail, so clamp to avoid skipping future messages. Without a
+            // barrier, this replica may not have applied what the client read elsewhere.
             Start::Sequence(sequence) => match consistency {
                 Consistency::Linearizable => sequence.clamp(Sequence::FIRST, at.tail),
                 Consistency::Local => sequence.max(Sequence::FIRST),
@@ -258,7 +260,7 @@ impl Broker {
         })
     }
 
-    /// The first retained sequence whose batch was appended at or after `time`.
+    /// Returns the first retained sequence whose batch was appended at or after `time`.
     pub(super) async fn first_at(&self, access: &ShardAccess, time: TimeUs) -> Result<Option<Sequence>, ReadError> {
         match &access.source {
             ShardSource::Here { shared, .. } => self.first_at_here(shared, time).await,
@@ -269,7 +271,7 @@ impl Broker {
         }
     }
 
-    /// As [`first_at`](Self::first_at), in the local replica.
+    /// Like [`first_at`](Self::first_at), but reads the local replica.
     pub(super) async fn first_at_here(
         &self,
         shared: &ShardHandle,
@@ -290,7 +292,7 @@ impl Broker {
         Ok(found.map(|batch| batch.base.max(at.floor)))
     }
 
-    /// The shard that holds the messages of a subject, or of all subjects that match a wildcard filter.
+    /// Returns the shard that stores a subject, or all subjects that match a wildcard filter.
     pub fn shard_of_subject(&self, stream: &StreamView, subject: &str) -> Result<ShardAccess, ReadError> {
         if let Some(filter) = wildcard_filter(subject) {
             let index = self.shard_of_filter(stream, &filter).map_err(ReadError::BadRequest)?;
@@ -310,7 +312,7 @@ impl Broker {
         Ok(self.shard(stream, stream.map.shard(slot))?)
     }
 
-    /// The sequence of the newest retained message of a subject or a wildcard filter, in the local replica.
+    /// Returns the sequence of the newest retained message of a subject or wildcard filter in the local replica.
     pub(super) async fn last_by_subject_here(
         &self,
         shared: &ShardHandle,
@@ -324,8 +326,8 @@ impl Broker {
         found
     }
 
-    /// The last sequence that a producer's epoch has used, as far as the local replica has applied. For nodes of
-    /// cluster version 1, which request it this way; see [`producer_sequences`](Self::producer_sequences).
+    /// Returns the last sequence of a producer epoch that the local replica has applied. Only nodes of cluster version
+    /// 1 request this; later versions use [`producer_sequences`](Self::producer_sequences).
     pub(super) fn producer_here(
         &self,
         shared: &ShardHandle,
@@ -341,7 +343,7 @@ impl Broker {
         Ok((record.epoch == epoch).then_some(record.sequence))
     }
 
-    /// The shards a request names, or all.
+    /// Resolves the shards listed in `named`, or all shards if it is empty.
     pub fn shards_of(&self, stream: &StreamView, named: &[u32]) -> Result<Vec<ShardAccess>, StreamError> {
         let mut indexes: Vec<u32> = if named.is_empty() {
             stream.shards.iter().map(|s| s.index).collect()
@@ -354,7 +356,7 @@ impl Broker {
     }
 }
 
-/// The newest retained message of a subject, or of any subject that matches a wildcard filter.
+/// Returns the newest retained message of a subject, or of any subject that matches a wildcard filter.
 fn last_matching(state: &StateDb, place: (ShardId, Sequence), subject: &str) -> Result<Option<Sequence>, ReadError> {
     let Some(filter) = wildcard_filter(subject) else {
         return last_of_subject_now(state, place, subject).map_err(damaged);
@@ -368,7 +370,8 @@ fn last_matching(state: &StateDb, place: (ShardId, Sequence), subject: &str) -> 
     Ok(last)
 }
 
-/// The shard's state after a barrier decides, whatever this node's view of its stream is.
+/// Fails if the shard is closed or removed. After a barrier, the shard's state takes precedence over this node's view
+/// of the catalog.
 pub(super) fn still_open(at: &Positions) -> Result<(), ReadError> {
     match at.closed || at.removed {
         true => Err(ReadError::Removed),

@@ -1,4 +1,4 @@
-//! The data plane: brings requests to the shard that serves them, publishes into the log, and reads from it.
+//! The data plane. Routes requests to shards, proposes publishes to the Raft log, and serves reads and consumers.
 
 pub mod buckets;
 pub mod consumers;
@@ -55,28 +55,28 @@ pub(crate) use route::READ_TIMEOUT;
 use route::Router;
 pub use validate::message_bytes_max;
 
-/// How long another node may take to become leader of what a node with a full disk has led.
+/// Time that a leader with a full disk keeps accepting publishes while it waits for a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(10);
 
-/// A shard that was looked up: where it is, and how it is read from this node.
+/// A resolved shard: its placement, and the replica that this node reads it from.
 #[derive(Clone)]
 pub struct ShardAccess {
     pub place: ShardPlace,
     pub source: ShardSource,
 }
 
-/// How a shard is read from this node.
+/// The replica that this node reads a shard from.
 #[derive(Clone)]
 #[expect(clippy::large_enum_variant, reason = "the large one is the common one")]
 pub enum ShardSource {
-    /// It has a local replica, which may or may not lead.
+    /// The shard has a local replica, which may be a leader or a follower.
     Here { shared: Arc<ShardHandle>, group: Group },
-    /// Its replicas are on other nodes.
+    /// The shard is read from a replica on another node.
     There(Arc<RemoteShard>),
 }
 
 impl ShardAccess {
-    /// As far as this node knows.
+    /// Returns the latest positions known to this node.
     pub fn positions(&self) -> Positions {
         match &self.source {
             ShardSource::Here { shared, .. } => shared.positions(),
@@ -84,7 +84,7 @@ impl ShardAccess {
         }
     }
 
-    /// The local replica, if there is one.
+    /// Returns the local replica, if the shard is read locally.
     pub fn replica(&self) -> Option<&Group> {
         match &self.source {
             ShardSource::Here { group, .. } => Some(group),
@@ -93,7 +93,7 @@ impl ShardAccess {
     }
 }
 
-/// The parts of the data plane.
+/// Entry point to the data plane. There is one broker per node.
 pub struct Broker {
     this: Weak<Broker>,
     view: Arc<View>,
@@ -109,16 +109,18 @@ pub struct Broker {
     /// Shards without a local replica that have readers on this node.
     remotes: Mutex<HashMap<ShardId, Weak<RemoteShard>>>,
     dispatchers: consumers::Dispatchers,
-    /// Shards whose local replica has damaged data.
+    /// Shards whose local replica has corrupt data.
     damaged: Mutex<HashSet<ShardId>>,
-    /// Groups whose local replica was found to be behind, and what it must apply before it is read again.
+    /// Groups with a lagging local replica, and the log index that it must apply before it serves reads again.
     behind: Mutex<HashMap<GroupId, LogIndex>>,
 }
 
 impl Broker {
-    /// `publish_memory` limits the memory of batches between their arrival and their ack. With `peers`, this node also
-    /// serves shards that are led or replicated on other nodes, and the other nodes shards of this one.
-    #[allow(clippy::too_many_arguments)] // The parts of a node, each named once, by its composition.
+    /// Starts the broker.
+    ///
+    /// `publish_memory` limits the memory that batches hold from their arrival until their ack. With `peers`, the
+    /// broker forwards requests for shards on other nodes, and serves the requests that other nodes forward to it.
+    #[allow(clippy::too_many_arguments)] // The node passes each of its components once.
     pub fn start(
         view: Arc<View>,
         groups: Arc<Groups>,
@@ -152,7 +154,8 @@ impl Broker {
         broker
     }
 
-    /// Lets messages expire. `catch_up` brings the [view](Self::view) up to date, and says whether it did.
+    /// Starts the task that expires messages. `catch_up` brings the [view](Self::view) up to date with the catalog and
+    /// returns whether it succeeded.
     pub fn start_expiry<F>(&self, catch_up: impl Fn() -> F + Send + 'static)
     where
         F: Future<Output = bool> + Send + 'static,
@@ -162,37 +165,34 @@ impl Broker {
         self.tasks.spawn_vital("expiry", expiry);
     }
 
-    /// The cluster's streams.
+    /// Returns this node's view of the catalog.
     pub fn view(&self) -> &Arc<View> {
         &self.view
     }
 
-    /// The replicas on this node.
+    /// Returns the Raft groups that have a replica on this node.
     pub fn groups(&self) -> &Arc<Groups> {
         &self.groups
     }
 
-    /// The node's storage.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
 
-    /// The node's clock.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
 
-    /// Memory for publishes.
+    /// Returns the memory budget for in-flight publishes.
     pub fn publish_memory(&self) -> &ByteBudget {
         &self.publish_memory
     }
 
-    /// The metrics of the data plane.
     pub fn metrics(&self) -> &BrokerMetrics {
         &self.metrics
     }
 
-    /// A stream that can be used.
+    /// Looks up an active stream by name.
     pub fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, StreamError> {
         let namespace = namespace_or_default(namespace);
         let stream = self.view.stream(namespace, name).ok_or_else(|| StreamError::NotFound {
@@ -202,7 +202,7 @@ impl Broker {
         usable(stream)
     }
 
-    /// The stream that accepts a subject.
+    /// Looks up the active stream that accepts `subject`.
     pub fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, StreamError> {
         let namespace = namespace_or_default(namespace);
         let stream =
@@ -215,7 +215,7 @@ impl Broker {
         usable(stream)
     }
 
-    /// One shard of a stream.
+    /// Resolves the shard of `stream` at `index`.
     pub fn shard(&self, stream: &StreamView, index: u32) -> Result<ShardAccess, StreamError> {
         let mut place = *stream
             .shards
@@ -235,11 +235,11 @@ impl Broker {
         Ok(ShardAccess { place, source })
     }
 
-    /// How a shard is read from this node, and the group that has it. `None` if it cannot be.
+    /// Returns the group that owns a shard and the replica to read it from, or `None` if no replica is available.
     fn source(&self, shard: ShardId, owner: GroupId) -> Option<(GroupId, ShardSource)> {
         let mut owner = owner;
         let shared = self.groups.directory().get(shard);
-        // For a shard that was just adopted, the local replica may be ahead of the view, or behind it.
+        // Right after a shard move, the local replica may be ahead of the view or behind it.
         if let Some(shared) = shared.as_ref().filter(|shared| shared.came_from(owner)) {
             owner = shared.group();
         }
@@ -251,12 +251,13 @@ impl Broker {
         Some((owner, source))
     }
 
-    /// How a shard is read from this node now; for a reader whose replica has left the node.
+    /// Resolves a shard again, for a reader whose replica was removed from this node.
     fn source_now(&self, shard: ShardId) -> Option<ShardSource> {
         Some(self.source(shard, self.view.owner_of(shard)?)?.1)
     }
 
-    /// A shard without a local replica; its positions are followed while anything refers to it.
+    /// Returns the handle for reading a shard from another node. Its positions are polled until the last handle is
+    /// dropped.
     fn remote(&self, shard: ShardId, group: GroupId) -> Arc<RemoteShard> {
         let mut remotes = self.remotes.lock();
         let known = remotes.get(&shard).and_then(Weak::upgrade);
@@ -271,12 +272,12 @@ impl Broker {
         remote
     }
 
-    /// This node.
+    /// Returns the ID of this node.
     pub fn node(&self) -> NodeId {
         self.store.identity().node_id
     }
 
-    /// The node that leads a group, as far as this node knows.
+    /// Returns the last known leader of a group.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         if self.is_alone() {
             return Some(self.node());
@@ -284,7 +285,7 @@ impl Broker {
         self.router.leader_of(group)
     }
 
-    /// Whether there are no other nodes, so that every replica is here, and leads.
+    /// Returns `true` if this node has no peers, in which case every replica is local and is the leader.
     pub fn is_alone(&self) -> bool {
         self.router.peers.is_none()
     }
@@ -293,9 +294,11 @@ impl Broker {
         &self.router
     }
 
-    /// Refuses publishes when the disk is almost full or data is damaged. The disk matters where the shard is led: a
-    /// forwarded publish is not stored here, and the leader's node decides about it. A node with damaged data still
-    /// accepts publishes for groups with replicas elsewhere: it is rebuilt from them.
+    /// Rejects publishes if the disk is almost full or local data is corrupt.
+    ///
+    /// Disk space matters only on the leader: a forwarded publish is not stored here, and the leader runs its own
+    /// check. A node with corrupt data still accepts publishes for groups that have other replicas, because it is
+    /// rebuilt from them.
     pub fn admit(&self, group: GroupId) -> Result<(), PublishError> {
         let space = self.store.space();
         if space.low && (self.is_alone() || self.leads_on_full_disk(group, &space)) {
@@ -303,7 +306,7 @@ impl Broker {
                 free: space.free,
                 needed: space.needed,
             };
-            // A client that gets this error must find the alarm already on.
+            // Raise the alarm first, so that a client that receives this error also sees the alarm.
             self.alarms.raise(AlarmKind::DiskLow, refusal.to_string());
             return Err(refusal);
         }
@@ -313,7 +316,7 @@ impl Broker {
             return Err(PublishError::Damaged(damage.what));
         }
         if let Some(poison) = self.store.poisoned().borrow().as_ref() {
-            // This node will stop, and other nodes accept its publishes as well.
+            // This node is about to stop. If there are other replicas, the client can retry on another node.
             return Err(match self.router.others(group).is_empty() {
                 true => PublishError::Damaged(poison.to_string()),
                 false => PublishError::Stopping,
@@ -322,8 +325,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Whether this node leads a group and has been out of space for a while. It should then hand over to another node,
-    /// if there is one; until then it continues, using the reserved space.
+    /// Returns `true` if this node leads `group` and must reject publishes for lack of disk space. While a leadership
+    /// transfer is still possible, the leader keeps accepting publishes and uses the reserved space.
     fn leads_on_full_disk(&self, group: GroupId, space: &Space) -> bool {
         let leads = self.groups.get(group).is_some_and(|group| group.leads());
         let has_some = space.free > self.store.options().min_free_bytes / 2;
@@ -331,12 +334,12 @@ impl Broker {
         leads && !hands_over
     }
 
-    /// Hands a validated batch to its shard. The outcome always comes through the item's reply channel.
+    /// Submits a validated batch to its shard. The outcome is always sent to the item's reply channel.
     pub fn submit(&self, access: &ShardAccess, item: Item) {
         self.ingest(access).submit(item);
     }
 
-    /// The mailbox of a shard, wherever the shard is led.
+    /// Returns the publish queue of a shard, whether its leader is local or remote.
     pub fn ingest(&self, access: &ShardAccess) -> Ingest {
         self.ingest_of(access.place.shard, access.place.group)
     }
@@ -355,7 +358,8 @@ impl Broker {
                     self.tasks.token(),
                 );
                 self.tasks.spawn(format!("ingest {shard}"), task);
-                // A worker ends with its mailbox. This node may lead a shard that its view does not show yet.
+                // Dropping a mailbox stops its worker. Keep local shards: this node may lead a shard that is not in its
+                // view yet.
                 if ingests.len().is_power_of_two() {
                     let is_here = |shard| self.groups.directory().get(shard).is_some();
                     ingests.retain(|shard, _| self.view.owner_of(*shard).is_some() || is_here(*shard));
@@ -366,8 +370,9 @@ impl Broker {
         }
     }
 
-    /// Records damage that a read has found, so that health reports it. Returns the error; if another node has the
-    /// shard, as a temporary one: the shard is read there from then on.
+    /// Records corruption found by a read, so that health checks report it, and returns the error for the client.
+    ///
+    /// If another node has a replica, the error becomes retryable and later reads go to that node.
     pub fn record_damage(&self, shard: ShardId, e: ReadError) -> ReadError {
         let ReadError::Damaged(what) = e else {
             return e;
@@ -378,20 +383,20 @@ impl Broker {
         let owner = self.view.owner_of(shard);
         match owner.is_some_and(|owner| self.is_read_elsewhere(shard, owner)) {
             true => ReadError::Unreachable(format!(
-                "its replica here is damaged, and is read on another node: {what}"
+                "the local replica is damaged, so further reads go to another node: {what}"
             )),
             false => ReadError::Damaged(what),
         }
     }
 
-    /// Whether a shard with a local replica is still read on another node, because the local one is damaged.
+    /// Returns `true` if the local replica of a shard is corrupt and another node can serve its reads.
     fn is_read_elsewhere(&self, shard: ShardId, owner: GroupId) -> bool {
         // Called for each access, so the common case must be cheap.
         self.groups.damage_found() > 0 && self.damaged.lock().contains(&shard) && !self.router.others(owner).is_empty()
     }
 }
 
-/// An empty namespace means "default".
+/// Maps the empty namespace to `"default"`.
 pub fn namespace_or_default(namespace: &str) -> &str {
     if namespace.is_empty() { "default" } else { namespace }
 }

@@ -1,4 +1,4 @@
-//! Purges a shard where it is led, here or on another node.
+//! Purges a shard through its leader, which may be local or remote.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,14 +18,14 @@ use crate::raft::{Applied, Group, ProposeError};
 use crate::wire::internal as pb;
 use pb::relay_purged::Result as Reply;
 
-/// How long to look for a leader.
+/// Time to wait for a leader.
 const ELECTION: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(50);
-/// The purge of one entry is answered within this time, or its outcome is unknown.
+/// Time to wait for one purge entry. After that, its outcome is unknown.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Broker {
-    /// Purges a shard at its leader's node. Returns the number of messages removed.
+    /// Purges a shard and returns the number of messages removed. A large purge takes several log entries.
     pub async fn purge_at_leader(&self, access: &ShardAccess, purge: pb::Purge) -> Result<u64, PublishError> {
         let shard = access.place.shard;
         let (mut purged, mut is_begun) = (0, false);
@@ -55,7 +55,7 @@ impl Broker {
         let mut group = known;
         let begun = Instant::now();
         while begun.elapsed() < ELECTION {
-            // The group of a removed stream may be gone, and a copy that follows another cluster rejects every purge.
+            // The group of a removed stream may no longer exist, and a mirror rejects every purge.
             if !self.is_written_here(shard) {
                 return Err(PublishError::Removed);
             }
@@ -86,7 +86,7 @@ impl Broker {
                             }
                             Some(reply.ok_or_else(unknown)?)
                         }
-                        // A repetition would also remove messages published in between.
+                        // Do not retry: a second purge would also remove the messages published in between.
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
                         Err(_) => {
                             self.router().lost(group, node);
@@ -99,7 +99,7 @@ impl Broker {
             match reply {
                 Some(Reply::Done(done)) => return Ok(done),
                 Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
-                // The shard and this node's catalog disagree. One of them is about to catch up.
+                // The shard and this node's view of the catalog disagree. Retry until one of them catches up.
                 Some(Reply::Denied(denied)) if denied == pb::RelayPurgeDenied::Removed as i32 => {}
                 Some(Reply::Denied(denied)) => return Err(denied_as(denied).unwrap_or_else(unknown)),
                 Some(Reply::Elsewhere(_)) | None => {}
@@ -110,7 +110,7 @@ impl Broker {
         Err(PublishError::NoLeader { group, waited })
     }
 
-    /// Whether the shard belongs to a stream that exists, and that this cluster writes.
+    /// Returns `true` if the shard's stream exists and this cluster is its writer.
     fn is_written_here(&self, shard: ShardId) -> bool {
         let stream = self.view().stream_of(shard);
         stream.is_some_and(|stream| {
@@ -118,7 +118,7 @@ impl Broker {
         })
     }
 
-    /// Proposes one entry of a purge to the local replica.
+    /// Proposes one purge entry to the local replica.
     async fn purge_here(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
         let op = pb::group_command::Op::Purge(purge);
         let outcome = group.execute(self.view().feature_level(), op).await;
@@ -141,7 +141,7 @@ impl Broker {
     }
 }
 
-/// `None`: a later version's.
+/// Converts a denial from the wire. Returns `None` for a value that this version does not know.
 fn denied_as(denied: i32) -> Option<PublishError> {
     Some(PublishError::PurgeRefused(
         match pb::RelayPurgeDenied::try_from(denied).ok()? {
@@ -164,10 +164,10 @@ fn refused_as(refusal: &PurgeRefusal) -> Reply {
     Reply::Denied(denied.into())
 }
 
-/// Proposes one purge, if the group is led here.
+/// Serves a forwarded purge: proposes one entry if this node leads the group.
 pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayPurge::decode(payload).map_err(malformed)?;
-    let purge = call.purge.ok_or_else(|| malformed("it purges nothing"))?;
+    let purge = call.purge.ok_or_else(|| malformed("the purge is missing"))?;
     broker.view().learn_level(call.feature_level);
     let id = GroupId::new(call.group_id);
     let reply = match broker.groups().get(id).filter(Group::leads) {

@@ -1,5 +1,7 @@
-//! Reads one shard: recent batches from memory, others from `state/`; whole batches as the producer encoded them, or
-//! cut to the requested part. Waiting for new messages means waiting for the next apply, without polling.
+//! Sequential reads of one shard.
+//!
+//! Recent batches come from memory and older ones from the state database. A batch is delivered as the producer encoded
+//! it, or sliced to the requested records. A reader at the tail is woken by the next apply and does not poll.
 
 mod cut;
 mod delivery;
@@ -35,29 +37,29 @@ use crate::raft::Positions;
 use crate::storage::{NextMatch, Selected, StorageError};
 use crate::wire::internal as pb;
 
-/// Approximate size of one read from memory or disk …
+/// Approximate size of one read from memory or disk.
 pub const FILL_BYTES: usize = 2 << 20;
-/// … or this much when many shards are read at a time.
+/// Minimum size of one read when the read-ahead is divided among many shards.
 const FILL_BYTES_MIN: usize = 64 << 10;
-/// Batches examined in one step when none has anything to deliver, before the reader yields …
+/// Maximum number of batches without a match that one step examines before it yields.
 const SCAN_BATCHES: usize = 256;
-/// … and the time after which it yields earlier: the thread is shared.
+/// Maximum duration of one step, because the runtime thread is shared.
 const SCAN_TIME: Duration = Duration::from_millis(5);
-/// After this many consecutive batches without a match, the postings are searched for the next match …
+/// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
 const DRY_BATCHES: usize = 8;
-/// … unless that requires looking at more subjects than this.
+/// Maximum number of subjects that an index lookup examines. With more, the reader keeps scanning.
 const SUBJECTS_MAX: usize = 512;
 
-/// The result of a step.
+/// The result of [`ShardReader::step`].
 #[derive(Debug)]
 pub enum Step {
-    /// Messages to deliver. The reader now stands behind them.
+    /// Messages to deliver. The reader's position is now after them.
     Deliver(Delivery),
-    /// Nothing to deliver in the examined part, but there is more; `next` has advanced.
+    /// The examined range had nothing to deliver, but the tail has not been reached.
     Skipped,
-    /// [from, to) is no longer retained; the reader stands at `to`.
+    /// The range `from..to` is no longer retained. The reader's position is now `to`.
     Truncated { from: Sequence, to: Sequence },
-    /// Everything up to the tail was read.
+    /// The reader has reached the tail.
     AtTail(Sequence),
 }
 
@@ -78,16 +80,16 @@ struct Ahead {
     batch: StoredBatch,
     /// See [`Selected::offsets`].
     offsets: Option<Vec<u32>>,
-    /// For a batch from another node: offsets of the records that were deleted when it was fetched. For a local batch
-    /// they are looked up on delivery.
+    /// Offsets of the records that were deleted when a remote batch was fetched. For a local batch, deletions are
+    /// looked up at delivery.
     holes: Option<Vec<u32>>,
 }
 
-/// What is stored at a reader's position.
+/// The contents of the shard at a reader's position.
 enum Found {
-    /// Messages to deliver, and the position behind them.
+    /// Messages to deliver, and the position after them.
     Delivery(Delivery, Sequence),
-    /// A batch with nothing for this reader, and its end.
+    /// A batch without a match, and its end.
     Nothing(Sequence),
     /// Everything below this sequence was trimmed.
     Gone(Sequence),
@@ -109,47 +111,47 @@ impl From<Selected> for Ahead {
     }
 }
 
-/// A reader's position in one shard.
+/// A cursor over one shard.
 pub struct ShardReader {
     source: Source,
-    /// Finds another replica when the one that is read leaves this node.
+    /// Used to find another replica if the current one is removed from this node.
     broker: Weak<Broker>,
     positions: Receiver<Positions>,
-    /// Next sequence to examine. Advanced by this reader.
+    /// Next sequence to examine.
     next: Sequence,
-    /// See [`ahead`](Self::ahead).
+    /// Epoch token of a resumed position that has not been verified against the shard's history yet.
     read_in: Option<u64>,
-    /// Nothing from here on is delivered.
+    /// Exclusive upper bound of the sequences to deliver.
     until: Sequence,
-    /// Only messages in these ranges are, ascending; empty: all.
+    /// If not empty, only messages in these ascending ranges are delivered.
     only: Vec<(Sequence, Sequence)>,
     filters: Option<Arc<FilterSet>>,
-    /// Messages may have been passed over because they were removed: see [`settle`](Self::settle).
+    /// The reader may have skipped deleted messages. See [`sync_tail`](Self::sync_tail).
     has_passed: bool,
-    /// Consecutive batches with nothing for this reader.
+    /// Number of consecutive batches without a match.
     dry: usize,
-    /// After this many of them the postings are searched.
+    /// Number of misses after which the subject index is used.
     ask_after: usize,
-    /// Batches read ahead, beginning with the one that holds `next`.
+    /// Batches read ahead, starting with the one that contains `next`.
     ahead: VecDeque<Ahead>,
-    /// The end of what was read last.
+    /// End of the last read.
     read_to: Sequence,
     scan: Scan,
-    /// For batches from another node: which deletions they take into account.
+    /// The deletions that the prefetched remote batches reflect.
     ahead_as_of: AsOf,
     fill_bytes: usize,
-    /// Reads no more at a time than necessary.
+    /// Disables read-ahead.
     frugal: bool,
-    /// For clients of a consumer: they get a message when its time has come.
+    /// Skips scheduled messages. Consumers receive them only when they are due.
     but_waiting: bool,
-    /// The caller decodes what is delivered: its size is that of its records, not of the batch that contained them.
+    /// The caller decodes the deliveries, so byte limits apply to the decompressed records instead of the stored batch.
     decoding: bool,
     consistency: Consistency,
     watch: Option<Box<Watch>>,
 }
 
 impl ShardReader {
-    /// A reader at `next`. Without filters everything is delivered.
+    /// Creates a reader at `next`. Without filters, it delivers every message.
     pub(super) fn new(broker: &Broker, source: ShardSource, next: Sequence, filters: Option<FilterSet>) -> Self {
         let (source, positions) = Source::of(source, broker.groups());
         Self {
@@ -177,43 +179,42 @@ impl ShardReader {
         }
     }
 
-    /// The consistency that another replica must provide if this reader has to switch to it.
+    /// Sets the consistency that another replica must provide if the reader has to switch to it.
     pub fn with(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// The shard that is read.
     pub fn shard(&self) -> ShardId {
         self.source.shard()
     }
 
-    /// Limits reading ahead for one of this many simultaneous readers.
+    /// Divides the read-ahead budget among `readers` concurrent readers.
     pub fn among(mut self, readers: usize) -> Self {
         self.fill_bytes = (FILL_BYTES / readers.max(1)).max(FILL_BYTES_MIN);
         self
     }
 
-    /// Never uses the postings.
+    /// Disables the subject index.
     #[cfg(test)]
     pub(crate) fn scanning(mut self) -> Self {
         self.ask_after = usize::MAX;
         self
     }
 
-    /// Limits what is delivered by its decompressed size.
+    /// Applies byte limits to the decompressed size of the messages.
     pub fn decoding(mut self) -> Self {
         self.decoding = true;
         self
     }
 
-    /// Returns to a message that was delivered and not accepted.
+    /// Moves the reader to `to`, for example to a message that the caller could not deliver, and drops the read-ahead.
     pub fn go_back(&mut self, to: Sequence) {
         self.next = to;
         self.ahead.clear();
     }
 
-    /// Reads these messages next, and then is at the tail.
+    /// Restricts the reader to `from..until`. It reports the tail at the end of the range.
     pub fn read_range(&mut self, from: Sequence, until: Sequence) {
         if from < self.next {
             self.ahead.clear();
@@ -222,7 +223,8 @@ impl ShardReader {
         self.only.clear();
     }
 
-    /// Reads the messages in these ranges next, and then is at the tail. They are ascending, and at least one.
+    /// Restricts the reader to `ranges`, which must be ascending and not empty. It reports the tail after the last
+    /// range.
     pub fn read_ranges(&mut self, ranges: &[(Sequence, Sequence)]) {
         if let (Some((from, _)), Some((_, until))) = (ranges.first(), ranges.last()) {
             self.read_range(*from, *until);
@@ -237,30 +239,31 @@ impl ShardReader {
         self.only.is_empty() || self.only.get(at).is_some_and(|(first, _)| *first <= sequence)
     }
 
-    /// Bytes of the batches read ahead.
+    /// Returns the size of the read-ahead in bytes.
     pub fn ahead_bytes(&self) -> usize {
         let ahead: usize = self.ahead.iter().map(|a| a.batch.batch.len()).sum();
         ahead + self.scan.bytes(self.fill_bytes)
     }
 
-    /// Drops the batches read ahead; they are read again when needed.
+    /// Drops the read-ahead. The batches are read again when needed.
     pub fn forget_ahead(&mut self) {
         self.ahead = VecDeque::new();
         self.scan = Scan::default();
     }
 
-    /// Turns reading ahead off or on: a reader that cannot keep what it reads ahead would read it again and again.
+    /// Disables or enables read-ahead. A reader that has no memory to keep its read-ahead would otherwise read the same
+    /// batches repeatedly.
     pub fn set_frugal(&mut self, frugal: bool) {
         self.frugal = frugal;
     }
 
-    /// Whether a step would find anything but the tail.
+    /// Returns `true` if the next step would return anything other than [`Step::AtTail`].
     pub fn has_more(&self) -> bool {
         let at = self.positions();
         at.removed || self.next < at.floor || self.next < at.tail || self.is_orphan()
     }
 
-    /// Whether the replica that is read has left this node or is behind, so that it returns new messages late or never.
+    /// Returns `true` if the local replica was removed or is lagging, so that new messages would arrive late or never.
     fn is_orphan(&self) -> bool {
         match &self.source {
             Source::Here { shared, groups } => !groups.holds(shared.group()) || self.is_behind(shared.group()),
@@ -273,12 +276,12 @@ impl ShardReader {
         self.consistency == Consistency::Linearizable && broker().is_some_and(|broker| broker.is_behind(group))
     }
 
-    /// Next sequence to be examined.
+    /// Returns the next sequence to examine.
     pub fn next(&self) -> Sequence {
         self.next
     }
 
-    /// The mark of the epoch in which the message before the position was written.
+    /// Returns the token of the writer epoch of the message before the reader's position.
     pub fn mark(&self) -> u64 {
         if let Some(mark) = self.read_in {
             return mark;
@@ -290,7 +293,7 @@ impl ShardReader {
         epochs.below(self.next).newest()
     }
 
-    /// How far other streams were gathered into this one, with a tail below which all of that is.
+    /// Returns the progress of each source of this stream, and a tail that covers all sourced messages.
     pub(super) fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         match &self.source {
             Source::Here { shared, .. } => shared.gathered_below(),
@@ -298,19 +301,19 @@ impl ShardReader {
         }
     }
 
-    /// Positions as of the last apply.
+    /// Returns the positions as of the last applied entry.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
     }
 
-    /// Returns when the shard has changed since the last call of `step`.
+    /// Waits until the shard has changed since the last call to `step`.
     pub async fn changed(&mut self) {
         // The sender lives in the source, which this reader holds.
         let _ = self.positions.changed().await;
     }
 
-    /// Takes one step. `messages` and `bytes` bound what is delivered, except that one message is always delivered
-    /// whole.
+    /// Advances the reader. `messages` and `bytes` limit the delivery, but it always contains at least one whole
+    /// message.
     pub async fn step(&mut self, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         match self.snapshot_end() {
             // Boxed, so that the futures of other readers stay small.
@@ -328,14 +331,14 @@ impl ShardReader {
         self.check_history(at.tail).await?;
         if self.next < at.floor {
             if let Source::There(remote) = &self.source {
-                // The cursor needs the epoch there, which comes with a fetch.
+                // The cursor needs the epoch at the floor, and only a fetch returns epochs.
                 remote.fetch(at.floor, 1).await?;
             }
             return Ok(self.truncated(at.floor));
         }
         at.tail = at.tail.min(self.until);
         if self.next >= at.tail {
-            // A replica that left a moment ago would never wake this reader.
+            // A replica that was just removed would never wake this reader.
             return match self.is_orphan() {
                 true => Ok(Step::Skipped),
                 false => Ok(Step::AtTail(at.tail)),
@@ -362,7 +365,7 @@ impl ShardReader {
             self.fill().await?;
             let found = self.look(&at, messages.max(1), bytes)?;
             if self.is_orphan() {
-                // It may be missing only in this replica.
+                // The data may be missing only from this replica.
                 return Ok(Step::Skipped);
             }
             match found {
@@ -383,8 +386,8 @@ impl ShardReader {
         Ok(Step::Skipped)
     }
 
-    /// Uses the postings to skip batches with nothing for this reader. Returns a step of its own if the skipped range
-    /// has changed meanwhile.
+    /// Uses the subject index to skip batches without a match. Returns a step if the range was trimmed or the replica
+    /// became unavailable during the lookup.
     async fn leap(&mut self, tail: Sequence) -> Result<Option<Step>, ReadError> {
         (self.dry, self.has_passed) = (0, true);
         let (Some(filters), Source::Here { shared, groups }) = (&self.filters, &self.source) else {
@@ -397,7 +400,7 @@ impl ShardReader {
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
             .map_err(storage)?;
-        // The floor is read last: postings are removed only after it was raised.
+        // Read the floor last: index entries are removed only after the floor is raised.
         let kept = self.kept_from();
         if self.is_orphan() {
             return Ok(Some(Step::Skipped));
@@ -421,8 +424,8 @@ impl ShardReader {
         Step::Truncated { from, to }
     }
 
-    /// What is stored at `next`. The shard may have been trimmed further since its positions were taken, and since the
-    /// batch was read.
+    /// Examines the batch at `next`. The shard may have been trimmed since `at` was sampled, or since the batch was
+    /// read.
     fn look(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
         let Some(ahead) = self.ahead.front() else {
             return Ok(Found::Gone(at.tail));
@@ -441,7 +444,7 @@ impl ShardReader {
         })
     }
 
-    /// If the replica that is read has left this node, continues with another one at the same position.
+    /// Switches to another replica if the current one was removed or is lagging. The position does not change.
     pub async fn find_replica(&mut self) -> Result<(), ReadError> {
         if !self.is_orphan() {
             return self.check_history(self.positions().tail).await;
@@ -449,8 +452,10 @@ impl ShardReader {
         self.move_on().await
     }
 
-    /// To be called before the tail is taken for the end. An entry is written before its tail is published, so the reader may have passed
-    /// over a message that an entry has replaced, and not know of the new one yet. Afterwards it does.
+    /// Waits for a concurrent apply to publish its tail. Call this before treating the tail as the end of the shard.
+    ///
+    /// An entry is written before its tail is published. The reader may therefore have skipped a message that the entry
+    /// replaced without seeing the replacement yet.
     pub async fn settle(&mut self) {
         if let Source::Here { shared, groups } = &self.source
             && self.has_passed
@@ -464,29 +469,29 @@ impl ShardReader {
         }
     }
 
-    /// Waits until there may be a message at the position.
+    /// Waits until the tail is beyond the reader's position, or the shard is removed.
     pub async fn reached(&mut self) {
         let next = self.next;
         // The sender lives in the source, which this reader holds.
         let _ = self.positions.wait_for(|at| at.tail > next || at.removed).await;
     }
 
-    /// Goes on at the same position with whichever replica is fit to be read now.
+    /// Switches to the best available replica. The position does not change.
     pub async fn move_on(&mut self) -> Result<(), ReadError> {
         let broker = self.broker.upgrade().ok_or_else(left)?;
         let source = broker.source_now(self.source.shard()).ok_or_else(left)?;
-        // The new replica then has everything that the old one had, and its tail is known before it is reported.
+        // Ensure that the new replica has everything the old one had, and that its tail is known before it is reported.
         let source = broker.ready_at(source, self.consistency).await?;
         (self.source, self.positions) = Source::of(source, broker.groups());
         self.forget_ahead();
         if let Source::There(remote) = &self.source {
-            // Tells the epochs, which a cursor needs.
+            // Fetch the epochs, which a cursor needs.
             remote.fetch(remote.positions().tail, 1).await?;
         }
         Ok(())
     }
 
-    /// The shard as this reader reads it now, possibly from another replica than at the start.
+    /// Returns the shard with the replica that is currently read, which may differ from the initial one.
     pub fn access(&self, place: ShardPlace) -> Result<ShardAccess, ReadError> {
         let source = match &self.source {
             Source::Here { shared, groups } => ShardSource::Here {
@@ -498,7 +503,7 @@ impl ShardReader {
         Ok(ShardAccess { place, source })
     }
 
-    /// The first sequence whose batch the local replica still has.
+    /// Returns the first sequence whose batch is still stored in the local replica.
     fn kept_from(&self) -> Sequence {
         match &self.source {
             Source::Here { shared, groups } => groups.state().batch_floor(shared.shard),
@@ -506,7 +511,7 @@ impl ShardReader {
         }
     }
 
-    /// Offsets of the deleted records of a batch. `None`: it was trimmed since it was read.
+    /// Returns the offsets of a batch's deleted records, or `None` if the batch has been trimmed since it was read.
     fn holes(&self, ahead: &Ahead) -> Result<Option<Vec<u32>>, ReadError> {
         match (&self.source, &ahead.holes) {
             (_, Some(holes)) => Ok(Some(holes.clone())),

@@ -1,5 +1,7 @@
-//! Serves requests of other nodes for local shards: publishes for shards led here, reads of shards replicated here.
-//! Only one hop: a request that this node cannot serve is not forwarded; the answer names the node that can.
+//! Serves requests that other nodes forward to this one: publishes to shards led here, and reads of shards replicated
+//! here.
+//!
+//! A request is forwarded at most once. If this node cannot serve it, the response names a node that can.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -25,18 +27,18 @@ use crate::raft::{BarrierError, Group, Groups, ProposeError, ShardHandle};
 use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
-/// Fetches of other nodes served at a time: each holds about [`FILL_BYTES`] until it is sent.
+/// Maximum number of concurrent fetches from other nodes. Each holds about [`FILL_BYTES`] until its response is sent.
 const FETCHES_MAX: usize = 32;
-/// How long to wait for a replica that is behind.
+/// Time to wait for a lagging replica.
 const CATCH_UP: Duration = Duration::from_secs(2);
 
-/// The service. It does not keep the broker alive.
+/// The peer service for forwarded requests. It holds only a weak reference to the broker.
 pub(super) struct Relay {
     broker: Weak<Broker>,
     fetches: Arc<Semaphore>,
 }
 
-/// Bytes of an answer, with the place that they occupy until they are sent.
+/// An encoded fetch response that holds its permit until it has been sent.
 struct Held {
     bytes: Vec<u8>,
     _place: OwnedSemaphorePermit,
@@ -55,12 +57,12 @@ struct Here {
 }
 
 impl Here {
-    /// Fails if no replica that stays on this node has the shard, so that what was read may be incomplete. To be called
-    /// after reading.
+    /// Fails if the replica has been removed from this node, in which case the data just read may be incomplete. Call
+    /// this after reading.
     fn stays(&self, groups: &Groups) -> Result<(), String> {
         match groups.holds(self.shared.group()) {
             true => Ok(()),
-            false => Err(format!("the replica of {} has left this node", self.group.id)),
+            false => Err(format!("the replica of {} was removed from this node", self.group.id)),
         }
     }
 }
@@ -76,12 +78,12 @@ pub(super) fn refused(message: impl Into<String>) -> CallFailure {
 
 pub(super) fn malformed(e: impl std::fmt::Display) -> CallFailure {
     CallFailure {
-        message: format!("the call cannot be read: {e}"),
+        message: format!("malformed peer request: {e}"),
         retry: RetryClass::CannotWork,
     }
 }
 
-/// Damaged data cannot be read on this node.
+/// Converts a read error for the caller. Corruption is permanent on this node; other errors can be retried.
 fn unread(e: &ReadError) -> CallFailure {
     let is_damaged = matches!(e, ReadError::Damaged(_));
     CallFailure {
@@ -126,7 +128,9 @@ impl PeerService for Relay {
         } else if method == PeerMethod::Fetch {
             match self.fetches.clone().try_acquire_owned() {
                 Ok(place) => fetch(broker, payload, place).boxed(),
-                Err(_) => std::future::ready(Err(refused("the node answers as many fetches as it may"))).boxed(),
+                Err(_) => {
+                    std::future::ready(Err(refused("the node has reached its limit of concurrent fetches"))).boxed()
+                }
             }
         } else if method == PeerMethod::Positions {
             positions(broker, payload).boxed()
@@ -139,12 +143,12 @@ impl PeerService for Relay {
         } else if method == PeerMethod::Consumer {
             consumers::serve(broker, payload).boxed()
         } else {
-            std::future::ready(Err(malformed("it is of another service"))).boxed()
+            std::future::ready(Err(malformed("the method belongs to another service"))).boxed()
         }
     }
 }
 
-/// The items enter the shard's mailbox before this returns, so that calls keep their order.
+/// Serves a forwarded publish. The items are queued before this function returns, which preserves the order of calls.
 fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResult> {
     let call = match pb::RelayPublish::decode(payload) {
         Ok(call) if call.items.len() <= ENTRY_ITEMS_MAX => call,
@@ -161,7 +165,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
     }
     let submitted = Instant::now();
     if broker.clock().has_just_resumed() {
-        return std::future::ready(Err(refused("the node has stood still for a while"))).boxed();
+        return std::future::ready(Err(refused("the node has just resumed from a pause"))).boxed();
     }
     broker.view().learn_level(call.feature_level);
     let count = call.items.len();
@@ -227,16 +231,17 @@ fn published(outcomes: Vec<pb::RelayOutcome>) -> CallResult {
     encoded(&pb::RelayPublished { result: Some(outcomes) })
 }
 
-/// The shard, if there is a local replica of its group. Fails if there is a replica but no shard (yet).
+/// Returns the local replica of a shard, or `None` if its group has no replica here. Fails if the group is here but
+/// does not have the shard.
 fn here(broker: &Broker, group: u64, shard: u64) -> Result<Option<Here>, CallFailure> {
     let (group, shard) = (GroupId::new(group), ShardId::new(shard));
     let Some(group) = broker.groups().get(group) else {
         return Ok(None);
     };
     match broker.groups().directory().get(shard) {
-        // A request for the group that had the shard a moment ago can be served as well.
+        // Also serve requests addressed to the group that owned the shard before a move.
         Some(shared) if shared.group() == group.id || shared.came_from(group.id) => Ok(Some(Here { group, shared })),
-        Some(_) | None => Err(refused(format!("{shard} is not, or not yet, in {} here", group.id))),
+        Some(_) | None => Err(refused(format!("{shard} is not in the local replica of {}", group.id))),
     }
 }
 
@@ -253,14 +258,14 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         return answer(pb::relay_watched::Result::Elsewhere(elsewhere), None);
     };
     let (node, groups) = (broker.node(), broker.groups().clone());
-    // While waiting, this holds the shard, not the node.
+    // Do not keep the broker alive during the long poll.
     drop(broker);
     let mut watch = here.shared.watch();
     let at = match call.known.as_ref().map(positions_from_pb) {
         None => *watch.borrow(),
         Some(known) => {
             let wait = Duration::from_micros(call.wait_us);
-            // The sender lives in `here`; after the timeout the present positions are returned.
+            // The sender lives in `here`. On timeout, return the current positions.
             let _ = tokio::time::timeout(
                 if wait.is_zero() { POLL } else { wait.min(POLL) },
                 watch.wait_for(|at| news(at, &known) || here.stays(&groups).is_err()),
@@ -295,7 +300,7 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     match group.read_index().await {
         Ok(applied) => {
             let shared = broker.groups().directory().get(ShardId::new(call.shard_id));
-            // For a sealed shard, only the group that adopts it knows its positions.
+            // The positions of a moving shard are known only to the group that adopts it.
             let shared = shared.filter(|shared| shared.target().is_none() && shared.group() == id);
             let result = pb::relay_barred::Result::Read(pb::RelayReadIndex {
                 applied: applied.get(),
@@ -310,9 +315,9 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     }
 }
 
-/// Waits until the local replica has applied as much as the caller has seen: of the log, of messages, and of deletions.
+/// Waits until the local replica has caught up with the log index, tail and deletions that the caller has seen.
 async fn caught_up(here: &Here, applied: u64, tail: Sequence, (gone, purged): (u64, u64)) -> Result<(), CallFailure> {
-    let behind = || refused(format!("the replica of {} here is behind", here.group.id));
+    let behind = || refused(format!("the local replica of {} is lagging", here.group.id));
     if applied > 0 && !here.group.wait_applied(LogIndex::new(applied), CATCH_UP).await {
         return Err(behind());
     }
@@ -344,7 +349,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
         }
-        // What has replaced a message that is reported as deleted must be below the tail that is reported.
+        // If a message is reported as deleted, its replacement must be below the reported tail.
         groups.directory().wait_for_apply(here.shared.shard);
         let (epochs, below) = here.shared.epochs();
         let (gathered, gathered_at) = here.shared.gathered_below();
@@ -367,7 +372,8 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
     Ok(Bytes::from_owner(Held { bytes, _place: place }))
 }
 
-/// Batches, starting with the one that holds `from`. None if nothing is stored from there up to the tail.
+/// Reads batches, starting with the one that contains `from`. The result is empty if nothing is stored between `from`
+/// and the tail.
 fn read_here(
     shared: &ShardHandle,
     state: &StateDb,
@@ -384,7 +390,7 @@ fn read_here(
         let mut batches = Vec::with_capacity(read.len());
         for batch in read {
             let Some(holes) = state.deleted_of(shard, batch.base).map_err(damaged)? else {
-                // It was trimmed since it was read, and with it all before it.
+                // This batch and all earlier ones were trimmed after they were read.
                 batches.clear();
                 continue;
             };
@@ -414,7 +420,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         let elsewhere = broker.router().elsewhere(GroupId::new(call.group_id));
         return answer(pb::relay_looked_up::Result::Elsewhere(elsewhere));
     };
-    let what = call.what.ok_or_else(|| malformed("it asks for nothing"))?;
+    let what = call.what.ok_or_else(|| malformed("the lookup is empty"))?;
     let purged = if let pb::relay_lookup::What::KnownIds(purged) = what {
         purged
     } else {

@@ -1,5 +1,5 @@
-//! Converts outcomes and positions to and from `relay.proto` without loss: a client's answers do not depend on the node
-//! to which it is connected.
+//! Converts outcomes and positions to and from the messages in `relay.proto`. The conversion is lossless, so a client
+//! receives the same response from any node.
 
 use super::error::{PublishError, Reach};
 use super::ingest::Outcome;
@@ -75,7 +75,7 @@ fn refusal_to_pb(refusal: Refusal) -> pb::RelayRefused {
     }
 }
 
-/// `None` if this version does not know it.
+/// Returns `None` for a rejection that this version does not know.
 fn refusal_from_pb(refused: pb::RelayRefused) -> Option<Refusal> {
     use pb::RelayRefusal as W;
     let figure = refused.figure;
@@ -166,8 +166,8 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
             failed.text.clone_from(what);
             W::Damaged
         }
-        // Refusals have their own form. Validation errors and the order of a producer's batches never get here: the
-        // node that received the batch handles them.
+        // Rejections are encoded separately. Validation and ordering errors never get here, because the node that
+        // received the batch handles them.
         PublishError::Refused(_)
         | PublishError::PurgeRefused(_)
         | PublishError::Stream(_)
@@ -242,7 +242,6 @@ fn failure_from_pb(group: GroupId, failed: pb::RelayFailed) -> PublishError {
     }
 }
 
-/// An outcome in its transport form.
 pub(super) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
     let result = match outcome {
         Ok(ItemOutcome::Stored(item)) => Wire::Stored(pb::RelayStored {
@@ -273,7 +272,7 @@ pub(super) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
     pb::RelayOutcome { result: Some(result) }
 }
 
-/// The inverse. An outcome that this version cannot read is unknown.
+/// Decodes an outcome. An outcome that this version cannot decode is reported as unknown.
 pub(super) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outcome {
     let unknown = || PublishError::from(ProposeError::Unknown { group });
     match outcome.result.ok_or_else(unknown)? {
@@ -305,7 +304,6 @@ pub(super) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
     }
 }
 
-/// A producer's number of a batch, in its transport form.
 pub(super) fn stamp_to_pb(number: ProducerNumber) -> pb::ProducerStamp {
     pb::ProducerStamp {
         producer_id: number.producer,
@@ -314,7 +312,7 @@ pub(super) fn stamp_to_pb(number: ProducerNumber) -> pb::ProducerStamp {
     }
 }
 
-/// Positions in their transport form. Only the leader needs to know when an expiry is due.
+/// Encodes positions. Expiry deadlines are omitted, because only the leader needs them.
 pub(super) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     pb::RelayPositions {
         floor: at.floor.get(),
@@ -333,7 +331,7 @@ pub(super) fn positions_to_pb(at: &Positions) -> pb::RelayPositions {
     }
 }
 
-/// The inverse. For a node that does not report deletions, anything that is gone may have been one.
+/// Decodes positions. If the node does not report deletions, every removed message is assumed to be one.
 pub(super) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
     let positions = Positions {
         floor: Sequence::new(at.floor),
@@ -370,7 +368,7 @@ mod tests {
 
     fn there_and_back(outcome: &Outcome) -> Outcome {
         let bytes = outcome_to_pb(outcome).encode_to_vec();
-        outcome_from_pb(GROUP, pb::RelayOutcome::decode(&bytes[..]).expect("its own encoding"))
+        outcome_from_pb(GROUP, pb::RelayOutcome::decode(&bytes[..]).expect("valid encoding"))
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! A shard without a local replica, as readers on this node see it. Its positions are followed by long polling while it
-//! has readers; its batches are fetched from a node that has them.
+//! Reads a shard from a replica on another node. The shard's positions are long-polled while it has readers, and its
+//! batches are fetched on demand.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,53 +21,53 @@ use crate::raft::transport::PeerMethod;
 use crate::raft::{Freshness, Positions};
 use crate::wire::internal as pb;
 
-/// The first poll for positions is answered after at most this time, …
+/// Wait time of the first long poll. Each further poll waits four times as long.
 const POLL_SHORTEST: Duration = Duration::from_millis(50);
-/// … the next ones after four times as long each, up to this, …
+/// Maximum wait time of a long poll.
 pub(super) const POLL: Duration = Duration::from_secs(10);
-/// … or aborted if the other node is silent.
+/// Time after which a poll without a response is aborted.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a local read searches for a replica that answers.
+/// Time that a read with local consistency spends looking for a reachable replica.
 const LOOK: Duration = Duration::from_secs(3);
-/// The pause after a failed poll.
+/// Delay after a failed poll.
 const POLL_PAUSE: Duration = Duration::from_millis(250);
 
-/// Batches from another node.
+/// Batches fetched from another node.
 pub(super) struct Fetched {
-    /// Each with the offsets of its deleted records.
+    /// The batches, each with the offsets of its deleted records.
     pub batches: Vec<(StoredBatch, Vec<u32>)>,
     pub as_of: AsOf,
-    /// The epochs of all messages below this sequence.
+    /// Writer epochs, and the sequence below which they are complete.
     pub epochs: (Epochs, Sequence),
 }
 
-/// Which deletions fetched batches take into account: those made until this many messages were gone. `None`: the node
-/// did not report it.
+/// The number of messages that had been removed from the shard when batches were fetched. It identifies the deletions
+/// that the batches reflect. `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct AsOf(Option<u64>);
 
-/// A shard without a replica on this node.
+/// A shard that is read from another node.
 pub struct RemoteShard {
     pub shard: ShardId,
-    /// The group that has the shard, if the catalog does not know.
+    /// The group to use if the shard is not in this node's view of the catalog.
     first_group: GroupId,
     router: Arc<Router>,
     positions: watch::Sender<Positions>,
-    /// Log index that a replica of this group must have applied to answer requests after the last barrier.
+    /// Group and read index of the last barrier. A replica must apply this index before it responds.
     applied: Mutex<(GroupId, u64)>,
-    /// The freshness that the last replica to answer has reported, and when.
+    /// Freshness reported by the last replica that responded, and the time of the report.
     fresh: Mutex<Option<(pb::RelayFreshness, Instant)>>,
-    /// The latest that were fetched, and below which sequence they hold.
+    /// The latest writer epochs, and the sequence below which they are complete.
     epochs: Mutex<(Epochs, u64)>,
-    /// How far its sources were gathered into the shard when something was last fetched, below which tail.
+    /// Progress of each source as of the last fetch, and a tail that covers all sourced messages.
     gathered: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
-    /// When a replica last answered that reports deletions immediately.
+    /// Time of the last poll response, if that replica reports deletions immediately.
     deletions_reported: Mutex<Option<Instant>>,
-    /// The highest sequence of an expired removal marker that a fetch has reported.
+    /// Highest sequence of an expired delete marker reported by any fetch.
     expired_marker: AtomicU64,
 }
 
-/// Whether `at` has anything new compared with `known`. A replica that is behind has nothing new.
+/// Returns `true` if `at` is ahead of `known`. Positions from a lagging replica are not.
 pub(super) fn news(at: &Positions, known: &Positions) -> bool {
     at.tail > known.tail
         || at.floor > known.floor
@@ -91,28 +91,29 @@ impl RemoteShard {
         })
     }
 
-    /// The group that has the shard now.
+    /// Returns the group that currently owns the shard.
     fn group(&self) -> GroupId {
         self.router.view.owner_of(self.shard).unwrap_or(self.first_group)
     }
 
-    /// What a replica of the group must have applied. Nothing is known yet about another group's log.
+    /// Returns the log index that a replica of `group` must have applied, or 0 if the last barrier was in another
+    /// group.
     fn applied(&self, group: GroupId) -> u64 {
         let (of, index) = *self.applied.lock();
         if of == group { index } else { 0 }
     }
 
-    /// As far as replicas have reported.
+    /// Returns the latest positions reported by any replica.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
     }
 
-    /// Wakes when there are new positions.
+    /// Subscribes to position changes.
     pub fn watch(&self) -> watch::Receiver<Positions> {
         self.positions.subscribe()
     }
 
-    /// Handles an answer to `RelayWatch`.
+    /// Handles a response to `RelayWatch`.
     fn watched(&self, at: &pb::RelayPositions, fresh: Option<pb::RelayFreshness>) {
         if let Some(fresh) = fresh {
             *self.fresh.lock() = Some((fresh, Instant::now()));
@@ -121,25 +122,26 @@ impl RemoteShard {
         self.update_positions(&positions_from_pb(at));
     }
 
-    /// Whether deletions are reported immediately.
+    /// Returns `true` if the polled replica reports deletions immediately.
     pub(super) fn reports_deletions(&self) -> bool {
         self.deletions_reported
             .lock()
             .is_some_and(|at| at.elapsed() < POLL_TIMEOUT)
     }
 
-    /// Whether nothing more was deleted since these batches were fetched. If that is not known, they are fetched again.
+    /// Returns `true` if nothing has been deleted since the batches were fetched. If that is unknown, returns `false`,
+    /// so that they are fetched again.
     pub(super) fn is_current(&self, as_of: AsOf) -> bool {
         let last = self.positions().last_deletion;
         as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
     }
 
-    /// The highest sequence of an expired removal marker, as of the last fetch; 0 if there is none.
+    /// Returns the highest sequence of an expired delete marker as of the last fetch, or 0 if there is none.
     pub(super) fn expired_marker(&self) -> u64 {
         self.expired_marker.load(Ordering::Acquire)
     }
 
-    /// The epochs of what was fetched.
+    /// Returns the writer epochs of the fetched batches.
     pub(super) fn epochs(&self) -> Epochs {
         self.epochs.lock().0.clone()
     }
@@ -148,7 +150,7 @@ impl RemoteShard {
         self.gathered.lock().clone()
     }
 
-    /// How recent the replica is that answered last: its node and its reported freshness.
+    /// Returns the node and freshness of the last replica that responded.
     pub fn freshness(&self) -> Option<(NodeId, Freshness)> {
         let reported = *self.fresh.lock();
         let (fresh, at) = reported?;
@@ -160,7 +162,7 @@ impl RemoteShard {
         Some((NodeId::new(fresh.node_id), freshness))
     }
 
-    /// Queries the positions of any replica.
+    /// Fetches the current positions from any replica.
     pub(super) async fn look(&self) -> Result<(), ReadError> {
         let (group, router) = (self.group(), &self.router);
         let call = pb::RelayWatch {
@@ -182,7 +184,7 @@ impl RemoteShard {
         Ok(())
     }
 
-    /// Updates the positions from an answer. Replicas differ in their progress, so positions only ever grow.
+    /// Merges positions from a response. Replicas differ in their progress, so positions never move backwards.
     fn update_positions(&self, at: &Positions) {
         self.positions.send_if_modified(|known| {
             let changed = news(at, known);
@@ -204,7 +206,7 @@ impl RemoteShard {
         });
     }
 
-    /// Records that a replica has this message.
+    /// Advances the known tail past `sequence`, which some replica has stored.
     pub(super) fn reaches(&self, sequence: Sequence) {
         self.positions.send_if_modified(|known| {
             let more = (sequence.get() + 1).saturating_sub(known.tail.get());
@@ -214,14 +216,14 @@ impl RemoteShard {
         });
     }
 
-    /// Requests after this call see everything that was acknowledged before it.
+    /// Runs a read barrier: later requests see every message acknowledged before the call.
     pub(super) async fn barrier(&self) -> Result<(), ReadError> {
         let begun = Instant::now();
         loop {
             let group = self.group();
             match self.barrier_in(group).await {
                 Ok(()) => return Ok(()),
-                // The shard is moving to another group; the catalog will name it.
+                // The shard may be moving. Retry until the catalog shows its new group.
                 Err(ReadError::Unreachable(_)) if begun.elapsed() < READ_TIMEOUT => {
                     tokio::time::sleep(READ_PAUSE).await;
                 }
@@ -250,7 +252,8 @@ impl RemoteShard {
         Ok(())
     }
 
-    /// Batches, starting with the one that holds `from`. None if nothing is stored from there up to the known tail.
+    /// Fetches batches, starting with the one that contains `from`. The result is empty if nothing is stored between
+    /// `from` and the known tail.
     pub(super) async fn fetch(&self, from: Sequence, bytes_max: usize) -> Result<Fetched, ReadError> {
         let (group, known) = (self.group(), self.positions());
         let call = pb::RelayFetch {
@@ -275,7 +278,7 @@ impl RemoteShard {
         self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
         let epochs = Epochs::of(answer.epochs);
         {
-            // The answer to another reader may have overtaken this one.
+            // A response to another reader may have overtaken this one.
             let mut known = self.epochs.lock();
             if answer.epochs_below >= known.1 {
                 *known = (epochs.clone(), answer.epochs_below);
@@ -285,7 +288,7 @@ impl RemoteShard {
             self.positions
                 .send_if_modified(|known| !std::mem::replace(&mut known.has_schedules, true));
         }
-        // What has replaced deleted messages is below this tail: nobody is at the end before it.
+        // The replacements of deleted messages are below this tail, so no reader may report the end before it.
         self.reaches(Sequence::new(answer.epochs_below.saturating_sub(1)));
         *self.gathered.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
         let batches = answer.batches.into_iter().map(batch_from_pb);
@@ -296,7 +299,7 @@ impl RemoteShard {
         })
     }
 
-    /// Runs a lookup for a number; `None` if it finds nothing.
+    /// Runs a lookup that returns a number, or `None` if nothing matches.
     pub(super) async fn look_up(&self, what: pb::relay_lookup::What) -> Result<Option<u64>, ReadError> {
         let found = self.find(what).await?;
         if found.filter_too_broad {
@@ -305,7 +308,7 @@ impl RemoteShard {
         Ok(found.number)
     }
 
-    /// Runs a lookup.
+    /// Runs a lookup on any replica.
     pub(super) async fn find(&self, what: pb::relay_lookup::What) -> Result<pb::RelayFound, ReadError> {
         let (group, known) = (self.group(), self.positions());
         let call = pb::RelayLookup {
@@ -329,7 +332,7 @@ impl RemoteShard {
 }
 
 impl Router {
-    /// Gets the read index from the leader's node.
+    /// Fetches the read index from the group's leader.
     pub async fn read_index(&self, group: GroupId, shard: ShardId) -> Result<pb::RelayReadIndex, ReadError> {
         let call = pb::RelayBarrier {
             group_id: group.get(),
@@ -357,12 +360,12 @@ fn parse_watched(answer: Bytes) -> Reply<(pb::RelayPositions, Option<pb::RelayFr
     }
 }
 
-/// Checks and converts a received batch.
+/// Verifies the checksum of a fetched batch and converts it.
 fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadError> {
     if crc32fast::hash(&batch.batch) != batch.crc || batch.rejected.len() > batch.record_count as usize {
         let base = batch.base;
         return Err(ReadError::Unreachable(format!(
-            "the batch at {base} came damaged from another node"
+            "the batch at {base} from another node is corrupt"
         )));
     }
     let stored = StoredBatch {
@@ -381,12 +384,12 @@ fn batch_from_pb(batch: pb::RelayBatch) -> Result<(StoredBatch, Vec<u32>), ReadE
     Ok((stored, batch.holes))
 }
 
-/// Follows a shard's positions while it has readers.
+/// Long-polls the positions of a shard until its last reader is dropped.
 pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token: CancellationToken) {
-    // The first answer of a replica comes immediately, and shows what it reports.
+    // The first poll returns immediately and shows whether the replica reports deletions.
     let mut is_first = true;
-    // A poll occupies one of the calls to the other node while it waits. Most reads are short: only readers that
-    // continue wait for long.
+    // A waiting poll occupies a call slot to the other node. Most reads are short, so the wait grows only for
+    // long-lived readers.
     let mut wait = POLL_SHORTEST;
     loop {
         let Some((group, call)) = remote.upgrade().map(|remote| {
@@ -424,7 +427,7 @@ pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
                 }
             }
             Err(e) => {
-                tracing::debug!(%group, error = %e, "nobody tells the positions of a shard");
+                tracing::debug!(%group, error = %e, "failed to poll the positions of a shard");
                 if token
                     .run_until_cancelled(tokio::time::sleep(POLL_PAUSE))
                     .await

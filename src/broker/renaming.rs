@@ -1,5 +1,4 @@
-//! Streams that store messages under other subjects than those that they were published with. The shard is that of the new
-//! subject.
+//! Applies a stream's subject transform at publish time. The transformed subject determines the shard.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -13,7 +12,7 @@ use crate::model::Slot;
 use crate::model::batch::BatchView;
 use crate::wire::v1;
 
-/// The subject under which a stream stores a message with this one.
+/// Returns the subject under which the stream stores a message published to `subject`.
 pub fn stored_subject<'a>(stream: &StreamView, subject: &'a str) -> Result<Cow<'a, str>, PublishError> {
     let Some(transform) = &stream.transform else {
         return Ok(Cow::Borrowed(subject));
@@ -23,12 +22,12 @@ pub fn stored_subject<'a>(stream: &StreamView, subject: &'a str) -> Result<Cow<'
         Ok(false) => Ok(Cow::Borrowed(subject)),
         Ok(true) => Ok(Cow::Owned(new)),
         Err(error) => Err(PublishError::BadMessage(format!(
-            "subject {subject:?} cannot be changed as the stream says: {error}"
+            "the stream's subject transform cannot be applied to {subject:?}: {error}"
         ))),
     }
 }
 
-/// Checks the subject under which a message will be stored. Returns how many bytes longer it is.
+/// Validates the transformed subject and returns the change in its length, in bytes.
 pub(super) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result<i64, PublishError> {
     match stored_subject(stream, subject)? {
         Cow::Borrowed(_) => Ok(0),
@@ -39,14 +38,14 @@ pub(super) fn check_stored_subject(stream: &StreamView, subject: &str) -> Result
     }
 }
 
-/// What decides the shard of a message.
+/// Returns the partition slot of a message, which determines its shard.
 pub fn slot_of(stream: &StreamView, subject: &str, key: Option<&[u8]>) -> Result<Slot, PublishError> {
     let subject = stored_subject(stream, subject)?;
     let slot = stream.partitioning.slot(&subject, key);
     slot.map_err(|error| PublishError::BadMessage(error.to_string()))
 }
 
-/// A checked batch with the subjects under which it is stored. `None`: they are those that it has.
+/// Rewrites a validated batch with the transformed subjects. Returns `None` if no subject changes.
 pub fn renamed(stream: &StreamView, batch: &Bytes) -> Result<Option<Bytes>, PublishError> {
     if stream.transform.is_none() {
         return Ok(None);
@@ -68,7 +67,7 @@ pub fn renamed(stream: &StreamView, batch: &Bytes) -> Result<Option<Bytes>, Publ
     changed.map(Some).map_err(|error| bad(&error))
 }
 
-/// An expectation for a batch as it was sent: subjects of its messages are those under which they are stored.
+/// Transforms the subjects in an expectation that also occur in `batch`. `batch` must be untransformed.
 pub fn expectation_of<'a>(
     stream: &StreamView,
     batch: &Bytes,

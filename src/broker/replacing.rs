@@ -1,4 +1,4 @@
-//! Messages that replace earlier ones: what their headers say, for the shard.
+//! Parses the rollup header, with which a message replaces earlier messages.
 
 use super::error::PublishError;
 use super::instructions::push_run;
@@ -8,7 +8,7 @@ use crate::model::rollup::{ROLLUP, Rollup};
 use crate::model::schedule::value_of;
 use crate::wire::internal as pb;
 
-/// The messages of a batch that replace others: runs of positions.
+/// The rollup messages of a batch, as runs of record positions.
 #[derive(Default)]
 pub(super) struct Replacing {
     subject: Vec<u32>,
@@ -16,7 +16,7 @@ pub(super) struct Replacing {
 }
 
 impl Replacing {
-    /// Reads the header of the next record, which the stream must allow.
+    /// Parses the rollup header of the next record. Fails if the stream does not allow it.
     pub fn add(&mut self, stream: &StreamView, record: &RecordView<'_>) -> Result<(), PublishError> {
         let Some(value) = value_of(record.headers, ROLLUP) else {
             return Ok(());
@@ -36,20 +36,21 @@ impl Replacing {
             Some(Rollup::All) if shards == 1 => push_run(&mut self.all, record.position),
             Some(Rollup::All) => {
                 return Err(PublishError::BadMessage(format!(
-                    "the header {ROLLUP} is \"all\", but stream {name:?} has {shards} shards, and a message can only replace those of its \
-                     own: write \"subject\", or use a stream of one shard"
+                    "the header {ROLLUP} is \"all\", but stream {name:?} has {shards} shards, and a rollup only \
+                     replaces messages in its own shard; use \"subject\", or a stream with one shard"
                 )));
             }
             None => {
                 return Err(PublishError::BadMessage(format!(
-                    "the header {ROLLUP} is {text:?}; write \"subject\" to replace the earlier messages of the same subject, or \"all\""
+                    "the header {ROLLUP} is {text:?}; expected \"subject\" (replace earlier messages of the same \
+                     subject) or \"all\""
                 )));
             }
         }
         Ok(())
     }
 
-    /// Adds them to what the batch asks for.
+    /// Adds the rollups to the batch's instructions.
     pub fn fill(self, instructions: &mut pb::Instructions) {
         instructions.replace_subject = self.subject;
         instructions.replace_all = self.all;

@@ -1,6 +1,7 @@
-//! Finds out which sequences a returning producer has used. The applied state is not enough: a batch of its last
-//! session may still be on its way into the log and take the next sequence. So a query follows the path of the batches,
-//! behind them.
+//! Finds the sequences that a resuming producer has already used.
+//!
+//! The applied state is not sufficient, because a batch from the producer's previous session may still be in flight.
+//! The query therefore goes through the publish path, behind any such batch.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,22 +18,23 @@ use crate::machine::{ItemOutcome, Refusal};
 use crate::model::GroupId;
 use crate::wire::internal as pb;
 
-/// How long the other shards are waited for once one has answered.
+/// Time to wait for further shards after the first one has responded, if a partial result is allowed.
 const OTHERS: Duration = Duration::from_secs(1);
 
-/// The sequences that a producer's epoch has used.
+/// The sequences that a producer has used in one epoch.
 #[derive(Debug, Default)]
 pub struct UsedSequences {
-    /// The last one in each shard, by the shard's index; shards that know none are left out.
+    /// Last used sequence by shard index. Shards that have none are omitted.
     pub used: BTreeMap<u32, u64>,
-    /// Shards that did not answer.
+    /// Shards that did not respond.
     pub unanswered: Vec<u32>,
 }
 
 impl Broker {
-    /// The sequences that a producer's epoch has used. By then, everything that the producer had in flight through this
-    /// node or at the shards' leaders is decided. Fails if a shard knows a higher epoch; and, unless `some` are enough, if
-    /// a shard does not answer.
+    /// Returns the sequences that a producer has used in `epoch`.
+    ///
+    /// On return, every batch that the producer had in flight on this node or at the shard leaders has been decided.
+    /// Fails if a shard has seen a higher epoch. Unless `allow_partial` is set, also fails if a shard does not respond.
     pub async fn producer_sequences(
         &self,
         stream: &StreamView,
@@ -77,7 +79,7 @@ impl Broker {
         };
         let mut silence = None;
         for _ in &shards {
-            // Once one shard has answered, those that still look for a leader do not hold up the others.
+            // Once one shard has responded, do not wait long for shards that have no leader.
             let is_enough = some && found.unanswered.len() < shards.len();
             let timeout = if is_enough { OTHERS } else { Duration::MAX };
             let Ok(answer) = tokio::time::timeout(timeout, answers.recv()).await else {
@@ -102,7 +104,7 @@ impl Broker {
     }
 }
 
-/// Whether the shard has not answered, and may later.
+/// Returns `true` if the shard is temporarily unavailable.
 fn is_silence(error: &PublishError) -> bool {
     matches!(
         error,
@@ -110,7 +112,7 @@ fn is_silence(error: &PublishError) -> bool {
     ) && error.retry_class() == RetryClass::DidNotHappen
 }
 
-/// Interprets the answer to the query. A query changes nothing, so one without an answer did not happen.
+/// Interprets the outcome of a query. A query changes no state, so an unknown outcome is safe to retry.
 fn last_used(group: GroupId, submitted: Instant, outcome: Outcome) -> Result<Option<u64>, PublishError> {
     let no_answer = || PublishError::NoLeader {
         group,

@@ -1,5 +1,5 @@
-//! Where a group is led and replicated: from the local replica if there is one, otherwise from the answers of other
-//! nodes.
+//! Locates the leader and replicas of a Raft group, using the local replica if there is one and hints from other nodes
+//! otherwise.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,41 +18,41 @@ use crate::raft::transport::{PeerMethod, Peers};
 use crate::raft::{BarrierError, Group, Groups};
 use crate::wire::internal as pb;
 
-/// A replica without a leader for this long may itself be partitioned: other nodes are asked.
+/// A local replica that has had no leader for this long may be partitioned, so other nodes are tried.
 const LONELY: Duration = Duration::from_secs(1);
-/// A leader without answers from a quorum for this long has none.
+/// A leader that has had no response from a quorum for this long is considered to have lost it.
 const SILENT: Duration = Duration::from_secs(1);
-/// The same time if too few nodes for a quorum are connected.
+/// The shorter timeout that applies if too few voters are connected to form a quorum.
 const SILENT_AND_APART: Duration = Duration::from_millis(300);
-/// How long a read searches for a node that serves it.
+/// Total time that a read spends looking for a node that can serve it.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long one node may take of that before the next one is tried.
+/// Time that a read waits for one node before it tries the next.
 const ONE_NODE: Duration = Duration::from_secs(3);
-/// The pause between two attempts of a read.
+/// Delay between two attempts of a read.
 pub(super) const READ_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where the leader of a group is.
+/// The location of a group's leader.
 pub(super) enum Route {
-    /// The local replica leads, or is the only possible one.
+    /// The local replica is the leader, or the only replica.
     Here(Group),
-    /// This node leads, or probably knows the leader.
+    /// The given node is the leader, or is likely to know the leader.
     There(NodeId),
-    /// No node knows the leader at present.
+    /// No leader is known.
     Nowhere,
 }
 
-/// Which nodes may answer a call about a shard.
+/// The replicas that may serve a peer request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ask {
     Leader,
     AnyReplica,
 }
 
-/// The answer of a node.
+/// A decoded response from a peer.
 pub(super) enum Reply<T> {
     Answer(T),
     Elsewhere(pb::RelayElsewhere),
-    /// Not an answer of this protocol.
+    /// The response could not be decoded.
     Nonsense,
 }
 
@@ -61,16 +61,16 @@ pub(super) struct Router {
     pub groups: Arc<Groups>,
     pub view: Arc<View>,
     pub peers: Option<Peers>,
-    /// Leaders of groups without a local replica, as last reported. At most one for each group.
+    /// Last reported leader of each group without a local replica.
     hints: Mutex<HashMap<GroupId, NodeId>>,
     turn: AtomicUsize,
 }
 
-/// How often a leader that waits for its disk looks whether it may go on.
+/// Interval at which a leader under disk backpressure checks whether it can continue.
 pub(super) const DISK_LOOK: Duration = Duration::from_millis(5);
 
 impl Router {
-    /// Whether the group's messages go to a leader here that must not take more before its disk has caught up.
+    /// Returns `true` if the group's leader is local and must not accept more entries until its disk has caught up.
     pub fn waits_for_disk(&self, group: GroupId) -> bool {
         self.groups.is(group, Group::waits_for_disk) && matches!(self.route(group), Route::Here(_))
     }
@@ -85,7 +85,7 @@ impl Router {
         }
     }
 
-    /// The node of a replica.
+    /// Returns the node that hosts a replica.
     pub fn node_of(&self, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
         let place = self.view.group(group)?;
         let found = place.replicas.iter().find(|(r, _)| *r == replica);
@@ -94,9 +94,9 @@ impl Router {
             .or_else(|| self.peers.as_ref()?.map().node_of(replica))
     }
 
-    /// The nodes of a group's replicas, without this one.
+    /// Returns the other nodes that host a replica of the group.
     pub fn others(&self, group: GroupId) -> Vec<NodeId> {
-        // Without peers every replica is here.
+        // Without peers, every replica is local.
         let Some(own) = self.peers.as_ref().map(Peers::node) else {
             return Vec::new();
         };
@@ -105,7 +105,7 @@ impl Router {
         nodes.filter(|node| *node != own).collect()
     }
 
-    /// Where to send a proposal.
+    /// Returns where to send a proposal for the group.
     pub fn route(&self, group: GroupId) -> Route {
         let local = self.groups.serving(group);
         let Some(peers) = &self.peers else {
@@ -134,7 +134,7 @@ impl Router {
         }
     }
 
-    /// The node that leads a group: from the local replica, or else as other nodes last reported.
+    /// Returns the group's leader according to the local replica, or else the last hint from another node.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let local = self.groups.serving(group);
         let leader = local.as_ref().and_then(|g| g.watch_leader().borrow().leader);
@@ -142,7 +142,7 @@ impl Router {
         node.or_else(|| self.hints.lock().get(&group).copied())
     }
 
-    /// The leader, as an answer to another node.
+    /// Builds a redirect to the group's leader, for a response to another node.
     pub fn elsewhere(&self, group: GroupId) -> pb::RelayElsewhere {
         let local = self.groups.serving(group);
         let leader = local.as_ref().and_then(|g| g.watch_leader().borrow().leader);
@@ -153,7 +153,7 @@ impl Router {
         }
     }
 
-    /// Records the leader that `node` has named for a group that it does not lead itself.
+    /// Records the leader named in a redirect from `node`.
     pub fn learn_leader(&self, group: GroupId, node: NodeId, elsewhere: &pb::RelayElsewhere) {
         let leader = elsewhere.leader_node.map(NodeId::new).filter(|leader| *leader != node);
         match leader {
@@ -162,12 +162,12 @@ impl Router {
         }
     }
 
-    /// Records that `node` answered as the leader.
+    /// Records that `node` responded as the leader.
     pub fn leads(&self, group: GroupId, node: NodeId) {
         self.hints.lock().insert(group, node);
     }
 
-    /// Records that `node` does not answer: it is no longer tried first.
+    /// Stops trying `node` first, because it did not respond as the leader.
     pub fn lost(&self, group: GroupId, node: NodeId) {
         let mut hints = self.hints.lock();
         if hints.get(&group) == Some(&node) {
@@ -175,7 +175,7 @@ impl Router {
         }
     }
 
-    /// How much of a group can be reached. Nodes to which no call was ever made are not counted as lost.
+    /// Counts the reachable voters of a group. A node that has never been called counts as reachable.
     pub fn reach(&self, group: GroupId) -> Option<Reach> {
         self.peers.as_ref()?;
         let record = self.view.group_record(group)?;
@@ -187,7 +187,7 @@ impl Router {
         })
     }
 
-    /// The nodes of a group's voters to which the connection is broken.
+    /// Returns the group's voters whose connection is down.
     fn lost_voters(&self, record: &pb::GroupRecord) -> Vec<NodeId> {
         let links = self.peers.as_ref().map(Peers::links).unwrap_or_default();
         let is_down = |node: &NodeId| links.iter().any(|link| link.node == *node && !link.up);
@@ -195,12 +195,12 @@ impl Router {
         voters.filter(is_down).collect()
     }
 
-    /// The name of a node, for messages.
+    /// Returns the name of a node for use in error messages.
     fn name(&self, node: NodeId) -> String {
         self.view.node(node).map_or_else(|| node.to_string(), |node| node.name)
     }
 
-    /// Why a group's leader cannot confirm that it leads, as text.
+    /// Describes why the group's leader could not confirm its leadership.
     pub fn unconfirmed(&self, group: GroupId, error: &BarrierError) -> String {
         if !matches!(error, BarrierError::NoQuorum { .. }) {
             return error.to_string();
@@ -211,23 +211,25 @@ impl Router {
         lost.sort_unstable();
         let lost = match lost.is_empty() {
             true => String::new(),
-            false => format!(" (not {})", lost.join(", ")),
+            false => format!(" (unreachable: {})", lost.join(", ")),
         };
         match self.without_quorum(group) {
             Some(Reach { live, needed, replicas }) => {
-                format!("{group} has no quorum: {live} of its {replicas} nodes are reached{lost}, {needed} are needed")
+                format!(
+                    "{group} has no quorum: {live} of its {replicas} nodes are reachable{lost}, {needed} are needed"
+                )
             }
-            None => format!("too few nodes of {group} answer its leader{lost}"),
+            None => format!("too few nodes of {group} respond to its leader{lost}"),
         }
     }
 
-    /// Whether the connection to a node is broken.
+    /// Returns `true` if the connection to `node` is down.
     pub fn is_apart(&self, node: NodeId) -> bool {
         let links = self.peers.as_ref().map(Peers::links).unwrap_or_default();
         links.iter().any(|link| link.node == node && !link.up)
     }
 
-    /// Whether the local replica has not heard from a leader for a while.
+    /// Returns `true` if the local replica is a follower that has had no recent contact with a leader.
     pub fn is_silent(&self, group: GroupId) -> bool {
         let local = self.groups.serving(group).filter(|local| !local.leads());
         local.is_some_and(|local| {
@@ -236,18 +238,20 @@ impl Router {
         })
     }
 
-    /// The number of reachable nodes of a group without a quorum, as far as this node knows: from the answers to the
-    /// leader if that is local, otherwise from the connections. The catalog is not decisive while members change: a
-    /// leader that gets answers has a quorum.
+    /// Returns the group's reachability if it appears to have no quorum.
+    ///
+    /// A local leader decides from the responses of its followers; any other node decides from its connections. The
+    /// catalog is not authoritative during a membership change, so a leader that receives responses always counts as
+    /// having a quorum.
     pub fn without_quorum(&self, group: GroupId) -> Option<Reach> {
         self.peers.as_ref()?;
         let Some(local) = self.groups.serving(group).filter(Group::leads) else {
             return self.reach(group).filter(|reach| !reach.is_quorum());
         };
-        // Called for each entry: the common case needs only the local replica.
+        // Called for each entry, so the common case consults only the local replica.
         let silence = local.quorum_silence().filter(|silence| *silence >= SILENT_AND_APART)?;
         let reach = self.reach(group)?;
-        // There is always silence between two heartbeats.
+        // Allow for the normal gap between heartbeats.
         let silent = SILENT.max(local.heartbeat() * 4);
         if silence >= silent {
             let live = reach.live.min(local.answering(silent));
@@ -256,8 +260,8 @@ impl Router {
         (!reach.is_quorum()).then_some(reach)
     }
 
-    /// The nodes to ask, best first. This node comes last: a reader that gets here could not read the local replica, or
-    /// has found it damaged.
+    /// Returns the nodes to try, best first. For reads from any replica this node comes last, because the caller could
+    /// not read the local replica or found it corrupt.
     fn candidates(&self, group: GroupId, ask: Ask) -> Vec<NodeId> {
         let own = self.peers.as_ref().map(Peers::node);
         let first = match self.route(group) {
@@ -274,8 +278,8 @@ impl Router {
         all
     }
 
-    /// Calls one node after the other until one answers, within `timeout`. Only for calls that change nothing, because
-    /// they may be executed twice.
+    /// Tries one node after another until one serves the request or `timeout` expires. The request may be executed
+    /// twice, so it must be idempotent.
     pub async fn ask<T>(
         &self,
         group: GroupId,
@@ -289,7 +293,7 @@ impl Router {
             .await
     }
 
-    /// The same. Sets `is_lost` if an attempt that has failed may have been carried out.
+    /// Like [`call`](Self::call), but sets `may_have_run` if a failed attempt may have been executed.
     pub(super) async fn ask_noting<T>(
         &self,
         (group, ask): (GroupId, Ask),
@@ -303,7 +307,7 @@ impl Router {
             return Err(ReadError::Unreachable("this node has no peers".into()));
         };
         let begun = Instant::now();
-        let mut last = format!("nobody knows who leads {group}");
+        let mut last = format!("the leader of {group} is unknown");
         loop {
             let candidates = self.candidates(group, ask);
             let mut damaged = 0;
@@ -331,7 +335,10 @@ impl Router {
                         self.learn_leader(group, node, &elsewhere);
                     }
                     Ok(Reply::Nonsense) => {
-                        last = format!("node {} answers in a way this version does not know", self.name(node))
+                        last = format!(
+                            "node {} sent a response that this version cannot decode",
+                            self.name(node)
+                        )
                     }
                     Err(e) => {
                         damaged += usize::from(e.refused && e.retry == RetryClass::CannotWork);

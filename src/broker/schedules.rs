@@ -1,4 +1,4 @@
-//! Reads and checks the headers by which a message waits for its time.
+//! Parses and validates the headers of scheduled messages.
 
 use super::error::PublishError;
 use super::validate::check_subject;
@@ -11,14 +11,14 @@ use crate::model::rollup::ROLLUP;
 use crate::model::schedule::{SCHEDULE, TARGET, When, value_of};
 use crate::model::subject::validate_subject;
 
-/// Messages are looked at several times a second.
+/// Minimum interval of a recurring schedule. Deadlines are checked only a few times per second.
 const EVERY_MIN_US: u64 = 1_000_000;
 
 fn bad(why: String) -> PublishError {
     PublishError::BadMessage(why)
 }
 
-/// The subject under which a message is delivered, if it is not `own`, under which it waits.
+/// Returns the subject on which a scheduled message is delivered, if it differs from its stored subject `own`.
 fn target_of<'a>(record: &RecordView<'a>, own: &str) -> Result<Option<&'a str>, PublishError> {
     let Some(value) = value_of(record.headers, TARGET) else {
         return Ok(None);
@@ -28,15 +28,15 @@ fn target_of<'a>(record: &RecordView<'a>, own: &str) -> Result<Option<&'a str>, 
     Ok((target != own).then_some(target))
 }
 
-/// Checks a message that does not wait.
+/// Checks that an unscheduled message has no target header.
 pub(super) fn check_no_target(record: &RecordView<'_>) -> Result<(), PublishError> {
     match value_of(record.headers, TARGET) {
-        Some(_) => Err(bad(format!("the header {TARGET} has no meaning without {SCHEDULE}"))),
+        Some(_) => Err(bad(format!("the header {TARGET} requires the header {SCHEDULE}"))),
         None => Ok(()),
     }
 }
 
-/// How a message waits, as its headers say. `own` is the subject under which it is stored.
+/// Parses the schedule of a message. `own` is the subject under which the message is stored.
 pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Wait>, PublishError> {
     let Some(value) = value_of(record.headers, SCHEDULE) else {
         return Ok(None);
@@ -49,25 +49,25 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
         ))
     })?;
     let target = target_of(record, own)?;
-    // Elsewhere, the messages of a subject are in several shards, and none knows the last one.
+    // With key partitioning, a subject spans several shards, so no shard knows its last message.
     let can_replace = stream.partitioning.keeps_subject_together();
     let (at_us, after_us) = match when {
         When::At(us) => (Some(us), 0),
         When::In(us) => (None, us),
         When::Every(us) | When::EveryFrom { interval_us: us, .. } if us < EVERY_MIN_US => {
             return Err(bad(format!(
-                "the header {SCHEDULE} is {text:?}; `every 1s` is the most often"
+                "the header {SCHEDULE} is {text:?}; the shortest interval is `every 1s`"
             )));
         }
         When::Every(_) | When::EveryFrom { .. } if target.is_none() => {
             return Err(bad(format!(
-                "a message that is delivered again and again needs another subject for that: the header {TARGET}"
+                "a recurring message must be delivered on a different subject; set the header {TARGET}"
             )));
         }
         When::Every(_) | When::EveryFrom { .. } if !can_replace => {
             return Err(bad(format!(
-                "stream {:?} is partitioned by key, so a later message of the subject could not take the place of one with `{text}`; \
-                 use `at` or `in`",
+                "stream {:?} is partitioned by key, so the recurring schedule `{text}` could not be replaced by a \
+                 later message on its subject; use `at` or `in`",
                 stream.spec.name
             )));
         }
@@ -83,7 +83,8 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
     }))
 }
 
-/// Checks that a message can be delivered: in the shard in which it waits, and before it is too old.
+/// Checks that a scheduled message can be delivered: its target must be in the same shard, and it must be due before
+/// the stream's age limit removes it.
 pub(super) fn check_wait(
     stream: &StreamView,
     record: &RecordView<'_>,
@@ -93,7 +94,7 @@ pub(super) fn check_wait(
 ) -> Result<(), PublishError> {
     if value_of(record.headers, ROLLUP).is_some() {
         return Err(bad(format!(
-            "a message that waits cannot replace others: it has both headers, {SCHEDULE} and {ROLLUP}"
+            "a scheduled message cannot be a rollup: it has both the {SCHEDULE} and {ROLLUP} headers"
         )));
     }
     let age = stream.spec.limits.unwrap_or_default().max_age_us;
@@ -103,7 +104,7 @@ pub(super) fn check_wait(
     };
     if let Some(age) = age.filter(until_then) {
         return Err(bad(format!(
-            "stream {:?} removes messages after {}, so this one would be gone before it is delivered",
+            "stream {:?} removes messages after {}, so this message would expire before it is delivered",
             stream.spec.name,
             span_text(age)
         )));
@@ -121,8 +122,9 @@ pub(super) fn check_wait(
     match here == there {
         true => Ok(()),
         false => Err(bad(format!(
-            "subject {own:?} is in shard {here}, and {target:?} is in shard {there}, but a message is delivered in the shard in which it \
-             waits: leave {TARGET} out, or use a stream that has one shard, or keeps both subjects together by a token or a key"
+            "subject {own:?} is in shard {here} and {target:?} is in shard {there}, but a scheduled message must be \
+             delivered in the shard that stores it; omit {TARGET}, use a stream with one shard, or partition by a \
+             token or key that both subjects share"
         ))),
     }
 }

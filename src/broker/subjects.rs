@@ -1,4 +1,4 @@
-//! Lists the subjects of a shard, and how many messages each has.
+//! Lists the subjects of a shard with their message counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use crate::model::subject::FilterSet;
 use crate::raft::ShardHandle;
 use crate::wire::{internal as pb, v1};
 
-/// A page ends after this time: there may be millions of subjects that do not match, or of messages to count.
+/// Time limit for one page. There may be millions of subjects to skip or messages to count.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Some subjects of a shard, in order.
+/// One page of a shard's subjects, in ascending order.
 #[derive(Debug, Default)]
 pub struct SubjectPage {
     pub subjects: Vec<v1::SubjectMessages>,
-    /// Every subject up to this one was looked at; `None`: all were.
+    /// The last subject that was examined, or `None` if this is the last page.
     pub upto: Option<String>,
 }
 
 impl Broker {
-    /// The subjects after this one that match any of the filters, up to so many.
+    /// Returns up to `max` subjects that sort after `after` and match any of the filters.
     pub async fn subjects(
         &self,
         access: &ShardAccess,
@@ -54,7 +54,7 @@ impl Broker {
         Ok(page)
     }
 
-    /// The same, in the local replica.
+    /// Like [`subjects`](Self::subjects), but reads the local replica.
     pub(super) async fn subjects_here(
         &self,
         shared: &Arc<ShardHandle>,
@@ -68,7 +68,7 @@ impl Broker {
         let count = move || {
             let found = state.subjects(shard, filters.as_ref(), &asked.after, (asked.max as usize, until));
             let (names, mut upto) = found.map_err(storage)?;
-            // With nothing deleted, no lists of deletions need be looked for.
+            // If nothing was deleted, skip the lookups of deletion lists.
             let is_dense = at.messages == at.tail.since(at.floor);
             let deleted = (!is_dense).then(BTreeMap::new);
             let mut subjects = Vec::with_capacity(names.len());
@@ -82,12 +82,12 @@ impl Broker {
                 });
                 counted.map_err(damaged)?;
                 if subject.messages == 0 {
-                    // A newer one may have come in the place of the one that was looked at.
+                    // The message that was examined may have been replaced by a newer one.
                     let last = last_of_subject_now(&state, (shard, at.floor), &name).map_err(damaged)?;
                     subject.last = last.map_or(0, Sequence::get);
                     (subject.first, subject.messages) = (subject.last, u64::from(last.is_some()));
                 }
-                // All of them may be deleted.
+                // Omit subjects whose messages have all been deleted.
                 if subject.messages > 0 {
                     subject.subject.clone_from(&name);
                     subjects.push(subject);

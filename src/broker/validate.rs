@@ -15,10 +15,10 @@ use crate::model::partition::Partitioning;
 use crate::model::subject::{SubjectError, validate_subject};
 use crate::wire::{internal as pb, v1};
 
-/// How many subjects an error lists by name.
+/// Maximum number of subjects listed in an error message.
 const SUBJECTS_NAMED: usize = 5;
 
-/// The largest message a stream takes.
+/// Returns the maximum message size of a stream.
 pub fn message_bytes_max(stream: &StreamView) -> u64 {
     let limits = stream.spec.limits.unwrap_or_default();
     let own = u64::from(limits.max_message_bytes.unwrap_or(u32::MAX));
@@ -26,10 +26,10 @@ pub fn message_bytes_max(stream: &StreamView) -> u64 {
         .min(MESSAGE_BYTES_MAX as u64)
 }
 
-/// Distinguishes a well-formed batch with a forbidden message from a malformed one.
+/// Converts a parse error, distinguishing an invalid message in a well-formed batch from a malformed batch.
 fn unreadable(batch: &Bytes, e: BatchError) -> PublishError {
     if let BatchError::Record { error, .. } = &e {
-        // A length that exceeds even the whole body is malformed, not a large message.
+        // A length that exceeds the whole body means that the batch is malformed.
         let body = BatchHeader::peek(batch).map_or(0, |header| header.body_bytes as usize);
         if let RecordError::TooLarge { bytes } = error
             && *bytes <= body
@@ -39,7 +39,7 @@ fn unreadable(batch: &Bytes, e: BatchError) -> PublishError {
                 max: MESSAGE_BYTES_MAX as u64,
             };
         }
-        // A subject without a length of 1-255 breaks the format itself.
+        // A subject length outside 1-255 violates the batch format itself.
         if matches!(error, RecordError::Subject(subject) if *subject != SubjectError::Empty) {
             return PublishError::BadMessage(e.to_string());
         }
@@ -47,10 +47,10 @@ fn unreadable(batch: &Bytes, e: BatchError) -> PublishError {
     PublishError::BadBatch(e.to_string())
 }
 
-/// Why a batch is refused.
+/// The reason that a batch failed validation.
 #[derive(Debug)]
 pub struct BatchFault {
-    /// If records are invalid, the error of the first one.
+    /// The error. If records are invalid, this is the error of the first one.
     pub error: PublishError,
     /// Positions of the invalid records, ascending. Empty if the batch itself is invalid.
     pub records: Vec<u32>,
@@ -63,7 +63,7 @@ impl From<PublishError> for BatchFault {
     }
 }
 
-/// Checks every record of a batch for a shard of a stream. Returns what their headers ask for.
+/// Validates every record of a batch for the given shard, and returns the instructions parsed from the headers.
 pub fn validate_batch(
     stream: &StreamView,
     shard: u32,
@@ -80,7 +80,7 @@ pub fn validate_batch(
     let view = BatchView::parse(batch.clone()).map_err(|e| unreadable(batch, e))?;
     let sharded = stream.shards.len() > 1;
     let max = message_bytes_max(stream);
-    // Consecutive records usually share a subject; it is not checked again.
+    // Consecutive records usually share a subject, which needs to be checked only once.
     let mut checked = "";
     let mut wrong: Option<BatchFault> = None;
     let mut asked = Asked::default();
@@ -111,7 +111,7 @@ pub fn validate_batch(
     wrong.map_or(Ok(asked.instructions()), Err)
 }
 
-/// Whether the stream accepts a record; `checked` is a subject that it accepts.
+/// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.
 fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked: &str) -> Result<(), PublishError> {
     let size = u64::from(record.size);
     if size > max {
@@ -135,7 +135,8 @@ fn check_record(stream: &StreamView, record: &RecordView<'_>, max: u64, checked:
     check_increment(stream, record)
 }
 
-/// Whether a batch would not fit even an empty stream: one that discards new messages, or remembers fewer ids.
+/// Returns `true` if the batch would be rejected even by an empty stream, because it exceeds the limits of a stream
+/// that discards new messages or has more IDs than the stream keeps.
 pub fn is_larger_than_stream(stream: &StreamView, batch: &Bytes) -> bool {
     let limits = stream.spec.limits.unwrap_or_default();
     let Ok(header) = BatchHeader::peek(batch) else {
@@ -170,12 +171,12 @@ pub fn check_subject(stream: &StreamView, subject: &str) -> Result<(), PublishEr
     Ok(())
 }
 
-/// Checks that an expectation makes sense for the stream. One that names a subject requires all messages of a subject
+/// Checks that the shard can evaluate an expectation. An expectation on a subject requires all messages of that subject
 /// to be in one shard.
 pub fn check_expectation(stream: &StreamView, shard: u32, expect: &v1::Expectation) -> Result<(), PublishError> {
     if expect.subjects.len() > PUBLISH_MESSAGES_MAX {
         return Err(PublishError::BadExpectation(format!(
-            "there are expectations of {} subjects; at most {PUBLISH_MESSAGES_MAX} are allowed",
+            "the batch has expectations on {} subjects; at most {PUBLISH_MESSAGES_MAX} are allowed",
             expect.subjects.len()
         )));
     }

@@ -1,5 +1,5 @@
-//! Wildcards in `last_by_subject` and in expectations. Sequences are per shard, so a filter has a last message only if all subjects
-//! that it matches are in one shard.
+//! Wildcards in `last_by_subject` and in expectations. Sequences are per shard, so a filter has a last message only if
+//! all matching subjects are in one shard.
 
 use super::Broker;
 use super::error::PublishError;
@@ -14,7 +14,7 @@ use crate::wire::v1;
 const EXPECTED_FILTERS_MAX: usize = 16;
 
 impl Broker {
-    /// The index of the shard that holds every subject matched by the filter. The error explains why there is none.
+    /// Returns the index of the shard that stores every subject matched by the filter.
     pub(super) fn shard_of_filter(&self, stream: &StreamView, filter: &Filter) -> Result<u32, String> {
         let (name, text) = (&stream.spec.name, filter.as_str());
         if self.view().feature_level() < 3 {
@@ -52,7 +52,7 @@ impl Broker {
         }
         if filters.len() > EXPECTED_FILTERS_MAX {
             return Err(PublishError::BadExpectation(format!(
-                "{} expected subjects have wildcards; at most {EXPECTED_FILTERS_MAX} may",
+                "{} expected subjects have wildcards; at most {EXPECTED_FILTERS_MAX} are allowed",
                 filters.len()
             )));
         }

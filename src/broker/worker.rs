@@ -1,24 +1,31 @@
-//! One task per shard with publishes: takes batches from its mailbox, combines all that are waiting into one log entry,
-//! and returns the answers in order. While entries are in flight the mailbox fills, so entries grow with the load, and
-//! a lone batch is proposed immediately. An entry is limited in bytes and in estimated work, and so are the entries in
-//! flight: another stream of the same group waits for all of them.
+//! The per-shard publish worker. It combines queued batches into log entries and returns their outcomes in order.
 //!
-//! If another node leads the group, the entry is sent there as one call. When the leader changes, everything in flight
-//! is answered first. Then all batches that certainly did not happen, or that a producer sequence makes safe to repeat,
-//! are sent again, in order, to the new leader. So a producer's session sees a failover only as latency. "Not
-//! processed" is reliable: if any attempt may have stored a batch, the failure of a later one never decides its answer.
-//! The Rust client would send such batches again by itself. Clients in other languages, and programs that publish single
-//! messages, rely on the server for it.
+//! # Batching
 //!
-//! A batch that is not in any log yet when its session or call ends is no longer proposed: a returning client learns
-//! what was stored, and must be able to rely on it.
+//! The mailbox fills while entries are in flight, so entries grow with the load, and a single batch is proposed
+//! immediately. Each entry and the whole pipeline are limited in bytes and in estimated work, because other streams in
+//! the same Raft group wait behind them.
 //!
-//! A batch that is not answered in time ends as unknown. So do the batches that its producer sent behind it, until the
-//! first one is sent again: this keeps the answers in order. See `worker/given_up.rs`.
+//! # Forwarding and retries
 //!
-//! A shard that is sealed because it moves to another group answers "moved". Such a batch did not happen, and is sent
-//! to the new group as soon as the catalog shows that it has the shard. Order and sequences stay correct, because the
-//! seal is in the former group's log behind everything stored there, and the producers' sequences move along.
+//! If another node leads the group, each entry is forwarded in one peer call. After a leader change, the worker first
+//! waits for the outcome of everything in flight. It then resends, in order, every batch that was certainly not stored
+//! or that has a producer sequence. A producer therefore sees a failover only as latency. The Rust client could do
+//! these retries, but other clients and unary publishes rely on the server.
+//!
+//! If any attempt may have stored a batch, the failure of a later attempt never reports it as not stored.
+//!
+//! A batch that has not been proposed when its session or request ends is dropped. A resuming producer asks what was
+//! stored, and the response must remain true.
+//!
+//! A batch that times out fails with an unknown outcome. To keep responses in order, the producer's later batches also
+//! fail until it resends the first one. See `UnknownOutcomes`.
+//!
+//! # Shard moves
+//!
+//! A shard that is sealed for a move rejects batches as moved. They are resent as soon as the catalog shows that the
+//! new group owns the shard. Order and deduplication are preserved, because the seal follows all stored batches in the
+//! old group's log, and producer sequences move with the shard.
 
 mod entry;
 mod given_up;
@@ -54,51 +61,53 @@ use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, OnTheWay, Pending, ProposeError};
 use crate::wire::internal as pb;
 
-/// How long a batch waits for a leader that accepts it …
+/// Time that a batch waits for a leader to accept it.
 const ELECTION: Duration = Duration::from_secs(5);
-/// … and without a quorum: an answer within two seconds is promised.
+/// Time that a batch waits if the group has no quorum. Clients are promised a response within two seconds.
 const NO_QUORUM: Duration = Duration::from_millis(1_700);
-/// A batch sent to the leader's node without an answer in this time is unknown, or sent again.
+/// Time to wait for the response to a forwarded entry. After that, its batches are resent or fail with an unknown
+/// outcome.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a call may take to be sent by this node …
+/// Time to wait for a forwarded entry to be written to the peer connection.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// … if the connection is broken: others wait behind it.
+/// The shorter send timeout for a connection that is known to be down, because other batches wait behind this one.
 const LEAVE_TIMEOUT_APART: Duration = Duration::from_millis(200);
-/// Pause between attempts: the first, doubling up to the last. A new leader ends the pause.
+/// Initial delay between attempts. It doubles up to [`RETRY_DELAY_MAX`], and a new leader ends it early.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// How long to wait for a sealed shard to be adopted before its former group is asked once more.
+/// Time to wait for the new group to adopt a sealed shard before trying the old group again.
 const ADOPTION: Duration = Duration::from_secs(1);
-/// How often entries in flight are checked for progress.
+/// Interval at which in-flight entries are checked for progress.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// A batch that this task handles.
+/// A batch that the worker has taken from the mailbox.
 struct Waiting {
     item: pb::PublishItem,
     submitted: std::time::Instant,
-    /// `None`: already answered.
+    /// `None` once the response has been sent.
     reply: Option<(ReplyTo, BytePermit)>,
     relayed: bool,
-    /// See [`Item::until`].
+    /// See [`Item::deadline`].
     until: Option<std::time::Instant>,
-    /// Not a batch: the query of a returning producer.
+    /// The item is a query from a resuming producer, not a batch.
     is_query: bool,
-    /// An earlier attempt may have stored it.
+    /// An earlier attempt may have stored the batch.
     uncertain: bool,
-    /// A call with it was never answered: the other node may still have it, and store it later.
+    /// The batch was forwarded without a response, so the other node may still store it later.
     astray: bool,
-    /// The estimated work of applying it. Set when it joins an entry.
+    /// Estimated work of applying the batch. Set when it is added to an entry.
     work: u32,
 }
 
 impl Waiting {
-    /// The stamp of a batch with a producer sequence that was sent to this node.
+    /// Returns the producer stamp of a batch that a client sent to this node, or `None` for forwarded batches and
+    /// queries.
     fn stamp(&self) -> Option<&pb::ProducerStamp> {
         let stamp = self.item.producer.as_ref();
         stamp.filter(|_| !self.relayed && !self.is_query)
     }
 
-    /// No caller waits for it any more, and it was never on its way into a log.
+    /// Returns `true` if no caller is waiting for the batch and no attempt can have stored it.
     fn is_abandoned(&self) -> bool {
         let reply = self.reply.as_ref();
         !self.uncertain && reply.is_some_and(|(reply, _)| reply.is_abandoned())
@@ -153,36 +162,36 @@ enum Sent {
 
 struct InFlight {
     group: GroupId,
-    /// The node it was sent to; `None`: proposed here.
+    /// The node that the entry was forwarded to, or `None` if it was not forwarded.
     to: Option<NodeId>,
     sent: Sent,
-    /// It may be in the log. An entry that was not sent certainly is not.
+    /// The entry was proposed or sent, so it may be in the log.
     left: bool,
     since: Instant,
     waiting: Vec<Waiting>,
-    /// Tells the shard's consumers that it is on the way.
+    /// Tells the shard's consumers that a publish is in flight.
     _coming: Option<OnTheWay>,
 }
 
 pub(super) struct Worker {
     shard: ShardId,
-    /// The group that has the shard if the catalog does not know, as on a node that has just started.
+    /// The group to use if the shard is not in this node's view of the catalog, for example right after startup.
     first_group: GroupId,
     router: Arc<Router>,
     clock: Clock,
     metrics: Arc<BrokerMetrics>,
     inbox: Receiver<Item>,
     in_flight: VecDeque<InFlight>,
-    /// To be sent again, in order, when everything in flight is answered.
+    /// Batches to resend, in order, once nothing is in flight.
     failed: VecDeque<Waiting>,
-    /// To be sent before the batches in the mailbox.
+    /// Batches to send before those in the mailbox.
     again: VecDeque<Waiting>,
     /// Nothing is sent before this time.
     resume: Option<Instant>,
-    /// Nothing is sent before this group has adopted the shard.
+    /// Nothing is sent until this group has adopted the shard.
     target: Option<GroupId>,
     pause: Duration,
-    /// How many consecutive checks found no progress.
+    /// Number of consecutive checks that found the leader or quorum unreachable.
     lost_looks: u32,
     given_up: GivenUp,
     linger: Linger,
@@ -266,7 +275,7 @@ impl Worker {
                 () = token.cancelled() => break,
             }
         }
-        // Everything that was proposed is answered; batches that still wait were not processed.
+        // Fail the queued batches as not stored, and wait for the outcome of those in flight.
         self.inbox.close();
         while let Ok(Some(item)) = self.inbox.try_recv() {
             self.conclude(item.into(), Err(PublishError::Stopping));
@@ -283,18 +292,18 @@ impl Worker {
         }
     }
 
-    /// The next waiting batch.
+    /// Returns the next batch to send, retries first.
     fn next(&mut self) -> Option<Waiting> {
         let again = self.again.pop_front();
         again.or_else(|| self.inbox.try_recv().ok().flatten().map(Waiting::from))
     }
 
-    /// Whether its producer must send another one again first.
+    /// Returns `true` if the batch's producer must first resend an earlier batch.
     fn is_behind(&self, waiting: &Waiting) -> bool {
         waiting.stamp().is_some_and(|stamp| self.given_up.is_behind(stamp))
     }
 
-    /// Takes a batch whose turn it is. One that ended as unknown before may be stored, however this attempt ends.
+    /// Prepares a batch for sending. If its outcome was unknown before, it may be stored regardless of this attempt.
     fn taken(&mut self, mut waiting: Waiting) -> Waiting {
         let was_unknown = waiting.stamp().is_some_and(|stamp| self.given_up.take(stamp));
         waiting.uncertain |= was_unknown;
@@ -306,7 +315,7 @@ impl Worker {
         ProposeError::NotLeader { group, leader: None }.into()
     }
 
-    /// Sends one entry. `first` only while there is nothing to send again.
+    /// Builds and sends one entry. `first` must be `None` if there are retries.
     async fn send(&mut self, first: Option<Waiting>) {
         let group = self.group();
         let waiting = self.gather(first);
@@ -314,7 +323,8 @@ impl Worker {
             return;
         }
         match self.router.route(group) {
-            // A batch that is not proposed is certainly not stored; a quorum that returns finds it waiting.
+            // Do not propose without a quorum. The batch then is certainly not stored, and is retried if the quorum
+            // recovers.
             Route::Here(replica) if self.router.without_quorum(group).is_some() => {
                 self.failed_to_leave(waiting, replica.id, self.no_leader());
             }
@@ -334,7 +344,7 @@ impl Worker {
         }
     }
 
-    /// Answers the batches from other nodes: they may make only one hop.
+    /// Fails the batches that other nodes forwarded, because a batch is forwarded at most once. Returns the rest.
     fn not_for_others(&mut self, waiting: Vec<Waiting>) -> Vec<Waiting> {
         let (relayed, own): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.relayed);
         let group = self.group();
@@ -349,7 +359,7 @@ impl Worker {
         own
     }
 
-    /// The batches as items of an entry; the first item also lists the producers that have closed.
+    /// Converts batches to the items of an entry. The first item also carries the closed producers.
     fn items_of(&self, waiting: &mut [Waiting]) -> Vec<pb::PublishItem> {
         let mut items: Vec<_> = waiting.iter_mut().map(|w| std::mem::take(&mut w.item)).collect();
         if let Some(first) = items.first_mut() {
@@ -375,7 +385,7 @@ impl Worker {
             })),
         };
         let bytes: Bytes = command.encode_to_vec().into();
-        // A node without peers never sends a batch twice, so it does not keep the bytes.
+        // A standalone node never resends a batch, so it does not keep the bytes.
         if self.router.peers.is_some()
             && let Some(pb::group_command::Op::Publish(publish)) = command.op
         {
@@ -438,7 +448,7 @@ impl Worker {
         }
     }
 
-    /// An entry that could not be sent takes its place in the order of answers.
+    /// Queues the failure of an entry that could not be sent, so that responses stay in order.
     fn failed_to_leave(&mut self, waiting: Vec<Waiting>, group: GroupId, error: PublishError) {
         self.in_flight.push_back(InFlight {
             group,
@@ -479,7 +489,8 @@ impl Worker {
                 }
             }
         }
-        // A node that answers "moved" with the group that was just asked is behind: that is no target to wait for.
+        // If the move target is the group that was just tried, the responding node is lagging. Do not wait for that
+        // target.
         self.target = self.target.filter(|target| !self.failed.is_empty() && *target != group);
         if !self.failed.is_empty() && self.resume.is_none() {
             let pause = match self.target {
@@ -495,7 +506,7 @@ impl Worker {
         }
     }
 
-    /// Why the group does not have the shard: the shard has moved on, or is gone.
+    /// Returns the error for a shard that its group does not have: it was either moved or removed.
     fn without_shard(&self) -> PublishError {
         let view = &self.router.view;
         match view.owner_of(self.shard).filter(|_| view.is_in_use(self.shard)) {
@@ -505,12 +516,12 @@ impl Worker {
     }
 }
 
-/// Waits for the oldest entry. Pending for ever when there is none.
+/// Waits for the outcome of the oldest in-flight entry. Never completes if there is none.
 async fn answer(in_flight: &mut VecDeque<InFlight>) -> (Vec<Waiting>, GroupId, EntryOutcome) {
     let Some(front) = in_flight.front_mut() else {
         return std::future::pending().await;
     };
-    // Only the wait may be cancelled by the select around this; taking it off the queue happens with the answer.
+    // Cancel safety: the entry is removed from the queue only after the await completes.
     let answer = match &mut front.sent {
         Sent::Here(pending) => match pending.wait().await {
             Ok((_, _, Applied::Command(GroupOutcome::Published(outcomes)))) => {
@@ -518,7 +529,7 @@ async fn answer(in_flight: &mut VecDeque<InFlight>) -> (Vec<Waiting>, GroupId, E
             }
             Ok((_, _, Applied::Command(GroupOutcome::Moved { to }))) => EntryOutcome::All(PublishError::Moved { to }),
             Ok((_, _, Applied::Command(GroupOutcome::NoShard))) => EntryOutcome::NoShard,
-            // A publish never gets another kind of answer.
+            // A publish never has another kind of outcome.
             Ok((_, _, Applied::Command(_) | Applied::Done)) => EntryOutcome::All(PublishError::Removed),
             Err(e) => EntryOutcome::All(e.into()),
         },

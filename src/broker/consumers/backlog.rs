@@ -16,7 +16,7 @@ use crate::model::{Filter, FilterSet, Sequence};
 use crate::raft::{Group, Positions, ShardHandle};
 use crate::wire::internal as pb;
 
-/// How long a request for consumer information may scan one shard.
+/// Time limit for scanning one shard for a consumer info request.
 const REPORT_TIME_LIMIT: Duration = Duration::from_millis(500);
 
 /// A consumer's backlog in one shard.
@@ -29,11 +29,11 @@ pub(super) struct Backlog {
     pub before_first_match: u64,
 }
 
-/// When a scan stops early.
+/// Limits that stop a scan early.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ScanLimit {
     pub time: Duration,
-    /// Once this many matches are found, the result is that lower bound.
+    /// The scan stops after this many matches, and the result is then a lower bound.
     pub matches: u64,
 }
 
@@ -63,7 +63,7 @@ impl Counter {
     }
 }
 
-/// The first sequence that the consumer has not claimed and that may match its filters.
+/// Returns the first sequence that the consumer has not claimed and that may match its filters.
 pub(super) fn first_unclaimed(shard: &ShardHandle, status: &ConsumerStatus, at: &Positions) -> Sequence {
     let next = Sequence::new(status.next).max(at.floor);
     shard.subscriptions.first_candidate(status.consumer.id, next, at.tail)
@@ -88,7 +88,7 @@ fn union(mut ranges: Vec<Range<u64>>) -> Vec<(Sequence, Sequence)> {
 }
 
 impl Broker {
-    /// Fills in the backlog of each consumer of a report. It stays absent if the shard cannot be read.
+    /// Fills in the backlog of each consumer in a report. The backlog stays unset if the shard cannot be read.
     pub(super) async fn report_backlogs(
         &self,
         group: &Group,
@@ -111,7 +111,7 @@ impl Broker {
         }
     }
 
-    /// The backlog of each consumer. Deleted messages and messages that wait for their schedule do not count.
+    /// Returns the backlog of each consumer. Deleted messages and scheduled messages that are not yet due do not count.
     pub(super) async fn backlogs(
         &self,
         group: &Group,

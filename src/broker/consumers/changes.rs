@@ -10,7 +10,7 @@ use crate::broker::Broker;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// The polls that wait on this leader, by consumer. Dropping the sender wakes them.
+/// Long polls that are waiting on this leader, by consumer. Dropping the sender wakes them.
 #[derive(Default)]
 pub(super) struct Changes(Mutex<HashMap<u64, watch::Sender<()>>>);
 
@@ -27,7 +27,7 @@ impl Changes {
         self.0.lock().remove(&consumer);
     }
 
-    /// Frees the entries that no poll waits for.
+    /// Removes entries that have no waiting poll.
     pub fn prune(&self) {
         self.0.lock().retain(|_, sender| !sender.is_closed());
     }

@@ -1,5 +1,7 @@
-//! Hands a shard's messages to the clients of one consumer, where the shard is led. What is claimed and acknowledged at the
-//! same time goes into one log entry. While clients wait for messages, nothing is written.
+//! Assigns a shard's messages to the sessions of one consumer. Runs on the shard's leader.
+//!
+//! Concurrent claims and acks are combined into one log entry. Nothing is written while sessions only wait for
+//! messages.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -22,33 +24,35 @@ use crate::raft::{Applied, Group, Pending, ProposeError, ShardHandle};
 use crate::wire::internal as pb;
 use crate::wire::settled::{ENTRY_WEIGHT, weight};
 
-/// Calls that may wait.
+/// Maximum number of queued calls.
 pub(super) const CALLS_MAX: usize = 4_096;
-/// Calls that one entry answers.
+/// Maximum number of calls in one log entry.
 const ENTRY_CALLS: usize = 1_024;
-/// How long the outcome of the last entries is waited for.
+/// Time to wait for the outcome of in-flight entries after losing leadership.
 const OUTCOME: Duration = Duration::from_secs(2);
-/// Entries that may be in the log and not applied. With one at a time, each call would wait for the one before.
+/// Maximum number of entries that are proposed but not applied. Pipelining keeps each call from waiting for the
+/// previous one.
 const ENTRIES_IN_FLIGHT: usize = 3;
-/// A dispatcher without calls ends after this time.
+/// The dispatcher exits after this long without a call.
 const IDLE: Duration = Duration::from_secs(10);
-/// A session that has not called for so long is gone: an exclusive consumer may go to another one.
+/// A session is considered dead after this long without a call. Another session may then take over an exclusive
+/// consumer.
 const GONE: Duration = Duration::from_secs(10);
-/// How long to wait when new messages cannot be read.
+/// Delay after new messages could not be read.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 
-/// How a call ends.
+/// The outcome of a [`Call`].
 pub(super) enum CallOutcome {
     Consumed(pb::RelayConsumed),
     /// The shard does not have the consumer.
     NoConsumer,
-    /// The shard is led elsewhere, or has moved.
+    /// This node is not the leader, or the shard has moved.
     Elsewhere,
-    /// It may have happened.
+    /// The call may or may not have been applied.
     Unknown,
 }
 
-/// A call of a client's node.
+/// A claim or acks from the node that serves a session.
 pub(super) struct Call {
     pub consume: pb::RelayConsume,
     pub until: Instant,
@@ -62,34 +66,34 @@ pub(super) struct Dispatcher {
     pub clock: Clock,
     pub view: Arc<View>,
     pub broker: Weak<Broker>,
-    /// Of a keyed consumer, once it was needed.
+    /// Reads message keys for a keyed consumer. Created on first use.
     pub keys: Option<KeyReader>,
     pub matches: Matches,
     pub pace: Pace,
     pub ranks: Ranks,
     pub calls: mpsc::Receiver<Call>,
-    /// The node stops.
+    /// Cancelled when the node shuts down.
     pub stop: CancellationToken,
-    /// When the sessions called last.
+    /// Time of each session's last call.
     pub seen: HashMap<u64, Instant>,
     pub begun: Instant,
-    /// The session that had an exclusive consumer when this was last looked at.
+    /// The session that held an exclusive consumer at the last check.
     pub holder: u64,
-    /// Publishes that were proposed before the last claim: see [`Supply::is_coming`].
+    /// Number of publishes proposed before the last claim. See [`Supply::has_in_flight`].
     pub claimed_behind: u64,
-    /// Sessions with a claim under way. A claim that is repeated meanwhile has to get the same answer.
+    /// Sessions with a claim in flight. A retry of that claim must wait, so that it receives the same result.
     pub claiming: HashSet<u64>,
 }
 
-/// Calls whose entry was proposed.
+/// Calls whose entry has been proposed.
 struct Proposed {
     calls: Vec<Call>,
-    /// At most so many messages go to them.
+    /// Upper bound on the messages that these calls claim.
     claimed: u64,
     pending: Pending,
 }
 
-/// The outcome of the first entry that was proposed; waits for ever if there is none. Safe to cancel.
+/// Waits for the outcome of the oldest proposed entry. Never completes if there is none. Cancel safe.
 async fn first_of(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Applied, ProposeError>) {
     let Some(first) = proposed.front_mut() else {
         return std::future::pending().await;
@@ -100,13 +104,13 @@ async fn first_of(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Appli
 }
 
 impl Dispatcher {
-    /// Serves calls until none come any more.
+    /// Serves calls until the dispatcher is idle or this node stops being the leader.
     pub async fn run(mut self) {
         let mut waiting: VecDeque<Call> = VecDeque::new();
         let mut proposed = VecDeque::new();
         // A new leader may not have applied everything yet.
         let is_ready = self.group.read_barrier().await.is_ok();
-        // By a clock that is ahead, everything that clients have would be overdue.
+        // If the clock were ahead, every outstanding delivery would appear to have timed out.
         self.clock.settled().await;
         let term = self.term();
         while let Some(()) = self.gather(&mut waiting, proposed.is_empty()).await {
@@ -122,7 +126,7 @@ impl Dispatcher {
                         self.finish(calls, outcome, &mut VecDeque::new());
                     }
                 };
-                // Without a quorum, there are none for as long as that takes.
+                // Without a quorum, the outcomes may never arrive.
                 let _ = tokio::time::timeout(OUTCOME, outcomes).await;
                 answer_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
                 return;
@@ -138,7 +142,7 @@ impl Dispatcher {
             };
             self.note(&mut waiting);
             if proposed.len() >= self.in_flight_max(&status) {
-                // No call is answered before it could be chosen.
+                // The pipeline is full. Do not time out calls before they have had a chance to be selected.
                 tokio::select! {
                     biased;
                     (calls, outcome) = first_of(&mut proposed) => self.finish(calls, outcome, &mut waiting),
@@ -185,15 +189,17 @@ impl Dispatcher {
         self.group.watch_leader().borrow().term
     }
 
-    /// Whether the shard is led here, as it was when this began: meanwhile, another leader may have given messages out. A leader that has
-    /// lost its quorum is replaced, and does not hear of it.
+    /// Returns `true` if this node still leads the shard in `term` and has a quorum.
+    ///
+    /// In a later term, another leader may have assigned messages in between. A leader without a quorum may have been
+    /// replaced without knowing it.
     fn leads(&self, term: Term) -> bool {
         let is_here = self.group.leads() && self.term() == term && self.shared.group() == self.group.id;
         let broker = self.broker.upgrade();
         is_here && broker.is_some_and(|broker| broker.router().without_quorum(self.group.id).is_none())
     }
 
-    /// Entries that may be under way. Where a claim depends on what came of the one before, that is known first.
+    /// Returns the pipeline depth. It is 1 if a claim depends on the result of the previous claim.
     fn in_flight_max(&self, status: &ConsumerStatus) -> usize {
         match self.is_simple(status) && !status.is_exclusive() {
             true => ENTRIES_IN_FLIGHT,
@@ -201,7 +207,8 @@ impl Dispatcher {
         }
     }
 
-    /// Takes the calls that have come. Waits for one if there are none, and nothing is under way. `None`: none came for a while.
+    /// Moves received calls to `waiting`. Blocks for the first call if the dispatcher is idle, and returns `None` if
+    /// the idle timeout expires.
     async fn gather(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
         waiting.retain(|call| !call.reply.is_closed() || !call.consume.settled.is_empty());
         if waiting.is_empty() && is_idle {
@@ -221,8 +228,10 @@ impl Dispatcher {
         Some(())
     }
 
-    /// Takes a call. A session claims one thing at a time: if an earlier claim of it still waits here, nobody waits for that any more, and
-    /// what it would get would be lost until the ack wait is over.
+    /// Queues a call and cancels any earlier claim of the same session.
+    ///
+    /// A session has one claim at a time, so the earlier one has been abandoned. Its messages would not be redelivered
+    /// until the ack wait expires.
     fn take(&self, call: Call, waiting: &mut VecDeque<Call>) {
         let session = call
             .consume
@@ -240,12 +249,12 @@ impl Dispatcher {
         waiting.push_back(call);
     }
 
-    /// Notes what sessions say of themselves, and what they have not used of the bytes that they were allowed.
+    /// Records the priority and credit that sessions report, and refunds their unused rate limit budget.
     fn note(&mut self, waiting: &mut VecDeque<Call>) {
         let now = Instant::now();
         for call in waiting {
             self.ranks.note(&call.consume, now);
-            // Once: a call may still wait here when its session has ended.
+            // Record it only once, because the call may stay queued after its session has ended.
             call.consume.standing = None;
             let unspent = std::mem::take(&mut call.consume.unspent);
             if let Some(rate) = &mut self.pace.rate {
@@ -258,8 +267,8 @@ impl Dispatcher {
         TimeUs::new(self.clock.window_us())
     }
 
-    /// The calls that go into the next entry: those with acks, and as many claims as there are messages for. Also answers
-    /// those that only wait for messages.
+    /// Selects the calls for the next entry: all that carry acks, and as many claims as there are messages for.
+    /// Responds directly to calls that only wait for messages to become available.
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(supply.first.get());
         let new = if status.has_room { behind } else { 0 };
@@ -269,7 +278,7 @@ impl Dispatcher {
             false => 0,
         };
         if available == 0 && supply.is_coming {
-            // How many are coming is not known: one client gets them.
+            // The size of the in-flight publishes is unknown, so one session claims them.
             available = 1;
         }
         let has_any = available > 0;
@@ -295,7 +304,7 @@ impl Dispatcher {
             let is_repeated = call.consume.claim.is_some_and(|claim| status.has_answered(&claim));
             let mut claims = call.consume.claim.map_or(0, |claim| claim.max);
             let allowed = match &call.consume.claim {
-                // What it would get it would only return.
+                // The session would only have to return the messages.
                 Some(_) if supply.is_paused && !is_repeated => 0,
                 Some(claim) if !is_repeated => self.allow(claim, status, stock),
                 Some(_) | None => u64::MAX,
@@ -341,19 +350,19 @@ impl Dispatcher {
         chosen
     }
 
-    /// Whether its session has a claim under way.
+    /// Returns `true` if the call's session has a claim in flight.
     fn is_claiming(&self, call: &Call) -> bool {
         let session = call.consume.claim.map_or(0, |claim| claim.session);
         session != 0 && self.claiming.contains(&session)
     }
 
-    /// How many messages a session may have now.
+    /// Returns the number of messages that the claim's session may receive now.
     fn allow(&self, claim: &pb::Claim, status: &ConsumerStatus, stock: Stock) -> u64 {
         let now = Instant::now();
         if !status.is_exclusive() {
             return self.ranks.allow(claim.session, stock, now);
         }
-        // In the other shards, it belongs to who has it in the first one.
+        // Only the first shard elects the holder. The other shards follow the generation in the claim.
         let is_open = claim.generation == 0 && self.is_free(status);
         match is_open && !self.ranks.is_next(claim.session, now) {
             true => 0,
@@ -361,7 +370,7 @@ impl Dispatcher {
         }
     }
 
-    /// Whether another session has an exclusive consumer, and calls, or the session had it before.
+    /// Returns `true` if another live session holds the exclusive consumer, or if the claim has an outdated generation.
     fn is_taken(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
         let (holder, generation) = status.holder;
         if claim.generation != 0 {
@@ -370,7 +379,8 @@ impl Dispatcher {
         holder != 0 && holder != claim.session && !self.is_gone(holder)
     }
 
-    /// Whether an exclusive consumer waits for a session to have it, with or without messages.
+    /// Returns `true` if the consumer is exclusive and has no live holder. A session can acquire it even if there are
+    /// no messages.
     fn is_free(&self, status: &ConsumerStatus) -> bool {
         let (holder, _) = status.holder;
         status.is_exclusive() && (holder == 0 || self.is_gone(holder))
@@ -395,10 +405,10 @@ impl Dispatcher {
         }
     }
 
-    /// Waits until there may be something to do. Answers calls whose time is over.
+    /// Responds to calls that have timed out, then waits until there may be new work.
     async fn wait(&mut self, waiting: &mut VecDeque<Call>, supply: &Supply) {
         let now = Instant::now();
-        // What a call acknowledges has to be stored, however long that takes.
+        // A call with acks never times out, because the acks must be committed.
         let may_end = |call: &Call| call.consume.settled.is_empty() && !self.is_claiming(call);
         let is_over = |call: &Call| call.until <= now && may_end(call);
         let (over, left): (VecDeque<Call>, VecDeque<Call>) = waiting.drain(..).partition(is_over);
@@ -427,11 +437,11 @@ impl Dispatcher {
         }
     }
 
-    /// Puts calls into the log.
+    /// Proposes the selected calls as one log entry.
     async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
         let most = self.worth_claiming();
-        // One session takes it over: a second one in the same entry would take it from the first.
+        // Only one session may take over. A second in the same entry would displace the first.
         let mut takes_over = holder != 0 && self.is_gone(holder);
         let mut claims = Vec::new();
         for claim in chosen
@@ -471,7 +481,7 @@ impl Dispatcher {
         self.group.submit(self.view.feature_level(), op).await
     }
 
-    /// Answers calls whose entry has an outcome. Claims that got nothing may go on waiting.
+    /// Responds to the calls of an entry that has an outcome. Claims that received nothing may return to `waiting`.
     fn finish(&mut self, calls: Vec<Call>, outcome: Result<Applied, ProposeError>, waiting: &mut VecDeque<Call>) {
         for claim in calls.iter().filter_map(|call| call.consume.claim) {
             self.claiming.remove(&claim.session);
@@ -485,7 +495,7 @@ impl Dispatcher {
         answer_all(calls, answer);
     }
 
-    /// How many messages a claim can be allowed, more or less: others would only be returned.
+    /// Estimates how many messages the rate limit allows a claim to deliver. Any more would only be returned.
     fn worth_claiming(&self) -> u64 {
         let Some(rate) = &self.pace.rate else {
             return u64::MAX;
@@ -503,7 +513,7 @@ impl Dispatcher {
         rate.messages(positions.bytes as f64 / positions.messages.max(1) as f64)
     }
 
-    /// For whoever asks which client has an exclusive consumer.
+    /// Records which client holds an exclusive consumer, for consumer info requests.
     fn note_holder(&mut self) {
         let status = self.shared.consumer(self.consumer).unwrap_or_default();
         let (holder, _) = status.holder;
@@ -549,10 +559,10 @@ impl Dispatcher {
                 self.ranks
                     .got(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
             }
-            // What a session was told under a number stays so.
+            // A session's claim is numbered, and its result is final even if it is empty.
             let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
             if has_claim && claimed.is_empty() && call.until > now && may_wait {
-                // Its acks are done. It goes on waiting for messages.
+                // The acks are committed. Keep waiting for messages.
                 call.consume.settled.clear();
                 waiting.push_back(call);
                 continue;

@@ -1,5 +1,5 @@
-//! Reads the keys of new messages, for consumers whose messages are shared by key. This happens where the shard is led, and not while an
-//! entry is applied: it may have to read from disk.
+//! Reads the keys of new messages for keyed consumers. The leader does this before it proposes an entry, so that
+//! applying the entry needs no disk reads.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use crate::model::subject::FilterSet;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// What is read for one entry.
+/// Limits on the messages read for one entry.
 const MESSAGES: u64 = 4_096;
 const BYTES: u64 = 4 << 20;
 const BATCHES: usize = 64;
 
-/// What a keyed consumer shares a message by: 1 to 4,096.
+/// Returns the key slot, from 1 to 4,096, by which a keyed consumer assigns a message to a session.
 pub fn key_of(partitioning: &Partitioning, subject: &str, key: Option<&[u8]>) -> u32 {
     1 + partitioning.slot(subject, key).map_or(0, Slot::get)
 }
@@ -31,7 +31,7 @@ pub(super) struct KeyReader {
 }
 
 impl KeyReader {
-    /// `None`: this node does not know the stream yet.
+    /// Returns `None` if the stream is not in this node's view yet.
     pub fn new(broker: &Broker, shared: &Arc<ShardHandle>, group: &Group, consumer: &ConsumerStatus) -> Option<Self> {
         let stream = broker.view().stream_of(shared.shard)?;
         let spec = consumer.consumer.spec.as_ref()?;
@@ -49,7 +49,7 @@ impl KeyReader {
         })
     }
 
-    /// The keys of the messages from this one on, below `until`. `None`: there are none now.
+    /// Reads the keys of the messages in `from..until`. Returns `None` if the reader made no progress.
     pub async fn read(&mut self, from: u64, until: Sequence) -> Result<Option<pb::Keys>, ReadError> {
         let first = Sequence::new(from);
         // Offsets have 32 bits.
@@ -59,7 +59,7 @@ impl KeyReader {
             from,
             ..pb::Keys::default()
         };
-        // Several batches: the floor of a full stream may pass the first ones before the keys are applied.
+        // Read several batches, because retention on a full stream may trim the first ones before the entry is applied.
         for _ in 0..BATCHES {
             let left = MESSAGES.saturating_sub(keys.keys.len() as u64);
             if left == 0 || self.reader.next() >= until {

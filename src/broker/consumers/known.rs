@@ -1,4 +1,4 @@
-//! What a leader knows of the consumers in its shards besides their state: for operators who ask.
+//! Consumer statistics that a leader keeps in memory for operators. They are not replicated.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,11 +10,11 @@ use crate::model::ShardId;
 use crate::raft::{ShardDirectory, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Acks are counted for so long, and then for as long again.
+/// Length of one window of ack times. Reports cover the current window and the previous one.
 const PERIOD: Duration = Duration::from_secs(300);
 
 struct OfConsumer {
-    /// The session that has an exclusive consumer, and its client.
+    /// The session that holds an exclusive consumer, and its client's name.
     holder: (u64, String),
     since: Instant,
     times: AckTimes,
@@ -22,7 +22,7 @@ struct OfConsumer {
 }
 
 impl OfConsumer {
-    /// Drops what is too old.
+    /// Starts a new window if the current one has ended.
     fn pass_time(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.since);
         if passed < PERIOD {
@@ -55,7 +55,7 @@ impl Known {
         change(of_consumer);
     }
 
-    /// Forgets consumers that are not here any more.
+    /// Removes the entries of consumers that no longer exist on this node.
     pub fn keep(&self, shards: &ShardDirectory) {
         let is_here = |shard, consumer| {
             shards
@@ -73,7 +73,7 @@ impl Known {
         self.change(shard, consumer, |known| known.times.merge(times));
     }
 
-    /// Adds it to a consumer's figures.
+    /// Adds the holder and the ack times to a consumer's report.
     pub fn complete(&self, shared: &ShardHandle, figures: &mut pb::ConsumerFigures) {
         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
         let mut known = self.0.lock();

@@ -1,4 +1,4 @@
-//! Dead letters behind those that a shard's leader keeps at hand.
+//! Lists dead letters beyond those that a shard's leader keeps in memory.
 
 use crate::broker::Broker;
 use crate::machine::{Claimed, DEAD_LETTERS_SHOWN, dead_letters_of};
@@ -9,7 +9,7 @@ use crate::wire::internal as pb;
 use super::refused;
 
 impl Broker {
-    /// Completes what was found, if there may be more.
+    /// Reads the dead letters for `found` from storage if the in-memory list may be incomplete.
     pub(super) async fn more_letters(
         &self,
         shared: &ShardHandle,

@@ -10,13 +10,13 @@ use crate::model::Sequence;
 use crate::raft::{Positions, ShardHandle, Subscription};
 use crate::wire::internal as pb;
 
-/// The backlog is counted at most this often for sessions with `min_behind`.
+/// Minimum interval between backlog counts for sessions with `min_behind`.
 pub(super) const RECOUNT_INTERVAL: Duration = Duration::from_millis(100);
-/// Counting delays the consumer's other sessions.
+/// Time limit for one count, which delays the consumer's other sessions.
 const COUNT_TIME_LIMIT: Duration = Duration::from_millis(30);
 /// Matches counted beyond the highest `min_behind`, which also limits the size of one claim by such a session.
 const COUNT_MARGIN: u64 = 1_024;
-/// How long an idle dispatcher waits for its last entry.
+/// Time that an exiting dispatcher waits for its last entry.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Counted {
@@ -45,7 +45,7 @@ impl Matches {
 }
 
 impl Dispatcher {
-    /// The first unclaimed sequence that may match. Subscribes to the consumer's filters on first use.
+    /// Returns the first unclaimed sequence that may match. Subscribes to the consumer's filters on first use.
     pub(super) fn first_candidate(&mut self, status: &ConsumerStatus, at: &Positions) -> Sequence {
         if self.matches.subscription.is_none() && !status.filters().is_empty() {
             let filters = filters_of(&status.consumer);
@@ -54,13 +54,13 @@ impl Dispatcher {
         first_unclaimed(&self.shared, status, at)
     }
 
-    /// Whether the next publish is likely to have a message for this consumer.
+    /// Returns `true` if the next publish is likely to contain a message for this consumer.
     pub(super) fn expects_match(&self) -> bool {
         let subscription = self.matches.subscription.as_ref();
         subscription.is_none_or(Subscription::expects_match)
     }
 
-    /// The non-matching messages that the next entry can move the consumer past.
+    /// Returns the range of non-matching messages that the next entry can skip.
     pub(super) fn unmatched(&self) -> Option<pb::Unmatched> {
         if self.matches.subscription.is_none() || self.view.feature_level() < 3 {
             return None;
@@ -71,7 +71,8 @@ impl Dispatcher {
         (from < upto).then_some(pb::Unmatched { from, upto })
     }
 
-    /// Records the progress that is only in memory, before the subscription ends. If this fails, the messages are scanned later.
+    /// Commits the progress that exists only in memory, before the subscription ends. If this fails, the messages are
+    /// scanned again later.
     pub(super) async fn flush_unmatched(&self) {
         let Some(unmatched) = self.unmatched() else { return };
         let op = pb::group_command::Op::Consume(pb::Consume {
@@ -85,7 +86,8 @@ impl Dispatcher {
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.stop.run_until_cancelled(flush)).await;
     }
 
-    /// The backlog of a filtered consumer, if a session's `min_behind` depends on it, and whether the count is out of date.
+    /// Returns the backlog of a filtered consumer and whether the count is stale, or `None` if no session uses
+    /// `min_behind`.
     pub(super) async fn counted_backlog(&mut self, status: &ConsumerStatus, at: &Positions) -> Option<(Backlog, bool)> {
         let threshold = self.ranks.min_behind_max();
         if threshold == 0 || self.matches.subscription.is_none() {

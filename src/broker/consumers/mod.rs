@@ -1,4 +1,5 @@
-//! Consumers. Each shard's leader hands out its messages (`dispatcher.rs`); any node serves clients, and calls the leaders.
+//! The leader side of consumers. Each shard's leader runs one `Dispatcher` per active consumer, which assigns messages
+//! to sessions. Any node can serve a session by calling the leaders. See `docs/internals/consumers.md`.
 
 mod backlog;
 mod changes;
@@ -48,21 +49,21 @@ use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
-/// How long a leader is looked for, besides the time that a call may wait for messages.
+/// Time to wait for a leader, in addition to the time that the request may wait for messages.
 const LEADER: Duration = Duration::from_secs(5);
 
-/// Where clients' calls go that this node serves as a leader.
+/// Consumer state that this node keeps for the shards that it leads.
 #[derive(Default)]
 pub(super) struct Dispatchers {
     open: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
-    /// When a consumer was last used here, as far as that matters.
+    /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
     used: Mutex<BTreeMap<u64, Instant>>,
     known: Known,
     changes: Changes,
 }
 
 impl Broker {
-    /// Carries out a call about consumers where the shard is led. It may be carried out twice.
+    /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
     pub async fn ask_consumer(&self, access: &ShardAccess, what: What) -> Result<Answered, ReadError> {
         let wait = match &what {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
@@ -71,7 +72,7 @@ impl Broker {
         };
         let begun = Instant::now();
         let shard = access.place.shard;
-        // An attempt that has failed may be in the log nevertheless.
+        // A failed attempt may still have been committed.
         let is_change = match &what {
             What::Set(_) | What::Remove(_) => true,
             What::Consume(consume) => consume.settled.iter().any(|settled| {
@@ -96,30 +97,30 @@ impl Broker {
             let leads = self.groups().get(group).is_some_and(|group| group.leads());
             let mut is_lost = false;
             let answered = match leads {
-                // A leader without a quorum has no answer.
+                // A leader without a quorum never responds.
                 true => match tokio::time::timeout(left, self.answer_consumer(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
-                    Err(_) => Err(ReadError::Unreachable(format!("{group} does not answer"))),
+                    Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
                 },
                 false => self.ask_leader(group, call, left, &mut is_lost).await,
             };
             may_have |= is_change && (is_lost || answered.is_err());
             match answered {
                 Ok(Answered::Elsewhere(_)) if left.is_zero() => {
-                    let error = ReadError::Unreachable(format!("nobody leads {group} now"));
+                    let error = ReadError::Unreachable(format!("{group} has no leader"));
                     return Err(failed(error, may_have));
                 }
                 Err(error) if left.is_zero() => return Err(failed(error, may_have)),
                 Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_PAUSE).await,
-                // Dead letters that an earlier attempt has settled are not counted again.
+                // The count would omit dead letters that an earlier attempt already settled.
                 Ok(Answered::Consumed(said)) if may_have && said.settled < letters_in(&what) => {
-                    return Err(ReadError::Unknown("the leader's first answer was lost".into()));
+                    return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
-                // The other change may have come after this one.
+                // The first attempt may have succeeded before the conflicting change.
                 Ok(Answered::Set(set))
                     if may_have && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
                 {
-                    return Err(ReadError::Unknown("the leader's first answer was lost".into()));
+                    return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
                 Ok(answer) => return Ok(answer),
             }
@@ -150,11 +151,11 @@ impl Broker {
         asked.await
     }
 
-    /// Answers a call, if the shard is led here.
+    /// Serves a consumer request if this node leads the shard, and returns a redirect otherwise.
     async fn answer_consumer(&self, call: pb::RelayConsumer) -> Result<Answered, CallFailure> {
         let id = GroupId::new(call.group_id);
         let elsewhere = || Ok(Answered::Elsewhere(self.router().elsewhere(id)));
-        let what = call.what.ok_or_else(|| malformed("it asks for nothing"))?;
+        let what = call.what.ok_or_else(|| malformed("the request is empty"))?;
         let group = self.groups().get(id).filter(Group::leads);
         let shared = self.groups().directory().get(ShardId::new(call.shard_id));
         let (Some(group), Some(shared)) = (group, shared) else {
@@ -169,9 +170,9 @@ impl Broker {
         let answered = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
-                // Its stream is removed, and another one may have the name.
+                // The stream was removed, and a new stream may have taken its name.
                 Ok(()) if shared.positions().closed => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
-                // A shard that has moved away during the poll no longer has its consumers here.
+                // The shard moved during the poll, and its consumers moved with it.
                 Ok(()) if shared.group() != id || shared.target().is_some() => return elsewhere(),
                 Ok(()) if look.wait_us > 0 && look.ids.iter().any(|id| shared.consumer(*id).is_none()) => {
                     Ok(Answered::NoConsumer(pb::RelayNoConsumer {}))
@@ -298,21 +299,21 @@ impl Broker {
     }
 }
 
-/// Answers another node's call.
+/// Serves a consumer request forwarded by another node.
 pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayConsumer::decode(payload).map_err(malformed)?;
     let answered = broker
         .answer_consumer(call)
         .await
         .map_err(|failure| match failure.retry {
-            // Every call may be repeated.
+            // Consumer requests are safe to retry.
             RetryClass::MayHaveHappened => refused(failure.message),
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
     encoded(&pb::RelayConsumerAnswer { result: Some(answered) })
 }
 
-/// How many dead letters a call drops or replays.
+/// Returns the number of dead letters that a request drops or replays.
 fn letters_in(what: &What) -> u64 {
     let What::Consume(consume) = what else { return 0 };
     let is_of_letters = |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);

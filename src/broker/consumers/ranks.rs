@@ -1,4 +1,4 @@
-//! Which of a consumer's sessions come first, where a shard is led: by priority, and as long as there is as much to do as they want.
+//! Decides which sessions of a consumer receive messages first, based on their priority, credit and backlog thresholds.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -6,18 +6,18 @@ use std::time::{Duration, Instant};
 use crate::wire::internal as pb;
 use pb::SettledKind;
 
-/// A session that has not called for so long holds nobody back.
+/// A session that has not called for this long no longer blocks lower priorities.
 const FRESH: Duration = Duration::from_secs(5);
-/// Then it is forgotten.
+/// A session that has not called for this long is forgotten.
 const GONE: Duration = Duration::from_secs(60);
 
-/// Claims this close together are taken to be for the same burst of messages.
+/// Claims within this interval are treated as competing for the same burst of messages.
 const BURST: Duration = Duration::from_millis(250);
 
-/// What there is to do in the shard.
+/// The outstanding work of a consumer in one shard.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stock {
-    /// Messages that no client has got yet.
+    /// Number of messages that have never been delivered.
     pub behind: u64,
     pub unacknowledged: u64,
 }
@@ -25,10 +25,10 @@ pub(super) struct Stock {
 struct Known {
     since: Instant,
     at: Instant,
-    /// Messages that its client takes.
+    /// Number of messages that the client can still accept.
     takes: u64,
     standing: pb::Standing,
-    /// The number of its claims during the current burst.
+    /// Number of claims in the current burst.
     claims: u32,
 }
 
@@ -37,7 +37,7 @@ impl Known {
         self.takes > 0 && now.saturating_duration_since(self.at) <= FRESH
     }
 
-    /// How many messages it wants of these.
+    /// Returns the number of messages that the session's thresholds allow under this load.
     fn wants(&self, stock: Stock) -> u64 {
         let (behind, unacknowledged) = (self.standing.min_behind, self.standing.min_ack_pending);
         match (behind, unacknowledged) {
@@ -56,7 +56,7 @@ pub(super) struct Ranks {
 }
 
 impl Ranks {
-    /// A session calls.
+    /// Updates a session's state from one of its calls.
     pub fn note(&mut self, consume: &pb::RelayConsume, now: Instant) {
         for settled in &consume.settled {
             if matches!(settled.kind(), SettledKind::Ended | SettledKind::Left) {
@@ -82,7 +82,7 @@ impl Ranks {
         }
     }
 
-    /// A session has got so many messages.
+    /// Deducts claimed messages from a session's credit.
     pub fn got(&mut self, session: u64, count: u64) {
         if let Some(known) = self.sessions.get_mut(&session) {
             known.takes = known.takes.saturating_sub(count);
@@ -93,12 +93,12 @@ impl Ranks {
         self.sessions.get(&session).map(|known| known.standing.client.as_str())
     }
 
-    /// Whether some sessions come before others.
+    /// Returns `true` if any session has a non-default priority.
     pub fn matter(&self) -> bool {
         self.sessions.values().any(|known| known.standing.priority > 0)
     }
 
-    /// The highest `min_behind` among the sessions.
+    /// Returns the highest `min_behind` among the sessions.
     pub fn min_behind_max(&self) -> u64 {
         self.sessions
             .values()
@@ -107,7 +107,7 @@ impl Ranks {
             .unwrap_or(0)
     }
 
-    /// Whether any session may have any message.
+    /// Returns `true` if no session has a priority or a threshold.
     pub fn are_equal(&self) -> bool {
         let is_plain = |standing: &pb::Standing| {
             standing.priority == 0 && standing.min_behind == 0 && standing.min_ack_pending == 0
@@ -115,7 +115,7 @@ impl Ranks {
         self.sessions.values().all(|known| is_plain(&known.standing))
     }
 
-    /// The lowest is served first.
+    /// Returns the sort key of a session. Lower keys are served first.
     pub fn order(&self, session: u64) -> (u32, bool) {
         let standing = self.sessions.get(&session).map(|known| &known.standing);
         standing.map_or((0, false), |standing| {
@@ -126,7 +126,7 @@ impl Ranks {
         })
     }
 
-    /// How many messages a session may have now.
+    /// Returns the number of messages that a session may receive now.
     pub fn allow(&self, session: u64, stock: Stock, now: Instant) -> u64 {
         let Some(own) = self.sessions.get(&session) else {
             return u64::MAX;
@@ -140,7 +140,8 @@ impl Ranks {
         }
     }
 
-    /// A session's share of the `available` messages, so that one claim does not take a whole burst while other sessions are idle.
+    /// Returns a session's share of the `available` messages, so that one claim does not take a whole burst while other
+    /// sessions are idle.
     ///
     /// Nothing is reserved for the others, because their credit may have gone to another shard. The share doubles with each further claim
     /// until they have all claimed, which bounds the number of log entries for a burst.
@@ -180,7 +181,8 @@ impl Ranks {
         share
     }
 
-    /// Whether a session is the next to have an exclusive consumer: of those with the lowest priority, the one that has waited longest.
+    /// Returns `true` if the session is next in line for an exclusive consumer: it has the lowest priority value and,
+    /// among those, has waited longest.
     pub fn is_next(&self, session: u64, now: Instant) -> bool {
         let rank = |known: &Known| (known.standing.priority, known.since);
         let own = self.sessions.get(&session).map(rank);
@@ -230,13 +232,17 @@ mod tests {
         ranks.got(1, 4);
         assert_eq!(ranks.allow(2, STOCK, now), 0);
         ranks.got(1, 1);
-        assert_eq!(ranks.allow(2, STOCK, now), u64::MAX, "the first one has enough");
+        assert_eq!(
+            ranks.allow(2, STOCK, now),
+            u64::MAX,
+            "the first session has no credit left"
+        );
         ranks.note(&call(1, 1, priority(0)), now);
         assert_eq!(ranks.allow(2, STOCK, now), 0);
         assert_eq!(
             ranks.allow(2, STOCK, now + 2 * FRESH),
             u64::MAX,
-            "the first one is silent"
+            "the first session timed out"
         );
         let ended = pb::Settled {
             kind: SettledKind::Ended.into(),
@@ -271,7 +277,7 @@ mod tests {
             available = available.saturating_sub(ranks.share(1, available, STOCK, now));
             claims += 1;
         }
-        assert_eq!(claims, 4, "sessions that do not claim hold nothing back");
+        assert_eq!(claims, 4, "sessions that do not claim reserve nothing");
     }
 
     #[test]
@@ -290,7 +296,7 @@ mod tests {
         assert_eq!(allowed(100, 0), 1);
         assert_eq!(allowed(60, 11), 41);
         assert_eq!(allowed(0, 11), 0);
-        assert_eq!(allowed(101, 10), u64::MAX, "one of the two is enough");
+        assert_eq!(allowed(101, 10), u64::MAX, "either threshold is sufficient");
     }
 
     #[test]
@@ -303,6 +309,6 @@ mod tests {
         ranks.note(&call(3, 5, priority(1)), now);
         assert!(!ranks.is_next(3, later));
         ranks.note(&call(1, 0, priority(0)), later);
-        assert!(ranks.is_next(2, later), "the first one takes nothing");
+        assert!(ranks.is_next(2, later), "the first session has no credit");
     }
 }

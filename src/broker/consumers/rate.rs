@@ -1,20 +1,20 @@
-//! A consumer's rate limit in one shard, where the shard is led. Each claim is allowed a part of the bytes that have gathered, and whoever
-//! sends the messages tells what it has not used.
+//! The token bucket that enforces a consumer's rate limit in one shard. Each claim receives a share of the tokens, and
+//! the session refunds the bytes that it does not use.
 
 use std::time::{Duration, Instant};
 
-/// Bytes gather for this time at most, while nothing is delivered.
+/// Capacity of the bucket, in seconds of the rate.
 const GATHER: f64 = 0.25;
 
 pub(super) struct Rate {
     per_second: f64,
-    /// What may be delivered now. Below zero after a message that was larger.
+    /// Available tokens, in bytes. Negative after a message that exceeded its share.
     level: f64,
     at: Instant,
 }
 
 impl Rate {
-    /// `None`: there is no limit.
+    /// Returns `None` if `per_second` is zero, which means no limit.
     pub fn new(per_second: f64, now: Instant) -> Option<Self> {
         (per_second > 0.0).then_some(Self {
             per_second,
@@ -23,7 +23,7 @@ impl Rate {
         })
     }
 
-    /// Puts another limit in force.
+    /// Changes the limit, creating or removing the limiter as needed.
     pub fn limit(rate: &mut Option<Self>, per_second: f64, now: Instant) {
         match rate {
             Some(rate) if per_second > 0.0 => rate.per_second = per_second,
@@ -31,7 +31,8 @@ impl Rate {
         }
     }
 
-    /// How long nothing may be delivered. Several messages go together, where there are many.
+    /// Refills the bucket and returns how long delivery must pause. Waits for a half-full bucket, so that messages are
+    /// delivered in batches.
     pub fn pause(&mut self, now: Instant) -> Option<Duration> {
         let most = self.per_second * GATHER;
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
@@ -41,19 +42,20 @@ impl Rate {
         (missing > 0.0).then(|| Duration::from_secs_f64((missing / self.per_second).min(1e6)))
     }
 
-    /// What each of so many claims may deliver: at least a byte, and so one message.
+    /// Divides the tokens among `claims` claims and returns one share. A share is at least one byte, which allows one
+    /// message.
     pub fn take(&mut self, claims: usize) -> u64 {
         let part = (self.level / claims.max(1) as f64).max(1.0);
         self.level -= part * claims as f64;
         part as u64
     }
 
-    /// How many messages are worth claiming, if they have this size on average.
+    /// Estimates how many messages of the average `size` are worth claiming.
     pub fn messages(&self, size: f64) -> u64 {
         (2.0 * self.level / size.max(1.0)).max(1.0) as u64
     }
 
-    /// What of that was not delivered; negative: more was.
+    /// Refunds the unused part of a share. `unspent` is negative if the share was exceeded.
     pub fn give_back(&mut self, unspent: i64) {
         self.level = (self.level + unspent as f64).min(self.per_second * GATHER);
     }
@@ -73,7 +75,7 @@ mod tests {
                 now += pause;
                 continue;
             }
-            // Two clients, of which one sends half of what it may, and the other one a message that is larger.
+            // One client uses half of its share, and the other exceeds its share with a large message.
             let part = rate.take(2) as i64;
             let used = [part / 2, part + 100];
             for used in used {
@@ -92,7 +94,7 @@ mod tests {
         assert_eq!(held.pause(now), None);
         let part = held.take(1) as i64;
         held.give_back(part - 1_000);
-        let pause = held.pause(now).expect("it was too much").as_secs_f64();
+        let pause = held.pause(now).expect("the share was exceeded").as_secs_f64();
         assert!((9.0..11.0).contains(&pause), "{pause} s");
         Rate::limit(&mut rate, 1e6, now);
         assert!(

@@ -1,5 +1,5 @@
-//! Replays a shard's messages at the pace at which they were stored. This happens where the shard is led: whoever leads it next goes on from
-//! the last message that was delivered.
+//! Replays a shard's messages at their original pace. Runs on the leader; a new leader continues from the last
+//! delivered message.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,22 +12,22 @@ use crate::model::subject::FilterSet;
 use crate::model::{Sequence, TimeUs};
 use crate::raft::{Group, ShardHandle};
 
-/// A client that is late by so much does not get the next messages sooner.
+/// If delivery falls behind by more than this, the schedule restarts from the present instead of catching up.
 const LATE: Duration = Duration::from_secs(1);
 const BYTES: u64 = 4 << 20;
 
 pub(super) struct Replay {
     reader: ShardReader,
-    /// Messages below may be delivered.
+    /// Messages below this sequence may be delivered.
     until: Sequence,
-    /// Those below this one were stored together, at this time.
+    /// End sequence and append time of the next batch, which is not due yet.
     ahead: Option<(Sequence, TimeUs)>,
-    /// When the last ones were due, and when they were stored.
+    /// Delivery time and append time of the last released batch.
     last: Option<(Instant, TimeUs)>,
 }
 
 impl Replay {
-    /// Goes on where the consumer is.
+    /// Starts the replay at the consumer's position.
     pub async fn new(
         broker: &Broker,
         shared: &Arc<ShardHandle>,
@@ -50,7 +50,8 @@ impl Replay {
             let mut reader = ShardReader::new(broker, source(), before, None);
             reader.read_range(before, next);
             if let Step::Deliver(delivery) = reader.step(1, BYTES).await? {
-                // The time since then counts: a client that calls now and then would wait for ever.
+                // Count the time since the last delivery. Otherwise a client that calls only occasionally would wait
+                // forever.
                 let idle_us = broker.clock().window_us().saturating_sub(consumer.advanced.get());
                 last = Some((Instant::now(), delivery.append_time.plus_us(idle_us)));
             }
@@ -63,7 +64,8 @@ impl Replay {
         })
     }
 
-    /// Up to where messages may be delivered to a consumer that is here, and when that changes.
+    /// Returns the sequence below which messages may be delivered to a consumer at `next`, and the time at which the
+    /// next batch is due.
     pub async fn look(&mut self, next: Sequence, now: Instant) -> Result<(Sequence, Option<Instant>), ReadError> {
         if next < self.until {
             return Ok((self.until, None));
@@ -74,7 +76,7 @@ impl Replay {
                 self.reader.read_range(next, Sequence::new(u64::MAX));
                 match self.reader.step(u64::MAX, BYTES).await? {
                     Step::Deliver(delivery) => (self.reader.next(), delivery.append_time),
-                    // Nobody has to wait for what is not delivered.
+                    // Skipped messages cause no delay.
                     Step::Skipped | Step::Truncated { .. } => {
                         self.until = self.reader.next();
                         return Ok((self.until, None));
@@ -93,7 +95,7 @@ impl Replay {
     }
 }
 
-/// When messages are due that were stored at this time.
+/// Returns the delivery time of a batch that was appended at `time`.
 fn due(last: Option<(Instant, TimeUs)>, time: TimeUs, now: Instant) -> Instant {
     let due = last.map_or(now, |(at, before)| {
         at + Duration::from_micros(time.get().saturating_sub(before.get()))
@@ -115,7 +117,7 @@ mod tests {
         assert_eq!(due(None, stored(500), now), now);
         let last = Some((now, stored(500)));
         assert_eq!(due(last, stored(507), now), now + 7 * second);
-        // Somewhat late: the next one is not.
+        // A small delay does not shift the schedule.
         assert_eq!(due(last, stored(507), now + 7 * second + second / 2), now + 7 * second);
         assert_eq!(due(last, stored(507), now + 20 * second), now + 20 * second);
         assert_eq!(due(last, stored(499), now), now, "a clock was set back");

@@ -55,7 +55,8 @@ pub(super) fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> 
     }
 }
 
-/// A list omits the start positions, because a page can have a thousand consumers with a thousand shards each.
+/// Builds the report of one consumer. A list omits the start positions, because a page can have a thousand consumers
+/// with a thousand shards each.
 fn figures(shared: &ShardHandle, status: &ConsumerStatus, at: &Positions, is_list: bool) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
     if is_list {

@@ -1,4 +1,5 @@
-//! What a consumer's clients may get now, apart from which of them does: there is a message, and the consumer's pace allows it.
+//! Computes which messages are deliverable now under the consumer's rate limit and replay policy, regardless of the
+//! session that receives them.
 
 use std::time::{Duration, Instant};
 
@@ -12,39 +13,39 @@ use crate::machine::ConsumerStatus;
 use crate::model::Sequence;
 use crate::wire::v1::ReplayPolicy;
 
-/// How often a waiting dispatcher looks without being woken: its consumer may have been changed.
+/// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
 pub(super) const LOOK: Duration = Duration::from_secs(1);
 
 pub(super) struct Supply {
-    /// Next sequence of the shard.
+    /// The shard's tail.
     pub tail: Sequence,
-    /// Messages from here on are not delivered yet, if they never were.
+    /// First deliveries are limited to sequences below this one.
     pub until: Sequence,
     /// The first unclaimed sequence that may match the consumer's filters.
     pub first: Sequence,
-    /// Present if a filtered consumer has a session with `min_behind`.
+    /// Set if a filtered consumer has a session with `min_behind`.
     pub backlog: Option<Backlog>,
     pub has_any: bool,
-    /// Some were delivered, or returned, and are to be delivered now.
+    /// Some messages are due for redelivery.
     pub is_due: bool,
-    /// There is none, but some are in the log already: a claim that is proposed now gets them, one round trip to a quorum earlier than
-    /// if it came after them.
+    /// A publish is in flight. A claim proposed now is applied after it and receives its messages, which saves one
+    /// quorum round trip.
     pub is_coming: bool,
-    /// So many of them may go to claims that are under way.
+    /// Upper bound on the messages that in-flight claims will take.
     pub claimed: u64,
-    /// How many publishes were proposed when this was looked at.
+    /// Number of publishes proposed when the supply was computed.
     pub proposed: u64,
-    /// The rate limit allows nothing now.
+    /// The rate limit currently allows no delivery.
     pub is_paused: bool,
-    /// So much later there may be more, although nothing new comes.
+    /// Time after which more messages may become deliverable without a new publish.
     pub again: Duration,
 }
 
-/// The consumer's pace in this shard, as long as it has one.
+/// Rate limit and replay state of a consumer in one shard.
 #[derive(Default)]
 pub(super) struct Pace {
     pub rate: Option<Rate>,
-    /// With the revision of the consumer for which it was made.
+    /// The replay, and the consumer revision that it was created for.
     replay: Option<(u64, Replay)>,
 }
 
@@ -55,7 +56,8 @@ impl Pace {
 }
 
 impl Dispatcher {
-    /// Whether any client may have the messages as they come. Otherwise, more must be known of them than that they do.
+    /// Returns `true` if any session may receive any message without delay: there is no rate limit, replay, key or
+    /// priority.
     pub(super) fn is_simple(&self, status: &ConsumerStatus) -> bool {
         let has_pace = self.pace.rate.is_some() || self.pace.is_replaying();
         !has_pace && !status.is_keyed() && self.ranks.are_equal()
@@ -74,7 +76,7 @@ impl Dispatcher {
             Ok(Some((until, due))) => (until.min(tail), due),
             Ok(None) => (tail, None),
             Err(error) => {
-                tracing::debug!(shard = %self.shared.shard, %error, "a consumer's messages cannot be replayed now");
+                tracing::debug!(shard = %self.shared.shard, %error, "failed to read messages for a replay");
                 self.pace.replay = None;
                 (Sequence::new(status.next), Some(now + PAUSE))
             }
@@ -85,14 +87,14 @@ impl Dispatcher {
             && status.takes_new(time)
             && self.expects_match()
             && self.shared.coming.has_after(self.claimed_behind);
-        // What is due already and cannot be had is not waited for.
+        // Do not wait for a deadline that has already passed.
         let waiting = status.next_time.filter(|next| *next > time);
         let waiting = waiting.map(|next| Duration::from_micros(next.get() - time.get()));
         let due = due.map(|due| due.saturating_duration_since(now));
         let again = match (pause, has_any) {
             (Some(pause), _) => pause,
             (None, true) if counted.is_some_and(|(_, is_stale)| is_stale) => RECOUNT_INTERVAL,
-            // Whoever waits is not to have it.
+            // Messages are available, but not to the waiting sessions.
             (None, true) => LOOK,
             (None, false) => waiting.into_iter().chain(due).min().unwrap_or(LOOK),
         };
@@ -111,7 +113,7 @@ impl Dispatcher {
         }
     }
 
-    /// This shard's part of the consumer's rate limit; 0: there is none.
+    /// Returns this shard's share of the consumer's rate limit, or 0 if there is no limit.
     fn bytes_per_second(&self, status: &ConsumerStatus) -> f64 {
         let spec = status.consumer.spec.as_ref();
         let limit = spec.map_or(0, |spec| spec.bytes_per_second);

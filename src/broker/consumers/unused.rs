@@ -1,4 +1,4 @@
-//! Which consumers are in use, as far as a shard's leader knows.
+//! Tracks consumer activity on a shard's leader, so that inactive consumers can be deleted.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,12 +9,13 @@ use crate::model::ShardId;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// A leader without answers from a quorum for this long does not know whether a consumer is used.
+/// A leader that has had no response from a quorum for this long cannot tell whether a consumer is in use.
 const QUORUM_AGE: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// The time since a consumer's last request, or since its last ack wait, nak delay or pause ended. It starts again when this node
-    /// becomes the leader or resumes from a suspension, because earlier requests are unknown.
+    /// Returns the time since a consumer's last request, or since its last ack wait, nak delay or pause ended. The
+    /// timer restarts when this node becomes the leader or resumes from a process pause, because earlier requests are
+    /// unknown.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
         let last = self.dispatchers.used.lock().get(&consumer).copied();
         let since = self.clock().last_standstill();
@@ -28,7 +29,7 @@ impl Broker {
         ))
     }
 
-    /// Consumers of shards that are led here, that nobody has used here for longer than they stay.
+    /// Returns the consumers of locally led shards that have exceeded their inactivity timeout.
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
         self.dispatchers.known.keep(self.groups().directory());
         self.dispatchers.changes.prune();
@@ -46,10 +47,11 @@ impl Broker {
                 let id = status.consumer.id;
                 known.insert(id);
                 let mut used = self.dispatchers.used.lock();
-                // One that was just created counts as used.
+                // A newly seen consumer counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
                 if shared.positions().closed || !is_sure {
-                    // Nobody can use it while its stream is removed or has no quorum, and it is to be there afterwards.
+                    // Clients cannot use a consumer while its stream is removed or has no quorum, so that time does not
+                    // count.
                     *last = Instant::now();
                 }
                 drop(used);
@@ -62,7 +64,7 @@ impl Broker {
         unused
     }
 
-    /// The shards that are led here and have consumers.
+    /// Returns the locally led shards that have consumers.
     pub fn shards_with_consumers(&self) -> Vec<ShardId> {
         let mut shards: Vec<_> = self.groups().directory().all().iter().map(|s| s.shard).collect();
         shards.retain(|shard| {
@@ -72,14 +74,14 @@ impl Broker {
         shards
     }
 
-    /// The consumers of a shard, if it is led here.
+    /// Returns the consumers of a shard, or nothing if this node is not its leader.
     pub fn consumers_of(&self, shard: ShardId) -> Vec<pb::ConsumerRecord> {
         let consumers = self.led_surely(shard).map(|shared| shared.consumers());
         let consumers = consumers.into_iter().flatten();
         consumers.map(|status| status.consumer.clone()).collect()
     }
 
-    /// Whether a shard that is led here has this consumer as it is.
+    /// Returns `true` if this node leads the shard and the shard has exactly this consumer record.
     pub fn has_consumer(&self, shard: ShardId, consumer: &pb::ConsumerRecord) -> bool {
         let status = self.led_surely(shard).and_then(|shared| shared.consumer(consumer.id));
         status.is_some_and(|status| status.consumer == *consumer)

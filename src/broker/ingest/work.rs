@@ -11,13 +11,13 @@ use crate::model::batch::{BatchHeader, BatchView};
 use crate::model::limits::BATCH_WORK_MAX;
 use crate::wire::{internal as pb, v1};
 
-/// This many records are one unit of work.
+/// Number of records that make up one unit of work.
 const RECORDS_PER_UNIT: u32 = 8;
-/// Remembering a message id.
+/// Cost of storing a message ID.
 const ID: u32 = 1;
-/// Writing an index record.
+/// Cost of writing an index record.
 const INDEX_WRITE: u32 = 2;
-/// Finding and deleting the previous message of a subject.
+/// Cost of finding and deleting the previous message of a subject.
 const LOOKUP: u32 = 10;
 /// An expectation with a wildcard checks many subjects.
 const WILDCARD_LOOKUP: u32 = 256 * LOOKUP;
@@ -74,7 +74,7 @@ impl Counts {
     }
 }
 
-/// The work for each distinct subject of a batch.
+/// Returns the work for each distinct subject in a batch.
 fn subject_work(spec: &v1::StreamSpec, instructions: Option<&pb::Instructions>) -> u32 {
     let replaces = instructions.is_some_and(|asked| {
         !asked.replace_subject.is_empty() || asked.schedules.iter().any(|schedule| schedule.replaces)
@@ -86,7 +86,7 @@ fn subject_work(spec: &v1::StreamSpec, instructions: Option<&pb::Instructions>) 
     }
 }
 
-/// The work of the records of a validated batch.
+/// Returns the work of applying the records of a validated batch.
 pub fn of_records(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&pb::Instructions>) -> u32 {
     let Ok(header) = BatchHeader::peek(batch) else { return 0 };
     let per_subject = subject_work(spec, instructions);
@@ -100,7 +100,7 @@ pub fn of_records(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&pb
     counts.work(per_subject)
 }
 
-/// Whether a batch alone would hold up its Raft group for too long. Its producer should divide it.
+/// Returns `true` if the batch alone would block its Raft group for too long. The producer should split it.
 pub fn is_excessive(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&pb::Instructions>) -> bool {
     let records = BatchHeader::peek(batch).map_or(0, |header| header.count);
     // Only a batch that may exceed the limit is read.
@@ -108,7 +108,7 @@ pub fn is_excessive(spec: &v1::StreamSpec, batch: &Bytes, instructions: Option<&
         && of_records(spec, batch, instructions) > BATCH_WORK_MAX
 }
 
-/// The work of an item: its records, expectations and instructions.
+/// Returns the work of applying an item: its records, expectations and instructions.
 pub(in crate::broker) fn of_item(spec: &v1::StreamSpec, item: &pb::PublishItem) -> u32 {
     let instructions = item.instructions.as_ref();
     let records = match item.work {

@@ -1,4 +1,4 @@
-//! Cuts a batch to what a reader wants of it.
+//! Slices a batch to the records that a reader requested.
 
 use super::{Ahead, Delivery, ShardReader, damaged};
 use crate::broker::error::ReadError;
@@ -7,12 +7,12 @@ use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
 use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
 
-/// Bytes that a frame needs for the place of a record: a number below [`BATCH_RECORDS_MAX`].
+/// Bytes that a frame needs to encode a record's position, which is below [`BATCH_RECORDS_MAX`].
 const PLACE_BYTES: usize = 3;
 const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * PLACE_BYTES));
 
 impl ShardReader {
-    /// The part of a batch to deliver, and the position behind it. `None` if there is none.
+    /// Returns the part of a batch to deliver and the position after it, or `None` if no record qualifies.
     pub(super) fn cut(
         &self,
         ahead: &Ahead,
@@ -89,7 +89,7 @@ impl ShardReader {
         if chosen.is_empty() {
             return Ok(None);
         }
-        // All records were selected after all: the producer's own bytes are sent.
+        // Every record was selected, so send the producer's original bytes.
         if selected.is_none() && chosen.len() == view.len() as usize {
             return Ok(Some((delivery, batch.end())));
         }
@@ -97,7 +97,7 @@ impl ShardReader {
         let cut = view
             .select(chosen, Codec::None)
             .map_err(damaged)?
-            .ok_or_else(|| ReadError::Damaged("a batch of chosen records is empty".into()))?;
+            .ok_or_else(|| ReadError::Damaged("a sliced batch has no records".into()))?;
         Ok(Some((
             Delivery {
                 batch: cut,

@@ -1,4 +1,4 @@
-//! A part of a shard as a reader delivers it.
+//! The messages that a reader returns from one step.
 
 use bytes::Bytes;
 
@@ -7,27 +7,27 @@ use crate::broker::error::ReadError;
 use crate::model::batch::{BatchView, RecordView};
 use crate::model::{Sequence, Term, TimeUs};
 
-/// A batch to deliver.
+/// A stored batch, or a slice of one, that is ready to be sent to a client.
 #[derive(Debug, Clone)]
 pub struct Delivery {
     /// Sequence of the first record that has one.
     pub base: Sequence,
     pub append_time: TimeUs,
     pub term: Term,
-    /// As stored, or cut.
+    /// The encoded batch, either as stored or sliced.
     pub batch: Bytes,
-    /// For a batch as stored: positions without a sequence.
+    /// For a stored batch, the positions of records that have no sequence.
     pub absent: Vec<u32>,
-    /// For a cut batch: each record's sequence as an offset from `base`. Empty for a batch as stored.
+    /// For a sliced batch, each record's sequence as an offset from `base`. Empty for a stored batch.
     pub offsets: Vec<u32>,
-    /// Records below are not for this reader.
+    /// The client must skip records below this sequence.
     pub skip_below: Option<Sequence>,
-    /// Messages delivered.
+    /// Number of messages delivered.
     pub messages: u64,
 }
 
 impl Delivery {
-    /// The delivered sequences: the first of each run, and the one after its last.
+    /// Returns the delivered sequences as half-open ranges.
     pub fn ranges(&self) -> Vec<(Sequence, Sequence)> {
         if self.offsets.is_empty() {
             let first = self.skip_below.unwrap_or(self.base);
@@ -41,14 +41,14 @@ impl Delivery {
         runs.map(run).collect()
     }
 
-    /// The delivered records with their sequences.
+    /// Returns the delivered records with their sequences.
     pub fn records(&self) -> Result<Vec<(Sequence, OwnedRecord)>, ReadError> {
         let mut out = Vec::new();
         self.visit(|sequence, record| out.push((sequence, OwnedRecord::of(record))))?;
         Ok(out)
     }
 
-    /// Passes on each delivered record with its sequence.
+    /// Calls `each` with every delivered record and its sequence.
     pub fn visit(&self, mut each: impl FnMut(Sequence, &RecordView<'_>)) -> Result<(), ReadError> {
         let view = BatchView::trusted(self.batch.clone()).map_err(damaged)?;
         let mut absent = self.absent.iter().copied().peekable();
@@ -64,7 +64,11 @@ impl Delivery {
             } else {
                 match self.offsets.get(record.position as usize) {
                     Some(offset) => *offset,
-                    None => return Err(ReadError::Damaged("a cut batch has more records than offsets".into())),
+                    None => {
+                        return Err(ReadError::Damaged(
+                            "a sliced batch has more records than offsets".into(),
+                        ));
+                    }
                 }
             };
             let sequence = self.base.plus(u64::from(offset));
@@ -76,7 +80,7 @@ impl Delivery {
     }
 }
 
-/// A record on its own, for the simple calls.
+/// A record copied out of its batch, for unary requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnedRecord {
     pub subject: String,
@@ -88,7 +92,7 @@ pub struct OwnedRecord {
 }
 
 impl OwnedRecord {
-    /// About the memory that it holds.
+    /// Returns the approximate size in memory.
     pub fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| name.len() + value.len());
         self.subject.len() + self.key.as_ref().map_or(0, Bytes::len) + headers.sum::<usize>() + self.payload.len()

@@ -1,4 +1,4 @@
-//! Reads batches for a reader: recent ones from memory, others from `state/` or another node.
+//! Fills a reader's read-ahead from memory, the state database or another node.
 
 use super::{Ahead, FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
 use crate::broker::error::ReadError;
@@ -16,12 +16,12 @@ impl ShardReader {
         if !self.ahead.is_empty() {
             return Ok(());
         }
-        // Batches that cannot be kept would be read again and again.
+        // Without deletion reports, remote batches cannot be cached, so read only a little.
         let is_kept = match &self.source {
             Source::Here { .. } => true,
             Source::There(remote) => remote.reports_deletions(),
         };
-        // Behind a leap there may be a single message.
+        // After a jump, only a single message may be needed.
         let has_leapt = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
         let fill_bytes = match self.frugal || !is_kept || has_leapt {
             true => FILL_BYTES_MIN,

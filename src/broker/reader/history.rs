@@ -1,29 +1,33 @@
-//! Readers that have read more of a stream in another cluster than the copy here has. They wait until it has that, too. But another
-//! cluster may go on with the stream from before there: then its messages would be missed.
+//! Verifies the position of a reader that resumes on a mirror from a cursor beyond the mirror's tail.
+//!
+//! The reader waits for the mirror to catch up. If another cluster was promoted at an earlier sequence, the histories
+//! diverge and the reader would miss messages, so it fails instead.
 
 use super::{ShardReader, Source};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 
 impl ShardReader {
-    /// The message before the position was read in the epoch with this mark, and is not here. `None`: it is here.
+    /// Sets the epoch token of the message before the reader's position, if this replica does not have that message
+    /// yet.
     pub fn ahead(mut self, mark: Option<u64>) -> Self {
         self.read_in = mark;
         self
     }
 
-    /// Checks that what this reader has read is still what comes before its position. `tail`: of the shard, a moment ago.
+    /// Checks that the messages already read are still part of this shard's history. `tail` is a recent tail of the
+    /// shard.
     pub(super) async fn check_history(&mut self, tail: Sequence) -> Result<(), ReadError> {
         let Some(mark) = self.read_in else { return Ok(()) };
-        // They are those of everything below the tail, at least.
+        // These epochs cover at least everything below the tail.
         let epochs = match &self.source {
             Source::Here { shared, .. } => shared.epochs().0,
             Source::There(remote) => remote.fetch(tail.min(self.next), 1).await?.epochs.0,
         };
         if !epochs.continues(self.next, mark) {
             return Err(ReadError::BadCursor(format!(
-                "it stands at {}, behind messages that this copy of the stream does not have: another cluster has gone on from before \
-                 them. Start from a time before the promotion",
+                "its position {} is after messages that this copy of the stream does not have, because another \
+                 cluster was promoted at an earlier sequence. Start from a time before the promotion",
                 self.next
             )));
         }

@@ -1,5 +1,5 @@
-//! Reads ahead for a reader with filters, which may look at a thousand records for each one that it delivers. The next parts of the
-//! shard are searched on other threads, several at a time.
+//! Parallel read-ahead for filtered readers, which may examine a thousand records for each one they deliver. The next
+//! few ranges of the shard are searched concurrently on blocking threads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,27 +11,29 @@ use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId};
 use crate::storage::{Selected, StateDb, StorageError};
 
-/// Parts that are searched at a time.
+/// Number of ranges that are searched concurrently.
 const PARTS: usize = 3;
 
-/// The parts that are being searched, in order.
+/// The ranges that are being searched, in sequence order.
 #[derive(Default)]
 pub(super) struct Scan {
     parts: VecDeque<JoinHandle<Result<Vec<Selected>, StorageError>>>,
-    /// Where the last one ends.
+    /// End of the last range.
     end: Option<Sequence>,
-    /// Of the messages that were read last.
+    /// Average message size in the last read.
     message_bytes: usize,
 }
 
 impl Scan {
-    /// Bytes that the parts may hold, if the reader reads so much at a time.
+    /// Returns an upper bound on the memory held, given the size of one read.
     pub(super) fn bytes(&self, fill_bytes: usize) -> usize {
         self.parts.len() * fill_bytes
     }
 
-    /// The batches from the one that holds `next` on, if they were read ahead. Otherwise nothing, and everything that was is dropped:
-    /// the reader has gone elsewhere, or must find out for itself why they are missing.
+    /// Returns the prefetched batches, starting with the one that contains `next`.
+    ///
+    /// If there are none, drops all prefetched ranges and returns nothing. Either the reader has moved, or it must read
+    /// the range itself to get the error.
     pub(super) async fn take(&mut self, next: Sequence) -> Vec<Ahead> {
         while let Some(part) = self.parts.front_mut() {
             let read = part.await;
@@ -52,13 +54,13 @@ impl Scan {
         Vec::new()
     }
 
-    /// Notes bytes and messages of the batches that were just read.
+    /// Updates the average message size from the `(bytes, messages)` of the batches just read.
     pub(super) fn note_sizes(&mut self, sizes: impl Iterator<Item = (usize, u64)>) {
         let (bytes, messages) = sizes.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1 as usize));
         self.message_bytes = bytes / messages.max(1);
     }
 
-    /// Begins to search what follows on `read_to`, below `until`.
+    /// Starts searching the ranges between `read_to` and `until`.
     pub(super) fn go_on(
         &mut self,
         (state, shard): (&StateDb, ShardId),
@@ -66,8 +68,8 @@ impl Scan {
         (read_to, until): (Sequence, Sequence),
         fill_bytes: usize,
     ) {
-        // Where the batches of a part end is known only when it is read, so parts are ranges of sequences. One that has more than
-        // `fill_bytes` is cut short, and those behind it were read in vain.
+        // Batch sizes are unknown before the read, so ranges are defined by sequence. A range that exceeds `fill_bytes`
+        // is truncated, and the ranges after it are wasted.
         let messages = (fill_bytes / 4 * 3 / self.message_bytes.max(1)).max(1) as u64;
         let mut from = self.end.map_or(read_to, |end| end.max(read_to));
         while self.parts.len() < PARTS && from < until {

@@ -1,4 +1,4 @@
-//! Where a reader gets its batches.
+//! The replica that a reader reads from.
 
 use std::sync::Arc;
 

@@ -23,11 +23,11 @@ use mainstem_harness::retained::{ReceivedEvent, Retained};
 
 const GROUP: GroupId = GroupId::new(7);
 const SHARD: ShardId = ShardId::new(3);
-/// Later than any clock: messages expire only when a test sends the expiry.
+/// A timestamp far in the future, so that messages expire only when a test proposes it.
 const TIME: u64 = 1 << 60;
 const MAX_AGE_US: u64 = 1_000;
 
-/// One shard on a single node.
+/// A broker with one shard on a single node.
 pub(crate) struct Lab {
     pub(crate) broker: Arc<Broker>,
     group: Group,
@@ -62,7 +62,7 @@ fn catalog() -> [MetaChange; 2] {
 }
 
 impl Lab {
-    /// `recent_bytes` of the newest batches are read from memory.
+    /// Starts the broker. The newest `recent_bytes` of batches are read from memory.
     pub(crate) async fn start(recent_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions {
@@ -133,7 +133,7 @@ impl Lab {
             match proposed {
                 Ok((_, _, Applied::Command(outcome))) => return outcome,
                 Ok((_, _, Applied::Done)) => panic!("no outcome"),
-                // It is about to become leader.
+                // The replica has not been elected yet.
                 Err(e) => assert!(begun.elapsed() < Duration::from_secs(60), "{e}"),
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -174,9 +174,9 @@ impl Lab {
             ..pb::Purge::default()
         };
         let GroupOutcome::Purged(Ok(done)) = self.apply(Op::Purge(purge)).await else {
-            panic!("it was not purged");
+            panic!("the purge failed");
         };
-        assert_eq!(done.next, None, "it was done with one entry");
+        assert_eq!(done.next, None, "the purge fits in one entry");
         done.messages
     }
 
@@ -197,8 +197,8 @@ impl Lab {
         self.broker.groups().directory().get(SHARD).unwrap().positions()
     }
 
-    /// A reader from the beginning that sees only the positions that the test sets, like one that has read them and
-    /// then waited for a processor or the disk.
+    /// Returns a reader at the start of the shard that sees only the positions that the test sends. This simulates a
+    /// reader that is delayed after sampling its positions.
     fn reader(&self, filter: Option<&str>) -> (ShardReader, tokio::sync::watch::Sender<Positions>) {
         let access = self.broker.shard(&self.broker.stream("", "s").unwrap(), 0).unwrap();
         let filters = filter.map(|filter| FilterSet::parse(&[filter.to_owned()]).unwrap());
@@ -249,7 +249,7 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
     );
     let next = events(reader.step(9, 1 << 20).await.unwrap(), 0);
     assert_eq!(next, [message(5, "a"), message(6, "b")]);
-    // Nothing is left at all.
+    // Now purge everything.
     let (mut reader, _shown) = lab.reader(None);
     lab.purge(None, "").await;
     for gap in [1..5, 5..7] {
@@ -315,7 +315,7 @@ async fn several_messages_are_read_only_as_far_as_there_is_room() {
     lab.publish(&["a"], 0).await;
     let stream = lab.broker.stream("", "s").unwrap();
     let access = lab.broker.shard(&stream, 0).unwrap();
-    // One is found in a single step, the other by a reader. The message has two bytes.
+    // The first selector uses the fast path and the second uses a reader. The message has two bytes.
     for one in [Wanted::Sequence(Sequence::FIRST), Wanted::Next(Sequence::FIRST, None)] {
         for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
             let wanted = vec![one.clone(); 100].into();
@@ -327,7 +327,7 @@ async fn several_messages_are_read_only_as_far_as_there_is_room() {
     lab.end().await;
 }
 
-/// The entry that has removed a message may have put another one in its place.
+/// An entry that removes a message may also store its replacement.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_end_is_not_reported_before_the_entry_that_removed_a_message_is_published() {
     let lab = Lab::start(0).await;
@@ -352,7 +352,7 @@ async fn the_end_is_not_reported_before_the_entry_that_removed_a_message_is_publ
     lab.end().await;
 }
 
-/// Parts that are searched ahead are ranges of sequences, which begin and end inside of batches.
+/// Prefetched ranges are defined by sequence, so they start and end inside batches.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_filter_finds_each_match_once_whatever_is_read_at_a_time() {
     let lab = Lab::start(0).await;
@@ -383,7 +383,7 @@ async fn a_filter_finds_each_match_once_whatever_is_read_at_a_time() {
     lab.end().await;
 }
 
-/// The reader skips them in one step, and not batch by batch.
+/// The subject index skips non-matching batches in one step.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_no_filter_matches_is_not_read() {
     let lab = Lab::start(0).await;

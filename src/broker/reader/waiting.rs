@@ -1,15 +1,16 @@
-//! Messages that wait for their time are in the shard, but clients of consumers do not get them before.
+//! Hides scheduled messages from consumers. The messages are stored in the shard, but must not be delivered before they
+//! are due.
 
 use super::ShardReader;
 
 impl ShardReader {
-    /// Passes over messages that wait.
+    /// Makes the reader skip scheduled messages.
     pub fn but_waiting(mut self) -> Self {
         self.but_waiting = true;
         self
     }
 
-    /// Whether there may be messages that are passed over.
+    /// Returns `true` if the reader skips scheduled messages and the shard may contain some.
     pub fn may_pass(&self) -> bool {
         self.but_waiting && self.positions.borrow().has_schedules
     }

@@ -1,8 +1,9 @@
 //! Watches: a reader that delivers a snapshot of the current values, and then every change.
 //!
-//! The snapshot covers the sequences below the tail at which the watch was opened. It contains the last message of each subject,
-//! unless that message is a removal marker. A value that is replaced during the snapshot may be omitted, because its replacement
-//! follows as a change. The reader's state is therefore complete when it first reaches the tail.
+//! The snapshot covers the sequences below the tail at which the watch was opened. It contains the last message of each
+//! subject, unless that message is a delete marker. A value that is replaced during the snapshot may be omitted,
+//! because its replacement follows as a change. The reader's state is therefore complete when it first reaches the
+//! tail.
 
 use prost::Message as _;
 
@@ -23,25 +24,25 @@ const PLAN_MAX: usize = 1 << 20;
 /// Scanning is cheaper than the subject index as long as there are at most this many sequences per retained message.
 const SCAN_RATIO_MAX: u64 = 16;
 
-/// The state of a reader that watches.
+/// The state of a watch.
 pub(super) struct Watch {
     place: ShardPlace,
-    /// The first sequence that is a change.
+    /// The first sequence that is delivered as a change.
     snapshot_end: Sequence,
     mode: Mode,
 }
 
 /// How the messages of the snapshot are selected.
 enum Mode {
-    /// Every retained message, including removal markers.
+    /// Every retained message, including delete markers.
     History,
-    /// Every retained value: the shard keeps one message per subject.
+    /// Every retained value. Used if the shard keeps only one message per subject.
     Scan,
-    /// The values that the subject index names.
+    /// The last message of each subject, according to the subject index.
     Index(Plan),
 }
 
-/// The last sequences of the subjects, from the reader's position on.
+/// The last sequence of each subject, at or after the reader's position.
 struct Plan {
     /// Ascending once the listing is complete.
     sequences: Vec<Sequence>,
@@ -70,8 +71,8 @@ impl Plan {
     }
 }
 
-/// The highest sequence of a removal marker that has expired in the local replica, or 0. It is written atomically with the removal,
-/// so it covers every gap that was read before this call.
+/// Returns the highest sequence of a delete marker that has expired in the local replica, or 0. It is written
+/// atomically with the expiry, so it covers every gap that was read before this call.
 pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
     let (_, record) = state.shard_record(shard).map_err(storage)?.ok_or_else(left)?;
     Ok(pb::ShardRecord::decode(record).map_err(damaged)?.expired_marker)
@@ -90,7 +91,7 @@ impl ShardReader {
         } else if keeps_one && is_dense {
             Mode::Scan
         } else {
-            // The first read counts as a leap too, so that megabytes of replaced values are not read ahead.
+            // Treat the first read as a jump, so that megabytes of replaced values are not read ahead.
             self.read_to = Sequence::new(0);
             Mode::Index(Plan::until(snapshot_end))
         };
@@ -102,17 +103,17 @@ impl ShardReader {
         self
     }
 
-    /// The first sequence that a watch delivers as a change.
+    /// Returns the first sequence that a watch delivers as a change.
     pub fn snapshot_end(&self) -> Option<Sequence> {
         self.watch.as_ref().map(|watch| watch.snapshot_end)
     }
 
-    /// Whether the reader is in a snapshot, and so cannot deliver batches as they are stored.
+    /// Returns `true` if the reader is in a snapshot, and so cannot deliver batches as they are stored.
     pub(super) fn is_in_snapshot(&self) -> bool {
         self.snapshot_end().is_some_and(|end| self.next < end)
     }
 
-    /// Whether a record is left out of the snapshot.
+    /// Returns `true` if a record is excluded from the snapshot.
     pub(super) fn omits(&self, sequence: Sequence, record: &RecordView<'_>) -> bool {
         let Some(watch) = self.watch.as_ref().filter(|watch| sequence < watch.snapshot_end) else {
             return false;
@@ -124,7 +125,7 @@ impl ShardReader {
         }
     }
 
-    /// One step of a watch. Gaps are not reported, except that the watch fails if a gap may contain a removal marker.
+    /// Advances a watch. Gaps are not reported, but the watch fails if a gap may have contained a delete marker.
     pub(super) async fn step_watch(&mut self, end: Sequence, messages: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.next >= end {
             self.until = Sequence::new(u64::MAX);
@@ -152,7 +153,7 @@ impl ShardReader {
         Ok(step)
     }
 
-    /// The highest sequence of an expired removal marker, as of after the last read; 0 if there is none.
+    /// Returns the highest sequence of an expired delete marker as of the last read, or 0 if there is none.
     pub(in crate::broker) fn last_expired_marker(&self) -> Result<u64, ReadError> {
         match &self.source {
             Source::Here { shared, groups } => expired_marker(groups.state(), shared.shard),

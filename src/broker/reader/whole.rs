@@ -1,4 +1,4 @@
-//! Reads batches as they are stored, for copies of the shard.
+//! Reads batches in their stored form, for mirrors.
 
 use super::{ShardReader, Source, left};
 use crate::broker::error::ReadError;
@@ -6,8 +6,10 @@ use crate::machine::Epochs;
 use crate::model::{Sequence, StoredBatch};
 
 impl ShardReader {
-    /// Whole batches from the position on, or from `floor` if that is later, each with the offsets of its deleted records.
-    /// Also the epochs of all messages below the returned sequence.
+    /// Reads whole batches from the reader's position, or from `floor` if that is later.
+    ///
+    /// Returns the batches with the offsets of their deleted records, the writer epochs, and the sequence below which
+    /// the epochs are complete.
     pub(in crate::broker) async fn whole(
         &mut self,
         floor: Sequence,
@@ -26,7 +28,7 @@ impl ShardReader {
         for ahead in std::mem::take(&mut self.ahead) {
             match self.holes(&ahead)? {
                 Some(holes) => found.push((ahead.batch, holes)),
-                // Trimmed since, and everything before it as well.
+                // This batch and all earlier ones were trimmed after they were read.
                 None => found.clear(),
             }
         }
@@ -35,7 +37,7 @@ impl ShardReader {
         };
         let (epochs, below) = shared.epochs();
         match self.is_orphan() {
-            // It may be missing only in this replica.
+            // The data may be missing only from this replica.
             true => Err(left()),
             false => Ok((found, epochs, below)),
         }

@@ -1,4 +1,4 @@
-//! Combines waiting batches into a log entry, within the limits of size and work.
+//! Combines queued batches into a log entry, within the limits on size and work.
 
 use prost::Message;
 use tokio::time::Instant;
@@ -10,24 +10,24 @@ use crate::model::batch::BatchHeader;
 use crate::model::limits::{ENTRY_ITEMS_MAX, ENTRY_WORK_MAX, IN_FLIGHT_WORK_MAX};
 use crate::wire::internal as pb;
 
-/// An entry accepts batches until it has this many bytes; one larger batch makes an entry of its own.
+/// Batches are added to an entry until it reaches this size. A single batch may exceed it.
 const ENTRY_BYTES: usize = 1 << 20;
-/// Limit of the decompressed size of an entry's batches: apply reads each.
+/// Limit on the decompressed size of an entry's batches, because applying the entry decompresses each.
 const ENTRY_BODY_BYTES: usize = 16 << 20;
-/// A batch whose messages replace earlier ones counts for so much of it: apply looks for these.
+/// Minimum size charged for a batch with rollups, because applying it must look up the replaced messages.
 const ROLLUP_BODY_BYTES: usize = ENTRY_BODY_BYTES / 16;
-/// Entries of one shard that may be in the log, or in flight to its leader, and not applied.
+/// Maximum number of entries per shard that are proposed or forwarded but not yet applied.
 const ENTRIES_IN_FLIGHT: usize = 3;
 
 impl Worker {
-    /// Whether the next entry has to wait for one that is in flight.
+    /// Returns `true` if the next entry has to wait for one that is in flight.
     pub(super) fn is_pipeline_full(&self) -> bool {
         let batches = self.in_flight.iter().flat_map(|entry| &entry.waiting);
         let work: u64 = batches.map(|waiting| u64::from(waiting.work)).sum();
         self.in_flight.len() >= ENTRIES_IN_FLIGHT || work >= u64::from(IN_FLIGHT_WORK_MAX)
     }
 
-    /// The batches of the next entry.
+    /// Collects the batches for the next entry.
     pub(super) fn gather(&mut self, first: Option<Waiting>) -> Vec<Waiting> {
         let (mut bytes, mut body_bytes, mut entry_work) = (0, 0, 0u32);
         let stream = self.router.view.stream_of(self.shard);
@@ -40,8 +40,8 @@ impl Worker {
             } else if resumed.is_some_and(|at| at > waiting.submitted)
                 || waiting.until.is_some_and(|until| until <= std::time::Instant::now())
             {
-                // The process was suspended, or there was no leader for long: the client may have sent the batch elsewhere since, and
-                // the message ids may have expired.
+                // The process was paused, or the deadline has passed. The client may have resent the batch to another
+                // node, and its message IDs may have left the deduplication window.
                 let (group, waited) = (self.group(), waiting.submitted.elapsed());
                 self.conclude(waiting, Err(PublishError::NoLeader { group, waited }));
             } else if self.is_behind(&waiting) {
@@ -65,9 +65,9 @@ impl Worker {
     }
 }
 
-/// Decompressed size of a batch's records.
+/// Returns the size that a batch counts towards `ENTRY_BODY_BYTES`.
 fn body_of(item: &pb::PublishItem) -> usize {
-    // An empty batch only uses up a producer sequence; all others were validated.
+    // An empty batch only consumes a producer sequence. All other batches have been validated.
     let body = BatchHeader::peek(&item.batch).map_or(0, |header| header.body_bytes as usize);
     let replaces = |asked: &pb::Instructions| !asked.replace_subject.is_empty() || !asked.replace_all.is_empty();
     match item.instructions.as_ref().is_some_and(replaces) {

@@ -1,6 +1,8 @@
-//! Remembers producers with a batch that ended as unknown. If a later batch were accepted now, it might be acknowledged
-//! before the unknown one is sent again, although both are in order in the log. So later batches are refused until
-//! then. And a batch that ended as unknown may be stored, however its next attempt ends.
+//! Tracks producers that have a batch with an unknown outcome.
+//!
+//! A later batch could be acknowledged before the unknown one is resent, even though the log has them in order. Later
+//! batches are therefore rejected until the resend. The unknown batch may be stored regardless of how its next attempt
+//! ends.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -9,30 +11,30 @@ use tokio::time::Instant;
 
 use crate::wire::internal as pb;
 
-/// How long a producer has to resend a batch that ended as unknown. After that it is assumed not to, and its later
-/// batches are accepted.
+/// Time that a producer has to resend a batch with an unknown outcome. After that, its later batches are accepted
+/// again.
 const BEHIND_FOR: Duration = Duration::from_secs(10);
-/// How long an unknown outcome is remembered, unless the batch gets another answer.
+/// Time that an unknown outcome is remembered, unless the batch gets a definite one.
 const KNOWN_FOR: Duration = Duration::from_secs(600);
-/// From this many producers on, expired entries are removed; if that is not enough, also those that no longer hold back
-/// later batches.
+/// Number of producers at which expired entries are removed. If that is not enough, entries that no longer block later
+/// batches are removed too.
 const MANY: usize = 1_024;
 
 #[derive(Debug)]
 struct Mark {
-    /// The next sequence to be sent again.
+    /// The next sequence that must be resent.
     next: u64,
-    /// The last sequence that ended as unknown.
+    /// The highest sequence with an unknown outcome.
     last: u64,
     since: Instant,
 }
 
-/// By producer and epoch.
+/// Ranges of sequences with an unknown outcome, by producer and epoch.
 #[derive(Debug, Default)]
 pub(super) struct GivenUp(HashMap<(u64, u64), Mark>);
 
 impl GivenUp {
-    /// Records a batch that ended as unknown. Returns whether it is the first of its producer, or before the first.
+    /// Records a batch with an unknown outcome. Returns `true` if it is now the producer's first batch to resend.
     pub fn add(&mut self, stamp: &pb::ProducerStamp) -> bool {
         if self.0.len() >= MANY {
             self.0.retain(|_, mark| mark.since.elapsed() < KNOWN_FOR);
@@ -54,7 +56,7 @@ impl GivenUp {
         is_first
     }
 
-    /// Whether an earlier batch must be sent again before this one.
+    /// Returns `true` if an earlier batch must be resent before this one.
     pub fn is_behind(&self, stamp: &pb::ProducerStamp) -> bool {
         self.mark(stamp)
             .is_some_and(|mark| stamp.sequence > mark.next && mark.since.elapsed() < BEHIND_FOR)
@@ -68,7 +70,7 @@ impl GivenUp {
         self.0.get(&(stamp.producer_id, stamp.epoch))
     }
 
-    /// Records that a batch that is not behind is sent, so that the next one may follow. Returns whether it ended as
+    /// Records that an unblocked batch is being sent, which unblocks the next one. Returns `true` if its outcome was
     /// unknown before.
     pub fn take(&mut self, stamp: &pb::ProducerStamp) -> bool {
         if self.0.is_empty() {
@@ -81,17 +83,17 @@ impl GivenUp {
         stamp.sequence <= mark.last
     }
 
-    /// Whether a batch ended as unknown before: it may be stored.
+    /// Returns `true` if an earlier attempt of the batch had an unknown outcome.
     pub fn was_unknown(&self, stamp: &pb::ProducerStamp) -> bool {
         self.mark(stamp).is_some_and(|mark| stamp.sequence <= mark.last)
     }
 
-    /// A producer's epoch was informed which sequences are used: the batches that ended as unknown are decided.
+    /// Forgets a producer epoch that has queried its used sequences, which resolves all its unknown outcomes.
     pub fn came_back(&mut self, producer: (u64, u64)) {
         self.0.remove(&producer);
     }
 
-    /// The final answer to a batch was sent: after the last one, nothing is unknown.
+    /// Records a definite outcome. The producer is forgotten after its last unknown batch is resolved.
     pub fn answered(&mut self, stamp: &pb::ProducerStamp) {
         let producer = (stamp.producer_id, stamp.epoch);
         if !self.0.is_empty() && self.0.get(&producer).is_some_and(|mark| stamp.sequence >= mark.last) {
@@ -122,20 +124,20 @@ mod tests {
         // Other producers, and a later epoch of this one, need not wait.
         assert!(!given_up.is_behind(&stamp(2, 1, 9)));
         assert!(!given_up.is_behind(&stamp(1, 2, 9)));
-        // It is sent again, and those behind it, one after the other.
+        // Resend the unknown batches in order.
         assert!(!given_up.is_behind(&stamp(1, 1, 7)));
         assert!(given_up.take(&stamp(1, 1, 7)), "it may be stored");
         assert!(!given_up.is_behind(&stamp(1, 1, 8)));
         assert!(given_up.is_behind(&stamp(1, 1, 9)));
         assert!(
             given_up.was_unknown(&stamp(1, 1, 8)),
-            "it may be stored, though it is not its turn"
+            "it may be stored even though it is blocked"
         );
         assert!(!given_up.was_unknown(&stamp(1, 1, 9)) && !given_up.was_unknown(&stamp(2, 1, 8)));
         assert!(given_up.take(&stamp(1, 1, 8)));
         assert!(!given_up.is_behind(&stamp(1, 1, 9)));
         assert!(!given_up.take(&stamp(1, 1, 9)), "it was never sent");
-        // The first answer is not the last one.
+        // Resolving the first batch does not resolve the second.
         given_up.answered(&stamp(1, 1, 7));
         assert!(given_up.take(&stamp(1, 1, 8)));
         given_up.answered(&stamp(1, 1, 8));
@@ -149,12 +151,12 @@ mod tests {
         given_up.add(&stamp(1, 1, 9));
         given_up.take(&stamp(1, 1, 7));
         given_up.take(&stamp(1, 1, 8));
-        assert!(given_up.add(&stamp(1, 1, 7)), "those under way behind it end with it");
+        assert!(given_up.add(&stamp(1, 1, 7)), "later in-flight batches fail with it");
         tokio::time::advance(BEHIND_FOR / 2).await;
         assert!(given_up.is_behind(&stamp(1, 1, 8)));
         tokio::time::advance(BEHIND_FOR / 2).await;
         assert!(!given_up.is_behind(&stamp(1, 1, 8)));
-        assert!(given_up.take(&stamp(1, 1, 8)), "what ended as unknown is remembered");
+        assert!(given_up.take(&stamp(1, 1, 8)), "the unknown outcome is remembered");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,18 +1,21 @@
-//! When small batches wait for each other. An entry costs every replica about as much as a hundred small messages do, so
-//! with many callers, fewer and larger entries answer all of them sooner. A few callers never wait for each other.
+//! Decides when small batches linger to share a log entry.
+//!
+//! An entry costs each replica about as much as a hundred small messages, so with many concurrent callers, fewer and
+//! larger entries lower the latency for all. With few callers, batches never linger.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// An entry with more than this is worth its cost.
+/// The next entry does not linger after an entry larger than this.
 const SMALL_BYTES: usize = 32 << 10;
-/// If an entry takes longer, it waits for a disk or a network, and the next one can use that time.
+/// Maximum time to linger. An entry that takes longer is waiting for disk or network, and the next one can overlap with
+/// it.
 const WAIT_MAX: Duration = Duration::from_millis(5);
-/// After so many entries with one batch each, the callers are few again.
+/// Number of consecutive single-batch entries after which lingering stops.
 const LONE_ENTRIES: u8 = 4;
 
-/// What is known of a shard's last entries.
+/// Linger state of a shard, derived from its recent entries.
 #[derive(Debug, Default)]
 pub(super) struct Linger {
     /// Counts down from the last entry that had several batches.
@@ -21,7 +24,7 @@ pub(super) struct Linger {
 }
 
 impl Linger {
-    /// Notes an entry that was sent.
+    /// Records an entry that was sent.
     pub fn sent(&mut self, batches: usize, bytes: usize, now: Instant) {
         self.crowded = match batches {
             0 | 1 => self.crowded.saturating_sub(1),
@@ -30,7 +33,7 @@ impl Linger {
         self.until = (self.crowded > 0 && bytes <= SMALL_BYTES).then(|| now + WAIT_MAX);
     }
 
-    /// Until when the next entry waits for the one in flight, if it does.
+    /// Returns the time until which the next entry waits for the one in flight, if any.
     pub fn waits_until(&self, now: Instant) -> Option<Instant> {
         self.until.filter(|until| now < *until)
     }

@@ -1,4 +1,4 @@
-//! Handles entries that make no progress: when to answer their callers, and how.
+//! Times out in-flight entries that make no progress.
 
 use std::collections::VecDeque;
 
@@ -6,9 +6,11 @@ use super::{InFlight, NO_QUORUM, RELAY_TIMEOUT, Waiting, Worker};
 use crate::wire::internal as pb;
 
 impl Worker {
-    /// Checks entries that make no progress. Without a quorum, or without a connection to the leader's node, they end
-    /// as unknown in time, and batches behind them are refused. The check must fail twice in a row, because a node that
-    /// was suspended for a moment has not heard from the others either.
+    /// Checks the oldest in-flight entry for progress.
+    ///
+    /// If the quorum or the connection to the leader is lost, in-flight batches fail with an unknown outcome, and
+    /// queued batches are rejected. The loss must be seen twice in a row, because it also appears right after this
+    /// process was briefly paused.
     pub(super) fn look(&mut self) {
         let group = self.group();
         let Some(front) = self.in_flight.front() else {
@@ -16,13 +18,13 @@ impl Worker {
         };
         let lost = front.since.elapsed() >= NO_QUORUM
             && match front.to {
-                // The replica here may have ended, or wait for a disk for ever.
+                // The local replica may have stopped, or may be stuck waiting for its disk.
                 None => self.router.without_quorum(group).is_some() || self.router.groups.serving(group).is_none(),
-                // The leader's node knows whether it has a quorum, and reports it, unless it is suspended.
+                // A remote leader reports a lost quorum itself, unless its process is paused.
                 Some(node) => self.router.is_apart(node) || self.router.is_silent(group),
             };
         let lost_looks = if lost { self.lost_looks + 1 } else { 0 };
-        // However slow the disks of a quorum are, the wait must end.
+        // Bound the wait even if the quorum is alive but its disks are slow.
         let is_over = |f: &InFlight| f.since.elapsed() >= RELAY_TIMEOUT;
         let is_late = is_over(front);
         self.lost_looks = lost_looks;
@@ -49,8 +51,8 @@ impl Worker {
         }
     }
 
-    /// Answers callers that have waited for the promised time. Their batches stay in flight: their place in the order
-    /// of entries is taken.
+    /// Responds to callers that have waited for `NO_QUORUM_TIMEOUT`. Their entries stay in the in-flight queue to
+    /// preserve the order.
     fn answer_overdue(&mut self) {
         let is_late = |waiting: &Waiting| waiting.submitted.elapsed() >= NO_QUORUM;
         while let Ok(Some(item)) = self.inbox.try_recv() {
@@ -70,8 +72,8 @@ impl Worker {
         }
     }
 
-    /// Also ends a producer's batches behind one that ended as unknown. They may be answered at any moment, but must
-    /// not be before that one was sent again.
+    /// Fails the producer's in-flight batches that follow a batch with an unknown outcome. They must not be
+    /// acknowledged before that batch is resent.
     pub(super) fn end_behind(&mut self, stamp: &pb::ProducerStamp) {
         let is_behind = |waiting: &Waiting| {
             waiting.stamp().is_some_and(|of| {
@@ -89,7 +91,8 @@ impl Worker {
 }
 
 impl InFlight {
-    /// Takes out the callers to be answered now; their batches stay in flight.
+    /// Detaches the reply channels of the selected batches, so that their callers can be failed. The batches stay in
+    /// flight.
     fn take_out(&mut self, which: impl Fn(&Waiting) -> bool) -> Vec<Waiting> {
         let mut taken = Vec::new();
         for waiting in self.waiting.iter_mut().filter(|waiting| which(waiting)) {

@@ -1,4 +1,4 @@
-//! Evaluates the answer to a batch: it is either final, or the batch is sent again.
+//! Decides whether the outcome of a batch is final or the batch is retried.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use crate::machine::{ItemOutcome, Refusal};
 use crate::raft::ProposeError;
 
 impl Worker {
-    /// Reports an outcome, or keeps the batch to send it again.
+    /// Reports an outcome to the caller, or queues the batch for a retry.
     pub(super) fn settle(&mut self, mut waiting: Waiting, outcome: Outcome) {
-        // It was already answered as unknown.
+        // The caller has already been told that the outcome is unknown.
         if waiting.reply.is_none() {
             return;
         }
@@ -29,8 +29,8 @@ impl Worker {
             waiting.uncertain |= may_be_stored(&outcome);
             return self.refuse_behind(waiting);
         }
-        // Behind another batch of its producer that is sent again: to keep the order of answers, it is sent again as
-        // well, whatever its answer was. For a used sequence the first answer is repeated.
+        // An earlier batch of this producer is being retried. Retry this one too, whatever its outcome, to keep
+        // responses in order. The shard repeats the original result for a used sequence.
         let producer = waiting.producer();
         if producer.is_some() && self.failed.iter().any(|f| f.producer() == producer) {
             waiting.uncertain |= may_be_stored(&outcome);
@@ -40,7 +40,7 @@ impl Worker {
         let again = match &outcome {
             Ok(_) => false,
             Err(e) if e.retry_class() == RetryClass::MayHaveHappened => {
-                // Only a producer sequence makes a second attempt safe.
+                // A retry is safe only with a producer sequence.
                 waiting.uncertain = true;
                 producer.is_some()
             }
@@ -61,8 +61,8 @@ impl Worker {
         }
     }
 
-    /// How long a batch with this answer waits for a leader. One with a producer sequence waits for longer than usual
-    /// faults last: its producer would only send it again.
+    /// Returns how long a batch with this outcome is retried. A batch with a producer sequence outlasts typical
+    /// failovers, because its producer would only resend it.
     fn timeout(&self, waiting: &Waiting, outcome: &Outcome) -> Duration {
         if reported_reach(outcome).is_some() || self.router.without_quorum(self.group()).is_some() {
             NO_QUORUM
@@ -73,12 +73,12 @@ impl Worker {
         }
     }
 
-    /// A batch that was never accepted ends, as unknown if an earlier attempt may have stored it.
+    /// Fails a batch that no leader accepted. The outcome is unknown if an earlier attempt may have stored it.
     pub(super) fn refuse(&mut self, waiting: Waiting) {
         self.conclude(waiting, Err(self.no_leader()));
     }
 
-    /// Refuses a batch behind another of its producer that ended as unknown.
+    /// Rejects a batch that follows one of the same producer with an unknown outcome.
     pub(super) fn refuse_behind(&mut self, waiting: Waiting) {
         let group = self.group();
         let why = match self.router.without_quorum(group) {
@@ -92,7 +92,7 @@ impl Worker {
     pub(super) fn conclude(&mut self, mut waiting: Waiting, outcome: Outcome) {
         let group = self.group();
         let stamp = waiting.stamp().copied();
-        // This includes a batch whose turn has not come. A query changes nothing, however often it is repeated.
+        // This also applies to a batch that is still blocked. A query changes no state, so it is never uncertain.
         waiting.uncertain |= stamp.is_some_and(|stamp| self.given_up.was_unknown(&stamp));
         waiting.uncertain &= !waiting.is_query;
         let reported = reported_reach(&outcome);
@@ -101,14 +101,15 @@ impl Worker {
             None => Err(ProposeError::Unknown { group }.into()),
         };
         let outcome = match outcome {
-            // The refusal of the last attempt says nothing about the first one.
+            // A rejection of the last attempt may say nothing about earlier attempts.
             Ok(ItemOutcome::Refused(refusal)) if waiting.uncertain => match weigh(refusal, waiting.astray) {
                 Weight::Final => Ok(ItemOutcome::Refused(refusal)),
                 Weight::ForNow => Err(PublishError::Undecided(refusal)),
                 Weight::None => unknown(),
             },
             Err(_) if waiting.uncertain => unknown(),
-            // Another node looks for the leader itself, but does not have this node's information.
+            // Report the lost quorum if this node knows of it. A forwarding node retries `NotLeader`, but cannot see
+            // this node's quorum state.
             Err(PublishError::Propose(ProposeError::NotLeader { leader: None, .. })) => {
                 let waited = waiting.submitted.elapsed();
                 Err(match self.router.without_quorum(group) {
@@ -123,7 +124,7 @@ impl Worker {
             && outcome.is_ok()
             && let Some(producer) = waiting.producer()
         {
-            // The producer continues behind its batches in flight, and has nothing to send again.
+            // The producer resumes after its in-flight batches and has nothing to resend.
             self.given_up.came_back(producer);
         }
         let counted = !waiting.relayed && !waiting.is_query;
@@ -140,21 +141,21 @@ impl Worker {
     }
 }
 
-/// What a refusal implies for a batch of which an earlier attempt may be stored.
+/// The meaning of a rejection for a batch that an earlier attempt may have stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Weight {
     /// No attempt is stored or ever will be.
     Final,
-    /// No attempt is stored yet.
+    /// No attempt is stored yet, but one may be stored later.
     ForNow,
-    /// It implies nothing.
+    /// The rejection says nothing about earlier attempts.
     None,
 }
 
-/// `astray`: an attempt may still be waiting at another node.
+/// Classifies a rejection. `may_be_in_transit` means that an attempt may still be queued on another node.
 fn weigh(refusal: Refusal, astray: bool) -> Weight {
     match refusal {
-        // The sequence is used up, if only by this refusal: any later attempt under it is refused as well.
+        // The sequence is used up, if only by this rejection, so any later attempt is rejected too.
         Refusal::TooManyIds { .. }
         | Refusal::LastSequence { .. }
         | Refusal::SubjectLastSequence { .. }
@@ -169,12 +170,12 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
         | Refusal::OneOfSubjects { .. }
         | Refusal::SubjectFull { divisible: false, .. }
         | Refusal::RollupTooLarge { divisible: false, .. }
-        // The refusal itself means that the outcome is unknown.
+        // This rejection already tells the client that the outcome is unknown.
         | Refusal::AnswerForgotten { .. } => Weight::Final,
-        // A shard that is closed, or written by another cluster, does not look for what it has.
+        // A shard that is closed or written by another cluster does not check for duplicates.
         Refusal::StreamChanged { .. } => Weight::ForNow,
-        // An attempt that was in the log before would have been recognised as a duplicate. The sequence is free: a
-        // client that receives "did not happen" may use it for another batch.
+        // An attempt that was already in the log would have been recognized as a duplicate. The sequence is still free,
+        // and a client that is told "did not happen" may use it for another batch.
         Refusal::OutOfOrder { .. }
         | Refusal::StreamFull
         | Refusal::SubjectFull { divisible: true, .. }
@@ -184,12 +185,12 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
             true => Weight::ForNow,
             false => Weight::Final,
         },
-        // A client that receives this gives the batch another sequence.
+        // A client that receives this error renumbers the batch.
         Refusal::UnknownProducer => match astray {
             true => Weight::None,
             false => Weight::Final,
         },
-        // An attempt that was stored is refused like this when it is repeated.
+        // These are also returned for the retry of a batch that was stored.
         Refusal::SourceAt { .. }
         | Refusal::Fenced { .. }
         | Refusal::TooManyProducers { .. }
@@ -197,7 +198,7 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
     }
 }
 
-/// How many members the leader reached, if they were too few.
+/// Returns the reachability that the leader reported if it had no quorum.
 fn reported_reach(outcome: &Outcome) -> Option<Reach> {
     match outcome {
         Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(*reach),
@@ -205,7 +206,7 @@ fn reported_reach(outcome: &Outcome) -> Option<Reach> {
     }
 }
 
-/// Whether a batch with this answer may be in the log.
+/// Returns `true` if a batch with this outcome may be in the log.
 fn may_be_stored(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Refused(Refusal::OutOfOrder { .. } | Refusal::UnknownProducer)) => false,
