@@ -1,5 +1,7 @@
-//! The answers that the catalog remembers. A request that is sent again may be refused by the checks before its proposal,
-//! because of its own effect. The state holds an effect together with its answer, so the answer is there by then.
+//! Looks up the responses that the catalog caches by request id.
+//!
+//! A retried request can fail validation because its first attempt already took effect. The catalog stores a change and
+//! its response atomically, so the cached response is available whenever the change is visible.
 
 use super::{AdminError, Control};
 use crate::machine::MetaOutcome;
@@ -8,16 +10,16 @@ use crate::machine::port::MetaKind;
 use crate::wire::internal as pb;
 
 fn unreadable(error: impl std::fmt::Display) -> AdminError {
-    AdminError::NotReady(format!("the answer to the request: {error}"))
+    AdminError::NotReady(format!("cannot read the cached response to the request: {error}"))
 }
 
 impl Control {
-    /// The time by which answers are forgotten.
+    /// Returns the timestamp that is used to expire cached responses.
     pub(super) fn answers_window_us(&self) -> u64 {
         self.clock.window_of_us(crate::model::limits::REQUEST_MEMORY_US)
     }
 
-    /// The answer to an earlier update of this stream with the same request id.
+    /// Returns the cached response to an earlier update of this stream with the same request id.
     pub(super) fn answered(
         &self,
         request_id: &str,
@@ -36,7 +38,7 @@ impl Control {
         remembered(&record, &op, self.answers_window_us()).map_err(unreadable)
     }
 
-    /// The answer to the earlier request with this id, whatever that asked for.
+    /// Returns the cached response for this request id, regardless of the operation.
     pub(super) fn earlier_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
         match self.record_of(request_id)? {
             Some(record) => remembered_outcome(&record, self.answers_window_us()).map_err(unreadable),

@@ -1,7 +1,9 @@
-//! The nodes exchange their clock readings, so that no node trusts its own clock alone; `base::clock` judges them.
+//! Exchanges clock readings between nodes, so that no node relies on its own clock alone. `base::clock` evaluates the
+//! readings.
 //!
-//! Every node asks every other one. The round trip bounds the error of an answer; it is short against the differences
-//! between clocks that matter. Older nodes do not know this request; their node reports contain their time as well.
+//! Every node polls every other node. The round-trip time bounds the error of a reading and is small compared with the
+//! clock skew that matters. Older nodes do not return a reading in a ping response, so their time is taken from their
+//! node report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,16 +21,16 @@ use crate::model::NodeId;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
 
-/// Pause between two rounds.
+/// Interval between polling rounds.
 const EVERY: Duration = Duration::from_secs(5);
-/// The same, while too few nodes have answered.
+/// Interval between polling rounds while fewer than a majority of the nodes have responded.
 const SOON: Duration = Duration::from_millis(100);
-/// How long a node may take to answer: half of it is the largest error.
+/// Timeout for a clock request. The error of a reading is at most half of this.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
-/// How long after its start a node may lack answers before it raises the alarm.
+/// Time after startup at which a node without readings from a majority raises the alarm.
 const UNHEARD_MAX: Duration = Duration::from_secs(60);
 
-/// Runs until cancelled.
+/// Compares this node's clock with those of its peers until cancelled.
 pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: CancellationToken) {
     let mut changes = control.view.watch();
     while control.view.cluster().is_none() {
@@ -38,7 +40,7 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
         }
     }
     let (begun, mut connected) = (Instant::now(), peers.connected());
-    // Nodes of an older version, which do not answer this request.
+    // Nodes of an older version, whose ping responses carry no clock reading.
     let mut silent = BTreeSet::new();
     loop {
         connected.borrow_and_update();
@@ -49,7 +51,7 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
             Some(Standing::Agrees | Standing::Off { .. } | Standing::Split { .. }) => EVERY,
         };
         let wait = async {
-            // A node that has just connected has a new reading to offer; several in a row are asked together.
+            // Poll early when a node connects. The delay batches several connections into one round.
             let _ = tokio::time::timeout(pause, connected.changed()).await;
             tokio::time::sleep(SOON).await;
         };
@@ -113,7 +115,7 @@ impl Control {
         let readings: Vec<Heard> = heard.values().copied().collect();
         let standing = self.clock.hear(others.len() + 1, &readings).standing;
         match self.complaint(standing, &heard, begun.elapsed()) {
-            // The amount changes all the time; the alarm keeps the text it was raised with.
+            // The skew changes constantly. Keep the alarm's original text.
             Some(_) if self.alarms.is_on(AlarmKind::ClockOff) => {}
             Some(reason) => self.alarms.raise(AlarmKind::ClockOff, reason),
             None => self.alarms.clear(AlarmKind::ClockOff),
@@ -121,15 +123,15 @@ impl Control {
         standing
     }
 
-    /// Every other node that was not removed: by the catalog, which may be behind after a start, and by what this node
-    /// remembers.
+    /// Returns all other nodes that have not been removed. Includes the peers in the hints file, because the view may
+    /// be stale after a restart.
     fn others(&self, peers: &Peers) -> BTreeSet<NodeId> {
         let is_removed = |node: &NodeId| {
             let record = self.view.node(*node);
             record.is_some_and(|record| record.state() == pb::NodeState::Removed)
         };
         let known = self.view.nodes().into_iter().map(|node| NodeId::new(node.node_id));
-        // Nobody can remove a node whose joining a rescue has forgotten.
+        // Skip nodes that a rescue dropped from the catalog. They cannot be removed, so they would count forever.
         let skipped = self.view.cluster().map_or(0, |cluster| cluster.skipped_node_ids());
         let remembered = peers.known().into_iter().map(|peer| peer.node);
         let remembered = remembered.filter(|node| node.get() > skipped);
@@ -189,7 +191,7 @@ impl Control {
         }
     }
 
-    /// The text of the alarm; `None` while all is well.
+    /// Returns the text of the clock alarm, or `None` if no alarm is needed.
     fn complaint(&self, standing: Standing, heard: &BTreeMap<NodeId, Heard>, waited: Duration) -> Option<String> {
         let difference = |node: &NodeId, reading: &Heard| {
             let record = self.view.node(*node);
@@ -198,9 +200,9 @@ impl Control {
             let now = reading.time_us + self.clock.monotonic_us().saturating_sub(reading.at_us);
             let by = rounded(now.abs_diff(own));
             match (now.abs_diff(own) < DISAGREEMENT_US_MAX, now > own) {
-                (true, _) => format!("{name} agrees with it"),
-                (false, true) => format!("{name}'s is {by} ahead of it"),
-                (false, false) => format!("{name}'s is {by} behind it"),
+                (true, _) => format!("{name} agrees"),
+                (false, true) => format!("{name} is {by} ahead"),
+                (false, false) => format!("{name} is {by} behind"),
             }
         };
         let others = || {
@@ -217,20 +219,22 @@ impl Control {
                 let by = rounded(ahead_us.unsigned_abs());
                 let way = if ahead_us < 0 { "ahead of" } else { "behind" };
                 Some(format!(
-                    "the clock of this node, {name}, is {by} {way} the other nodes' ({}): what it leads does not expire, and \
-                     messages are stamped by the others' time; put its clock right, and it goes on by itself",
+                    "the clock of this node, {name}, is {by} {way} the other nodes ({}): expiry is suspended for the \
+                     shards it leads, and messages are timestamped with the other nodes' time; correct its clock, \
+                     and expiry resumes automatically",
                     others()
                 ))
             }
             Standing::Split { .. } => Some(format!(
-                "the nodes' clocks differ, and none agrees with a majority: compared with the clock of this node, {name}, {}; \
-                 what it leads does not expire; put the clocks right, and it goes on by itself",
+                "the node clocks differ, and no majority agrees: relative to this node, {name}, {}; expiry is \
+                 suspended for the shards it leads; correct the clocks, and expiry resumes automatically",
                 others()
             )),
             Standing::Unheard => (waited >= UNHEARD_MAX).then(|| {
                 format!(
-                    "this node, {name}, has not compared its clock with a majority of the nodes since it started: what it \
-                     leads does not expire until it has; bring the other nodes back, or remove those that are gone for good"
+                    "this node, {name}, has not compared its clock with a majority of the nodes since it started: \
+                     expiry is suspended for the shards it leads; restart the offline nodes, or remove those that \
+                     are permanently lost"
                 )
             }),
         }
@@ -251,8 +255,8 @@ fn early_stamp(shift: &Shift) -> pb::EarlyStamp {
 
 enum ClockAnswer {
     Reading(Heard),
-    /// Its version does not report its clock.
+    /// The node runs a version that does not report its clock in pings.
     NotKnown,
-    /// The node cannot be reached, or does not trust its own clock.
+    /// The node is unreachable or does not trust its own clock.
     Nothing,
 }

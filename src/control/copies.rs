@@ -1,5 +1,5 @@
-//! Changes what this cluster's copies of streams are. The decisions are in `takeover.rs`; here they are committed to the
-//! catalog.
+//! Catalog operations for mirrors and region failover. The `failover` module computes the state transitions, and this
+//! module commits them.
 
 use std::sync::Arc;
 
@@ -11,11 +11,14 @@ use crate::wire::internal as pb;
 use crate::wire::v1;
 use pb::meta_command::Op;
 
-/// How often a decision is made again because the stream's record had changed.
+/// Maximum number of attempts at a transition when the stream record changes concurrently.
 const ATTEMPTS: usize = 8;
 
-/// The sources of another cluster's stream as this cluster names them: `clusters` are the other one and this one. They are gathered
-/// once this cluster writes the stream; until then their messages come with it.
+/// Rewrites the sources of a remote stream so that cluster names are relative to this cluster. `other` is the remote
+/// cluster and `own` is this one.
+///
+/// The sources are consumed only after this cluster becomes the writer. Until then their messages arrive through the
+/// mirror.
 pub fn sources_here(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<v1::StreamSource> {
     let named = theirs.sources.iter().map(|source| {
         let cluster = match source.cluster.as_str() {
@@ -28,14 +31,14 @@ pub fn sources_here(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<
             ..source.clone()
         }
     });
-    // The stream itself: two streams that have each other as a source.
+    // Drop a source that would refer to the stream itself. This happens when two streams are each other's source.
     let is_other = |source: &v1::StreamSource| !source.cluster.is_empty() || source.stream != theirs.name;
     named.filter(is_other).collect()
 }
 
 impl Control {
-    /// Creates a mirror of another cluster's stream, and waits until its shards exist. `spec` is normalised. True: it
-    /// existed already.
+    /// Creates a mirror of another cluster's stream and waits until its shards exist. `spec` must be normalised. The
+    /// flag is true if the mirror already existed.
     pub async fn create_mirror(
         &self,
         spec: v1::StreamSpec,
@@ -44,7 +47,8 @@ impl Control {
         request_id: String,
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         if self.view.feature_level() < 2 {
-            let what = "mirrors need every node to run this version: `mainstem cluster info` names those that do not";
+            let what = "mirrors require every node to be upgraded to this version; `mainstem cluster info` lists the \
+                nodes that are not";
             return Err(AdminError::NotReady(what.into()));
         }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
@@ -60,7 +64,8 @@ impl Control {
         Ok((self.changed(&namespace, &name, outcome, is_created).await?, existed))
     }
 
-    /// Changes a copy by a decision from its newest record. `Ok(None)`: the decision is that nothing changes.
+    /// Applies `decide` to the stream's latest copy state and commits the result, retrying on a revision conflict.
+    /// Returns `Ok(Ok(None))` if `decide` makes no change.
     pub async fn change_copy<E>(
         &self,
         stream: StreamId,
@@ -69,7 +74,7 @@ impl Control {
         for _ in 0..ATTEMPTS {
             self.barrier().await?;
             let Some(now) = self.view.stream_by_id(stream) else {
-                return Err(AdminError::NotReady("the stream is not there any more".into()));
+                return Err(AdminError::NotReady("the stream no longer exists".into()));
             };
             let copy = match decide(&now.copy.clone().unwrap_or_default()) {
                 Ok(Some(copy)) => copy,
@@ -92,11 +97,11 @@ impl Control {
                 .map(|stream| Ok(Some(stream)));
         }
         Err(AdminError::NotReady(
-            "the stream's record changes all the time; try again".into(),
+            "the stream is being modified concurrently; try again".into(),
         ))
     }
 
-    /// Keeps a stream under another name, and creates a mirror with its id in its place.
+    /// Quarantines a stream's data under a new name, and creates an empty mirror with the stream's name and id.
     pub async fn set_aside(
         &self,
         stream: &StreamView,
@@ -117,8 +122,8 @@ impl Control {
         self.changed(&namespace, &name, outcome, is_created).await
     }
 
-    /// Gives a mirror the settings that the stream has in the cluster that writes it. How many replicas there are and where
-    /// is this cluster's own affair.
+    /// Updates a mirror to match the stream's settings in the writer cluster. The replica count and placement remain
+    /// local settings.
     pub async fn follow_spec(
         &self,
         stream: &StreamView,

@@ -1,4 +1,4 @@
-//! Lossless encoding of the catalog's answers, which its leader sends to other nodes.
+//! Lossless wire encoding of catalog outcomes, which the catalog leader returns to other nodes.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ pub(super) fn outcome_to_pb(outcome: &MetaOutcome) -> pb::MetaResult {
     pb::MetaResult { outcome: Some(outcome) }
 }
 
-/// Decodes an outcome from the wire; `None`: it is from a later version.
+/// Decodes an outcome. Returns `None` for an outcome that was introduced in a later version.
 pub(super) fn outcome_from_pb(result: pb::MetaResult) -> Option<MetaOutcome> {
     Some(match result.outcome? {
         Outcome::Initialised(cluster) => MetaOutcome::ClusterInitialised {
@@ -86,7 +86,7 @@ pub(super) fn outcome_from_pb(result: pb::MetaResult) -> Option<MetaOutcome> {
     })
 }
 
-/// A field of a refusal.
+/// A field of a `MetaRefusal` that can be encoded on the wire.
 trait Field: Sized {
     fn put(&self, out: &mut pb::MetaRefused);
     fn take(from: &mut Fields) -> Option<Self>;
@@ -107,7 +107,7 @@ impl Field for String {
     }
 }
 
-/// The words that refusals use as names of things.
+/// All `&'static str` values that can appear in a `MetaRefusal`. They are part of the wire format.
 const WORDS: &[&str] = &[
     "nodes",
     "nodes, removed ones counted,",

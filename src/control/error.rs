@@ -1,4 +1,4 @@
-//! Why an admin call failed.
+//! Errors returned by admin operations.
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
@@ -9,10 +9,11 @@ use crate::raft::ProposeError;
 pub enum AdminError {
     #[error("{0}")]
     Invalid(String),
-    #[error("there is no stream {name:?} in namespace {namespace:?}; `mainstem stream ls` shows those there are")]
+    #[error("there is no stream {name:?} in namespace {namespace:?}; `mainstem stream ls` lists the streams")]
     NotFound { namespace: String, name: String },
     #[error(
-        "cluster {cluster:?} writes stream {name:?}, and its settings come from there; here replicas and placement can be changed"
+        "cluster {cluster:?} writes stream {name:?} and controls its settings; only replicas and placement can be \
+         changed here"
     )]
     IsMirror { name: String, cluster: String },
     #[error("{0}")]
@@ -21,12 +22,10 @@ pub enum AdminError {
     Propose(#[from] ProposeError),
     #[error("the cluster's metadata is not ready on this node: {0}")]
     NotReady(String),
-    /// Nothing was done: too few voters of the meta group answer.
-    #[error(
-        "the cluster's metadata has no quorum: {0}; what is published and read does not depend on it, try again later"
-    )]
+    /// Too few catalog voters are reachable. The operation was not performed.
+    #[error("the cluster's metadata has no quorum: {0}; publishing and reading are not affected; try again later")]
     NoQuorum(String),
-    /// Another node, called on behalf of this one, refused or did not answer.
+    /// A request forwarded to another node failed or timed out.
     #[error("{message}")]
     Peer { message: String, retry: RetryClass },
     #[error("{0}")]
@@ -61,7 +60,7 @@ impl AdminError {
         self.reason().retry
     }
 
-    /// The cluster to go to instead.
+    /// Returns the cluster that the client should be redirected to, if any.
     pub fn writer(&self) -> Option<&str> {
         let AdminError::IsMirror { cluster, .. } = self else {
             return None;
@@ -69,7 +68,7 @@ impl AdminError {
         Some(cluster.as_str()).filter(|cluster| !cluster.is_empty())
     }
 
-    /// The value found where one was expected.
+    /// Returns the actual revision after a revision mismatch.
     pub fn actual(&self) -> Option<u64> {
         let AdminError::Refused(MetaRefusal::RevisionMismatch { actual, .. }) = self else {
             return None;

@@ -1,5 +1,4 @@
-//! Access to the meta group: proposals and barriers go to its leader, wherever it runs. Also the leader's side of these
-//! calls.
+//! Routes catalog proposals and read barriers to the catalog leader, and serves them on the leader.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -18,23 +17,24 @@ use crate::raft::transport::{CallError, CallFailure, PeerMethod, PeerService, Pe
 use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
 
-/// How long a call waits for a leader to be elected before it fails.
+/// Maximum time a request waits for a leader to be elected.
 const LEADER: Duration = Duration::from_millis(1_500);
-/// Between two looks for a leader.
+/// Delay between attempts to reach the leader.
 const AGAIN: Duration = Duration::from_millis(30);
-/// A leader without an answer from a quorum for this long accepts no proposals.
+/// A leader that has not been acknowledged by a quorum within this time rejects proposals.
 pub(super) const QUORUM_AGE: Duration = Duration::from_millis(1_000);
 /// Timeout for a proposal sent to another node.
 const PROPOSE: Duration = Duration::from_secs(5);
-/// How long a proposal whose outcome is unknown is retried, if its request id makes a repetition recognisable.
+/// Maximum time spent retrying a proposal with an unknown outcome. Only proposals with a request id are retried,
+/// because the catalog deduplicates them.
 const REPEAT: Duration = Duration::from_secs(8);
-/// How long to wait for this node's copy to catch up with the leader's before the answer is returned regardless.
+/// Maximum time to wait for the local catalog replica to apply an index returned by the leader.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
-/// How often a removal is checked again because the members were changed meanwhile.
+/// Maximum number of times a node removal is revalidated after a concurrent membership change.
 const LOOKS_MAX: u32 = 4;
 
-/// The node to ask.
+/// The node that a catalog request is sent to.
 enum Leader {
     Here,
     At(NodeId),
@@ -42,8 +42,8 @@ enum Leader {
 }
 
 impl Control {
-    /// Has the meta group apply a command, wherever its leader is. When this returns, this node's view has it (unless
-    /// the view is far behind). The leader fills in the time and the unreachable nodes.
+    /// Proposes a command through the catalog leader and returns its outcome. On return, this node's view includes the
+    /// command, unless the local replica is lagging badly. The leader fills in the timestamp and the unreachable nodes.
     pub(super) async fn propose_meta(
         &self,
         request_id: String,
@@ -62,7 +62,7 @@ impl Control {
         let (begun, mut may_have_happened) = (Instant::now(), false);
         loop {
             if self.clock.stood_still_since(begun) {
-                // The client may have repeated it at another node long ago.
+                // The process was paused, so the client may have retried on another node long ago.
                 return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
             }
             let error = match self.propose_once(&command).await {
@@ -90,7 +90,7 @@ impl Control {
     async fn propose_once(&self, command: &pb::MetaCommand) -> Result<MetaOutcome, AdminError> {
         match self.meta_leader()? {
             Leader::Here => Ok(self.propose_here(command.clone()).await?.1),
-            Leader::Unknown => Err(AdminError::NoQuorum("its group has no leader".into())),
+            Leader::Unknown => Err(AdminError::NoQuorum("no leader is elected".into())),
             Leader::At(node) => {
                 let proposal = pb::MetaProposal {
                     command: Some(command.clone()),
@@ -99,13 +99,13 @@ impl Control {
                     .call(node, PeerMethod::MetaPropose, proposal.encode_to_vec(), PROPOSE)
                     .await?;
                 let unreadable = || AdminError::Peer {
-                    message: format!("node {node} answered a proposal in a way that this version does not know"),
+                    message: format!("node {node} returned a response to a proposal that this version cannot decode"),
                     retry: RetryClass::MayHaveHappened,
                 };
                 let answer = pb::MetaAnswer::decode(answer).map_err(|_| unreadable())?;
                 let outcome = answer.result.and_then(outcome_from_pb).ok_or_else(unreadable)?;
                 let index = LogIndex::new(answer.index);
-                // It has happened, whatever has become of the replica here.
+                // The command is committed, so succeed even if the local replica is stopped or lagging.
                 if let Ok(meta) = self.meta()
                     && !meta.wait_applied(index, CATCH_UP).await
                 {
@@ -133,7 +133,8 @@ impl Control {
     fn meta_leader(&self) -> Result<Leader, AdminError> {
         let status = self.meta()?.status();
         if self.groups.serving(GroupId::META).is_none() {
-            // What it says may be old. Who is asked and does not lead says so, and the next one is asked.
+            // The local replica's leader hint may be stale. Try a random node: a non-leader rejects the request, and
+            // the caller retries with another.
             let mut others = self.view.nodes();
             others.retain(|node| node.node_id != self.facts.node.get() && node.state() != pb::NodeState::Removed);
             let other = others.get(rand::random_range(0..others.len().max(1)));
@@ -151,19 +152,19 @@ impl Control {
             .map_or(Leader::Unknown, Leader::At))
     }
 
-    /// Whether this node speaks for the meta group; one without peers always does.
+    /// Returns true if this node leads the catalog with a live quorum. Always true on a standalone node.
     pub fn leads_meta(&self) -> bool {
         let meta = self.groups.get(GroupId::META);
         self.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_AGE))
     }
 
-    /// Whether this node is in contact with the meta group's leader, and has applied everything that it was sent.
+    /// Returns true if the local catalog replica knows a leader and has applied its whole log.
     pub(super) fn follows_meta(&self) -> bool {
         let status = self.groups.serving(GroupId::META).map(|meta| meta.status());
         status.is_some_and(|status| status.leader.is_some() && status.last_applied == status.last_log)
     }
 
-    /// The error to return when no leader was found in time.
+    /// Builds the error for a request that found no leader in time.
     fn without_quorum(&self, error: AdminError) -> AdminError {
         let (Some(peers), Some(meta)) = (&self.peers, self.groups.get(GroupId::META)) else {
             return error;
@@ -189,13 +190,13 @@ impl Control {
         ))
     }
 
-    /// Proposes on this node, which must lead.
+    /// Proposes on this node, which must be the catalog leader.
     async fn propose_here(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         let removes = matches!(command.op, Some(pb::meta_command::Op::RemoveNode(_)));
         let mut again = 0;
         loop {
             let answer = self.propose_with_what_is_known(command.clone()).await?;
-            // The members were changed between the check and the entry: check again.
+            // The membership changed between validation and commit. Validate again.
             let is_late = removes && matches!(answer.1, MetaOutcome::Refused(MetaRefusal::StaleEpoch { .. }));
             if !is_late || again == LOOKS_MAX {
                 return Ok(answer);
@@ -208,7 +209,7 @@ impl Control {
         &self,
         mut command: pb::MetaCommand,
     ) -> Result<(LogIndex, MetaOutcome), AdminError> {
-        // With a clock that is far off, records that the catalog keeps for a limited time would expire wrongly.
+        // Wait for a verified clock. A wrong timestamp would expire the catalog's time-limited records incorrectly.
         if self.view.cluster().is_some() {
             self.clock.settled().await;
         }
@@ -224,7 +225,9 @@ impl Control {
         if self.peers.is_some() {
             self.stamp(&mut command);
             if group.status().is_leader && !group.leads_quorum(QUORUM_AGE) {
-                return Err(AdminError::NoQuorum("a majority of its voters does not answer".into()));
+                return Err(AdminError::NoQuorum(
+                    "a majority of its voters is not responding".into(),
+                ));
             }
         }
         let mut pending = group
@@ -236,7 +239,7 @@ impl Control {
                 tokio::select! {
                     answer = pending.wait() => break answer?,
                     _ = looks.tick() => {
-                        // The entry stays in the log: the next leader may commit it.
+                        // The outcome is unknown: the entry stays in the log, and the next leader may commit it.
                         if group.status().is_leader && !group.leads_quorum(LEADER) {
                             return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
                         }
@@ -252,7 +255,8 @@ impl Control {
         }
     }
 
-    /// Adds what the proposer knows and the log does not: which nodes cannot be reached, and which replicas have ended.
+    /// Adds the leader's observations, which the state machine cannot make itself: unreachable nodes and failed
+    /// replicas.
     fn stamp(&self, command: &mut pb::MetaCommand) {
         use pb::meta_command::Op;
         match &mut command.op {
@@ -269,7 +273,7 @@ impl Control {
         }
     }
 
-    /// When this returns, this node's view has everything that was committed before the call.
+    /// Read barrier: waits until the view includes everything that was committed before the call.
     pub(super) async fn barrier(&self) -> Result<(), AdminError> {
         if self.peers.is_none() {
             let barrier = self.meta()?.read_barrier().await;
@@ -281,7 +285,7 @@ impl Control {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
             };
-            // A barrier changes nothing, so it may be repeated whatever happened.
+            // A barrier has no side effects, so it is safe to retry after any error.
             if begun.elapsed() >= LEADER {
                 return Err(self.without_quorum(error));
             }
@@ -292,7 +296,7 @@ impl Control {
     async fn barrier_once(&self) -> Result<(), AdminError> {
         let index = match self.meta_leader()? {
             Leader::Here => return self.barrier_here().await.map(drop),
-            Leader::Unknown => return Err(AdminError::NoQuorum("its group has no leader".into())),
+            Leader::Unknown => return Err(AdminError::NoQuorum("no leader is elected".into())),
             Leader::At(node) => {
                 let call = pb::MetaBarrier {}.encode_to_vec();
                 let answer = self.call(node, PeerMethod::MetaBarrier, call, LEADER).await?;
@@ -308,12 +312,14 @@ impl Control {
         }
     }
 
-    /// On the leader: the index up to which everything is committed.
+    /// Runs a read barrier on the leader and returns the index that the caller must apply.
     pub(super) async fn barrier_here(&self) -> Result<LogIndex, AdminError> {
         let group = self.meta()?;
         let barrier = tokio::time::timeout(LEADER, group.read_barrier()).await;
         match barrier {
-            Err(_) => Err(AdminError::NoQuorum("a majority of its voters does not answer".into())),
+            Err(_) => Err(AdminError::NoQuorum(
+                "a majority of its voters is not responding".into(),
+            )),
             Ok(Err(e @ (BarrierError::NoQuorum { .. } | BarrierError::NotLeader { .. }))) => {
                 Err(AdminError::NoQuorum(e.to_string()))
             }
@@ -323,8 +329,8 @@ impl Control {
     }
 }
 
-/// Gives a command that is not idempotent an id by which a repetition is recognised. False: it has none, and must not
-/// be repeated here.
+/// Assigns a request id to a non-idempotent command so that the catalog can deduplicate retries. Returns false if the
+/// command has no request id, in which case it must not be retried here.
 fn make_repeatable(command: &mut pb::MetaCommand) -> bool {
     use pb::meta_command::Op;
     let by_people = matches!(
@@ -348,7 +354,7 @@ fn make_repeatable(command: &mut pb::MetaCommand) -> bool {
     !command.request_id.is_empty()
 }
 
-/// Serves proposals and barriers for peers.
+/// Registers the handlers for proposals, barriers and pings from peers.
 pub(super) fn serve(control: &Arc<Control>, peers: &Peers) {
     let methods = [PeerMethod::MetaPropose, PeerMethod::MetaBarrier, PeerMethod::NodePing];
     peers.serve_calls(methods, Arc::new(Service(Arc::downgrade(control))));
@@ -382,20 +388,19 @@ impl PeerService for Service {
 
 impl Control {
     async fn serve(&self, method: PeerMethod, payload: Bytes) -> Result<Bytes, AdminError> {
-        let unreadable = |e: prost::DecodeError| AdminError::Invalid(format!("the call cannot be read: {e}"));
+        let unreadable = |e: prost::DecodeError| AdminError::Invalid(format!("cannot decode the request: {e}"));
         let answer = match method {
             PeerMethod::MetaPropose => {
                 let proposal = pb::MetaProposal::decode(payload).map_err(unreadable)?;
                 let command = proposal.command.ok_or_else(odd_answer)?;
-                // The operation comes from a newer version and cannot be decoded here: its entry would stop every
-                // replica of the catalog.
+                // The operation is from a newer version and cannot be decoded here. Committing it would stop every
+                // catalog replica.
                 if command.op.is_none() {
                     return Err(AdminError::Invalid(
-                        "the node that leads the catalog runs an older version, which does not know this command"
-                            .into(),
+                        "the catalog leader runs an older version that does not support this command".into(),
                     ));
                 }
-                // The request is not forwarded further: the caller looks for the leader itself.
+                // Never forward a second time. The caller is responsible for finding the leader.
                 let (index, outcome) = self.propose_here(command).await?;
                 let answer = pb::MetaAnswer {
                     index: index.get(),
@@ -420,7 +425,7 @@ impl Control {
             | PeerMethod::Barrier
             | PeerMethod::Lookup
             | PeerMethod::Purge
-            | PeerMethod::Consumer => return Err(AdminError::Invalid("it is a call of another service".into())),
+            | PeerMethod::Consumer => return Err(AdminError::Invalid("the method belongs to another service".into())),
         };
         Ok(answer.into())
     }

@@ -1,5 +1,5 @@
-//! The control plane: the meta group (the replicated catalog), this node's view of it, and the reconciler that brings
-//! this node in line with the catalog.
+//! The control plane: access to the catalog (the metadata Raft group, `GroupId::META`), this node's view of the
+//! catalog, and the background tasks that make the node and the cluster match it.
 
 mod answers;
 mod clocks;
@@ -42,35 +42,35 @@ pub use peers::HintsKeeper;
 pub use start::{MetaStart, NodeFacts};
 use view::{StreamView, View};
 
-/// Timeout for proposing a shard's settings.
+/// Timeout for proposing a command to a shard's Raft group.
 const PROPOSE_MAX: Duration = Duration::from_secs(2);
-/// How long an admin call waits for its effect to reach every place that must have it.
+/// Timeout for a committed admin change to take effect in this node's view.
 const SETTLE: Duration = Duration::from_secs(10);
-/// How long an update waits for subjects that another stream has just given up.
+/// Maximum time an update waits for another stream to release subjects.
 const FREED: Duration = Duration::from_secs(5);
-/// How long a removal, or an edit that takes subjects away, waits for the shards to apply it.
+/// Timeout for shards to apply a stream's removal, or an update that removes subjects.
 const SHARDS_APPLY: Duration = Duration::from_secs(2);
-/// How many shards an error names.
+/// Maximum number of shards listed in an error message.
 const SHARDS_NAMED: usize = 5;
-/// Pause between two attempts.
+/// Delay between attempts of an update that is waiting for subjects to be released.
 const FREED_AGAIN: Duration = Duration::from_millis(50);
-/// Number of leaderships handed over in parallel when a node stops.
+/// Maximum number of concurrent leadership transfers during shutdown.
 const HAND_OVERS: usize = 32;
-/// How long a removed stream is kept unless the call says otherwise.
+/// Default grace period, during which a removed stream can be restored.
 pub const GRACE_DEFAULT_US: u64 = 3_600_000_000;
 
-/// What a purge removes.
+/// Selects the messages that a purge deletes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PurgeUpto {
     Everything,
     Before(Sequence),
     Keep(u64),
-    /// Only this message.
+    /// A single message.
     Only(Sequence),
 }
 
 impl PurgeUpto {
-    /// The first purge to be proposed for a shard. It removes nothing from this tail on.
+    /// Builds the first purge command for a shard. Messages at or after `tail` are never deleted.
     pub fn of_shard(self, shard: ShardId, filter: &str, tail: Sequence) -> Result<pb::Purge, AdminError> {
         if !filter.is_empty() {
             crate::model::subject::Filter::parse(filter).map_err(|e| AdminError::Invalid(e.to_string()))?;
@@ -83,7 +83,7 @@ impl PurgeUpto {
                 return Ok(pb::Purge {
                     shard_id: shard.get(),
                     only_sequence: Some(sequence.get()),
-                    // By the rules of feature level 1, which has no single messages, this removes nothing.
+                    // Feature level 1 ignores `only_sequence`. This bound makes the command a no-op there.
                     before_sequence: Some(0),
                     ..pb::Purge::default()
                 });
@@ -99,7 +99,7 @@ impl PurgeUpto {
     }
 }
 
-/// A committed change that some shards have not applied in time.
+/// Builds the error for a committed change that some shards did not apply in time.
 fn not_settled(shards: &[u32], consequence: &str) -> AdminError {
     AdminError::Timeout(format!(
         "the change is committed, but shards {} have not applied it within {} s: {consequence}",
@@ -109,10 +109,10 @@ fn not_settled(shards: &[u32], consequence: &str) -> AdminError {
 }
 
 fn odd_answer() -> AdminError {
-    AdminError::NotReady("the meta group answered a command with something else".into())
+    AdminError::NotReady("the catalog returned an unexpected response to a command".into())
 }
 
-/// The stream record in an outcome.
+/// Extracts the stream record from an outcome. Fails with `None` if the outcome is not about a stream.
 fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaRefusal>> {
     match outcome {
         MetaOutcome::StreamCreated(stream)
@@ -141,7 +141,7 @@ pub struct Control {
     clock: Clock,
     alarms: Alarms,
     facts: NodeFacts,
-    /// `None`: this node is the whole cluster.
+    /// `None` on a standalone node.
     peers: Option<Peers>,
     liveness: Liveness,
     orders: Orders,
@@ -151,19 +151,19 @@ pub struct Control {
 }
 
 impl Control {
-    /// The cluster's streams.
+    /// Returns this node's view of the catalog.
     pub fn view(&self) -> &Arc<View> {
         &self.view
     }
 
-    /// Whether this node is being stopped.
     fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Acquire)
     }
 
-    /// Hands over every group that this node leads, and accepts no new leadership, because the node is being stopped.
-    /// Returns when others lead all of them, or at the timeout: the number of groups it still leads. Groups whose only
-    /// replica is here do not count.
+    /// Prepares for shutdown: transfers leadership of every Raft group that this node leads, and stops accepting
+    /// leadership.
+    ///
+    /// Returns the number of groups that this node still leads after `timeout`. Groups with a single voter are ignored.
     pub async fn hand_over(&self, timeout: Duration) -> usize {
         self.stopping.store(true, Ordering::Release);
         let begun = tokio::time::Instant::now();
@@ -177,12 +177,12 @@ impl Control {
             if groups.is_empty() || left.is_zero() {
                 return groups.len();
             }
-            // The meta group goes last: the new leaders may have to propose to it.
+            // Transfer the catalog last, because the new leaders of data groups may need to propose to it.
             let (meta, data): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| group.id == GroupId::META);
             for part in [data, meta] {
                 let steps = part.into_iter().map(|group| async move {
                     if let Err(error) = group.step_down(left).await {
-                        tracing::debug!(group = %group.id, %error, "not handed over");
+                        tracing::debug!(group = %group.id, %error, "leadership transfer failed");
                     }
                 });
                 let all = futures_util::StreamExt::buffer_unordered(futures_util::stream::iter(steps), HAND_OVERS);
@@ -195,7 +195,7 @@ impl Control {
     fn meta(&self) -> Result<Group, AdminError> {
         self.groups
             .get(GroupId::META)
-            .ok_or_else(|| AdminError::NotReady("the meta group does not run here".into()))
+            .ok_or_else(|| AdminError::NotReady("the catalog replica is not running on this node".into()))
     }
 
     async fn propose_shard(&self, group: &Group, op: pb::group_command::Op) -> Result<Applied, ProposeError> {
@@ -205,8 +205,7 @@ impl Control {
         }
         match tokio::time::timeout(PROPOSE_MAX, proposed).await {
             Ok(done) => Ok(done?.1),
-            // Without a quorum the proposal would block until there is one again, and hold up the reconciler's other
-            // work.
+            // Without a quorum the proposal would wait indefinitely and block the reconciler's other work.
             Err(_) => Err(ProposeError::Unknown { group: group.id }),
         }
     }
@@ -221,7 +220,7 @@ impl Control {
         AdminError::Refused(refusal)
     }
 
-    /// Creates a stream and waits until its shards take publishes. Returns true if the stream existed already.
+    /// Creates a stream and waits until its shards accept publishes. The flag is true if the stream already existed.
     pub async fn create_stream(
         &self,
         requested: v1::StreamSpec,
@@ -231,7 +230,8 @@ impl Control {
         let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
         self.supports(&spec)?;
         if spec.sealed {
-            let why = "sealed: a stream is created open, and sealed by an update when it has its messages";
+            let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
+                an update";
             return Err(AdminError::Invalid(why.into()));
         }
         let (namespace, name) = (spec.namespace.clone(), spec.name.clone());
@@ -252,20 +252,21 @@ impl Control {
         Ok((stream, existed))
     }
 
-    /// Refuses what some node does not know yet.
+    /// Rejects settings that require a higher feature level than the cluster's.
     fn supports(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
         let newer = spec::newer_settings(spec);
         if newer.is_empty() || self.view.feature_level() >= 2 {
             return Ok(());
         }
         Err(AdminError::NotReady(format!(
-            "{}: every node has to run this version first; `mainstem cluster info` names those that do not",
+            "{}: every node must be upgraded to this version first; `mainstem cluster info` lists the nodes that are \
+             not",
             newer.join(", ")
         )))
     }
 
-    /// Waits until this node's view and shards have applied a change. If later changes followed, the stream is returned
-    /// as this change left it.
+    /// Waits until the view contains `record` and the stream satisfies `done`. Returns the stream as of that change,
+    /// even if later changes have been applied.
     async fn settled(
         &self,
         record: &pb::StreamRecord,
@@ -280,7 +281,7 @@ impl Control {
                 ))
             })?;
             if self.view.stream_by_id(id).is_none() {
-                // The stream was forgotten since: a remembered answer can outlive its stream.
+                // The stream has been deleted since. A cached response can outlive its stream.
                 return Ok(Arc::new(then));
             }
         }
@@ -317,12 +318,12 @@ impl Control {
         }))
     }
 
-    /// When this returns, the view has everything that was committed before the call.
+    /// Waits until the view includes everything that was committed before the call.
     pub async fn catch_up(&self) -> Result<(), AdminError> {
         self.barrier().await
     }
 
-    /// Finds a stream by name, after a barrier: if it is not found, it does not exist.
+    /// Looks up a stream by name. A miss is confirmed with a read barrier, so `NotFound` is authoritative.
     pub async fn find(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, AdminError> {
         if let Some(stream) = self.view.stream(namespace, name) {
             return Ok(stream);
@@ -334,7 +335,7 @@ impl Control {
         })
     }
 
-    /// Changes the fields that `paths` name.
+    /// Updates the fields listed in `paths`.
     pub async fn update_stream(
         &self,
         requested: v1::StreamSpec,
@@ -353,8 +354,8 @@ impl Control {
             .await;
         let outcome = match planned {
             Ok(update) => self.propose_update(&request_id, update).await?,
-            // The current state may already include this very request, sent earlier. The state holds an effect together
-            // with its answer, so if the view shows the effect, the answer is there too.
+            // Validation may have failed because an earlier attempt of this request already took effect. The catalog
+            // stores a change and its response atomically, so in that case the response is available.
             Err(refused) => self.answered(&request_id, &namespace, &name)?.ok_or(refused)?,
         };
         let stream = self.changed(&namespace, &name, outcome, |_| true).await?;
@@ -365,16 +366,15 @@ impl Control {
         behind.dedup();
         match behind.is_empty() {
             true => Ok(stream),
-            false => Err(not_settled(
-                &behind,
-                "until they do, messages go by the former settings",
-            )),
+            false => Err(not_settled(&behind, "until they do, they use the previous settings")),
         }
     }
 
-    /// Waits until every shard rejects messages that belong to another stream now, or to none: then no node stores or
-    /// shows them under this stream any more, however old its view is. The wait is short, because a shard without a quorum
-    /// cannot apply anything; nobody gets the name or the subjects before it has.
+    /// Waits until every shard rejects subjects that the stream no longer owns. After that, no node stores or serves
+    /// those subjects under this stream, however stale its view is.
+    ///
+    /// The timeout is short because a shard without a quorum cannot apply anything. Timing out is safe: the catalog
+    /// does not reassign the name or the subjects until the shards have applied the change.
     async fn wait_for_shards(&self, stream: StreamId) {
         let mut changes = self.view.watch();
         let wait = async {
@@ -382,12 +382,12 @@ impl Control {
             while is_behind() && changes.changed().await.is_ok() {}
         };
         if tokio::time::timeout(SHARDS_APPLY, wait).await.is_err() {
-            tracing::warn!(%stream, "some shards have not applied yet that the stream was removed or lost subjects");
+            tracing::warn!(%stream, "some shards have not yet applied the removal of the stream or of its subjects");
         }
     }
 
-    /// Subjects that another stream has just given up become free once that stream's shards have applied it: this waits
-    /// for that.
+    /// Proposes an update. Retries while it needs subjects that another stream has dropped but whose shards have not
+    /// yet applied that change.
     async fn propose_update(&self, request_id: &str, update: pb::UpdateStream) -> Result<MetaOutcome, AdminError> {
         let begun = tokio::time::Instant::now();
         loop {
@@ -401,7 +401,7 @@ impl Control {
         }
     }
 
-    /// The update that a request asks for, checked against the stream as it is.
+    /// Validates an update request against the current stream and builds the command.
     async fn plan_update(
         &self,
         namespace: &str,
@@ -409,7 +409,7 @@ impl Control {
         paths: &[String],
         (stream_id, expected_revision): (&str, Option<u64>),
     ) -> Result<pb::UpdateStream, AdminError> {
-        // The name may belong to another stream by now.
+        // A stale view could map the name to a stream that has since been replaced.
         self.barrier().await?;
         let current = self.find(namespace, &requested.name).await?;
         if !stream_id.is_empty() && stream_id != current.id.to_string() {
@@ -422,7 +422,7 @@ impl Control {
                 actual: current.revision,
             }));
         }
-        // The revision makes sure that no hand-over begins in between.
+        // `base_revision` ensures that no region failover starts between this check and the commit.
         if let Some(copy) = current.written_elsewhere()
             && !paths.iter().all(|path| path == "replicas" || path == "placement")
         {
@@ -482,9 +482,10 @@ impl Control {
             Some(refusal) => Self::refused(namespace, name, refusal),
             None => odd_answer(),
         })?;
-        // The reconciler may have forgotten the stream before the view is read here: return it as it was when removed.
+        // Build the result from the outcome, because the reconciler may delete the stream before the view is read.
         let stream = StreamView::compile(&record).map_err(AdminError::NotReady)?;
-        // Only a view that shows the removal tells which shards have not applied it. One without the stream may be too old to know it.
+        // The view must show the removal before it can tell which shards are lagging. If the stream is absent, a
+        // barrier distinguishes a deleted stream from a stale view.
         let is_known = self.view.stream_by_id(stream.id).is_some() || self.barrier().await.is_ok();
         let is_shown = || {
             let now = self.view.stream_by_id(stream.id);
@@ -496,7 +497,7 @@ impl Control {
             let all: Vec<u32> = stream.shards.iter().map(|place| place.index).collect();
             return Err(not_settled(
                 &all,
-                "this node's copy of the catalog is behind: look again",
+                "this node's copy of the catalog is behind; check the stream again",
             ));
         }
         self.wait_for_shards(stream.id).await;
@@ -505,13 +506,13 @@ impl Control {
             true => Ok(Arc::new(stream)),
             false => Err(not_settled(
                 &open,
-                "if their nodes are only cut off, they may still take messages, which go with the stream; if the nodes are down, \
-                 there is nothing left to do",
+                "if their nodes are only partitioned, they may still accept messages, which will be deleted with the \
+                 stream; if the nodes are down, no action is needed",
             )),
         }
     }
 
-    /// Brings a removed stream back.
+    /// Restores a removed stream during its grace period.
     pub async fn undelete_stream(
         &self,
         namespace: &str,

@@ -1,4 +1,4 @@
-//! Logs leader changes. All changes of the replicas here within a moment become one line, however many there are.
+//! Logs leader changes. Changes that occur close together are combined into one line.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use crate::base::some_of;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::{GroupEvent, Groups};
 
-/// Changes within this time are logged together.
+/// Leader changes within this interval are logged together.
 const GATHER: Duration = Duration::from_secs(1);
-/// Groups that one line names.
+/// Maximum number of groups listed in one line.
 const NAMED_MAX: usize = 8;
 
-/// Runs until cancelled.
+/// Logs the leader changes of local replicas until cancelled.
 pub(super) async fn log_leaders(groups: Arc<Groups>, view: Arc<View>, token: CancellationToken) {
     let mut events = groups.events();
     let mut news = BTreeMap::new();
@@ -36,13 +36,13 @@ pub(super) async fn log_leaders(groups: Arc<Groups>, view: Arc<View>, token: Can
     }
 }
 
-/// False: the channel is closed.
+/// Records an event. Returns false if the channel is closed.
 fn take(news: &mut BTreeMap<GroupId, Option<ReplicaId>>, event: Result<GroupEvent, RecvError>) -> bool {
     match event {
         Ok(GroupEvent::Leader { group, leader, .. }) => drop(news.insert(group, leader)),
-        // Logged where it happens.
+        // Logged by the `raft` module.
         Ok(GroupEvent::Removed { .. } | GroupEvent::Stopped { .. }) => {}
-        // Some events were missed because there were so many; only the newest of each group matters.
+        // Missed events are acceptable, because only the latest leader of each group is logged.
         Err(RecvError::Lagged(_)) => {}
         Err(RecvError::Closed) => return false,
     }
@@ -58,12 +58,12 @@ fn log_changes(news: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
         named.unwrap_or_else(|| replica.to_string())
     };
     let called = |group: GroupId| match group {
-        GroupId::META => "the meta group".to_owned(),
+        GroupId::META => "the catalog".to_owned(),
         group => group.to_string(),
     };
     let led: Vec<_> = news
         .iter()
-        .filter_map(|(group, leader)| Some(format!("{} by {}", called(*group), name(*group, (*leader)?))))
+        .filter_map(|(group, leader)| Some(format!("{} on {}", called(*group), name(*group, (*leader)?))))
         .collect();
     let unled: Vec<_> = news
         .iter()
@@ -71,7 +71,7 @@ fn log_changes(news: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
         .map(|(g, _)| called(*g))
         .collect();
     if !led.is_empty() {
-        tracing::info!("led now: {}", some_of(led.iter(), NAMED_MAX));
+        tracing::info!("new leaders: {}", some_of(led.iter(), NAMED_MAX));
     }
     if !unled.is_empty() {
         tracing::warn!("no leader known: {}", some_of(unled.iter(), NAMED_MAX));

@@ -1,5 +1,7 @@
-//! The addresses of the nodes and their replicas: from the view, or, before there is one, from the hints that this node
-//! keeps in its data directory. The hints are written whenever they change.
+//! Supplies the transport with node addresses and replica locations.
+//!
+//! They come from the view. At startup, before the view is loaded, they come from the hints file in the data directory,
+//! which is rewritten whenever they change.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,10 +19,10 @@ use crate::raft::transport::{KnownPeer, PeerMap, PeerMemory};
 use crate::storage::{ClusterHints, PeerHint, SeenStore};
 use crate::wire::internal as pb;
 
-/// After a failed write.
+/// Delay before retrying a failed write of the hints file.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// Keeps the hints of a data directory.
+/// Maintains the hints file of a data directory.
 pub struct HintsKeeper {
     dir: PathBuf,
     hints: Mutex<ClusterHints>,
@@ -28,7 +30,7 @@ pub struct HintsKeeper {
 }
 
 impl HintsKeeper {
-    /// `hints` as they are in the directory.
+    /// `hints` must be the current content of the hints file in `dir`.
     pub fn new(dir: PathBuf, hints: ClusterHints) -> Arc<Self> {
         Arc::new(Self {
             dir,
@@ -37,7 +39,7 @@ impl HintsKeeper {
         })
     }
 
-    /// Gives the transport the last known addresses.
+    /// Seeds the transport with the last known addresses.
     pub fn tell(&self, map: &PeerMap) {
         for peer in &self.hints.lock().peers {
             if !peer.address.is_empty() {
@@ -49,7 +51,7 @@ impl HintsKeeper {
         }
     }
 
-    /// Runs until cancelled: passes the view's addresses on to the transport, and saves the hints for the next start.
+    /// Publishes the view's addresses to the transport and saves them for the next start, until cancelled.
     pub async fn run(self: Arc<Self>, view: Arc<View>, map: Arc<PeerMap>, token: CancellationToken) {
         let mut changes = view.watch();
         let mut published = None;
@@ -77,7 +79,7 @@ impl HintsKeeper {
                 match run_blocking(move || copy.store(&dir)).await {
                     Ok(Ok(())) => written = hints,
                     Ok(Err(error)) => {
-                        tracing::warn!(%error, "what is known of the other nodes cannot be written; it is tried again");
+                        tracing::warn!(%error, "cannot write the cluster hints file; retrying");
                         failed = true;
                     }
                     // The runtime is shutting down.
@@ -95,7 +97,8 @@ impl HintsKeeper {
 
     fn learn(&self, view: &View) {
         let mut hints = self.hints.lock();
-        // The replica recorded as this node's own may have been replaced: then its successor is on this node.
+        // This node's catalog replica may have been replaced. Identify this node by the old replica id, so that the new
+        // id can be recorded.
         let is_own = |peer: &&PeerHint| peer.meta_replica == Some(hints.meta_replica);
         let own = hints.peers.iter().find(is_own).map(|peer| peer.node);
         for node in view.nodes() {
@@ -138,7 +141,7 @@ fn entry(peers: &mut Vec<PeerHint>, node: NodeId) -> &mut PeerHint {
 
 type Routes = (BTreeMap<NodeId, String>, BTreeMap<ReplicaId, NodeId>);
 
-/// Everything that the transport has to know.
+/// Returns the address of each node and the node of each replica.
 fn routes(view: &View) -> Routes {
     let (mut nodes, mut replicas) = Routes::default();
     for node in view.nodes() {

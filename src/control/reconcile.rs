@@ -1,7 +1,10 @@
-//! Brings this node in line with the catalog: runs its groups, creates shards and applies their stream's settings,
-//! activates streams whose shards are in place, and drops removed ones when their grace period ends. After a change it
-//! looks at the changed streams and at those with steps pending, and from time to time at all of them. An interruption
-//! loses nothing: every step is idempotent, and is found again.
+//! The reconciler makes this node match the catalog.
+//!
+//! It starts the node's Raft groups, creates shards, applies stream settings to them, activates streams whose shards
+//! exist, and deletes removed streams after their grace period. After a catalog change it checks the changed streams
+//! and those with pending steps. It also scans all streams periodically.
+//!
+//! Every step is idempotent and derived from the current state, so the reconciler can be interrupted at any point.
 
 mod create;
 
@@ -21,27 +24,27 @@ use crate::raft::{Group, ProposeError, ShardHandle};
 use crate::wire::spec::shard_config;
 use crate::wire::{internal as pb, v1};
 
-/// The longest pause without a change, for grace periods that end and steps that failed.
+/// Maximum interval between rounds. Expired grace periods and failed steps do not trigger a catalog change.
 const AT_LEAST_EVERY: Duration = Duration::from_secs(1);
-/// The pause while streams wait for a leader here that has no answer from a quorum yet.
+/// Interval between rounds while work is pending, such as a new local leader that is waiting for its quorum.
 const SOON: Duration = Duration::from_millis(5);
 
-/// The most replicas that one round deletes. Each takes several disk syncs, and new streams wait for the round.
+/// Maximum number of replicas deleted in one round. Each deletion takes several fsyncs and delays stream creation.
 const CLEARED_PER_ROUND_MAX: usize = 16;
 
-/// Looking at all streams may take this fraction of the time: with 10,000 of them that is once a second.
+/// Full scans use at most 1/N of the time. With 10,000 streams that allows about one scan per second.
 const FULL_LOOK_SHARE: u32 = 100;
 
-/// The streams that have to be looked at.
+/// The streams that the reconciler still has to check.
 struct Open {
     streams: BTreeSet<StreamId>,
-    /// When all streams are looked at next.
+    /// Time of the next full scan.
     all_at: Instant,
     terms: Terms,
 }
 
 impl Open {
-    /// True: look at all streams this time.
+    /// Adds the changed streams to the queue, or all streams if a full scan is due. Returns true for a full scan.
     fn gather(&mut self, control: &Control) -> bool {
         self.streams.append(&mut control.view.take_touched());
         let all = Instant::now() >= self.all_at;
@@ -56,12 +59,12 @@ impl Open {
     }
 }
 
-/// Whether a stream's pending steps are done.
+/// Indicates whether the reconciler should run again immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Done {
-    /// Done; or the rest is for other nodes, or is found by the regular look.
+    /// Any remaining work belongs to other nodes or can wait for the regular interval.
     Enough,
-    /// It can be done in a moment.
+    /// More work can be done shortly.
     NotYet,
 }
 
@@ -75,20 +78,20 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     };
     loop {
         changes.borrow_and_update();
-        // Every step is found again, so a stopping node need not wait for any.
+        // All steps are idempotent, so shutdown can cancel a round at any point.
         let pause = match token.run_until_cancelled(round(&control, &mut open)).await {
             None => return,
             Some(Ok(Done::Enough)) => AT_LEAST_EVERY,
             Some(Ok(Done::NotYet)) => SOON,
             Some(Err(e)) => {
-                tracing::warn!(error = %e, "reconciling stopped short; it is tried again");
+                tracing::warn!(error = %e, "reconciliation failed; retrying");
                 AT_LEAST_EVERY
             }
         };
         tokio::select! {
             () = token.cancelled() => return,
             _ = changes.changed() => {}
-            // A new leader has steps of its own. The regular look makes up for missed events.
+            // A new leader may have steps to perform. The periodic round covers missed events.
             _ = events.recv() => {}
             () = tokio::time::sleep(pause) => {}
         }
@@ -126,9 +129,8 @@ async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError>
         };
         let looked = looked.and(tell_updated(control, &stream).await);
         if let Err(error) = looked {
-            // Leaders change: the group's next leader finds the step again. A group that has ended holds up only its
-            // own streams.
-            tracing::debug!(stream = %stream.spec.name, %error, "not done; it is looked at again");
+            // If leadership changed, the next leader repeats the step. A failed group must block only its own streams.
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
         }
         if is_settled(control, &stream) {
             open.streams.remove(&id);
@@ -141,8 +143,8 @@ async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError>
     Ok(done)
 }
 
-/// Whether a stream has no step pending, as far as this node can see. That holds until its record changes, or until a
-/// replica with older settings comes to this node, which the next look at all streams finds.
+/// Returns true if this node has no pending step for the stream. That holds until the record changes or a replica with
+/// older settings moves to this node. The next full scan detects the second case.
 fn is_settled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
         |place: &ShardPlace| revision_here(control, place.shard).is_none_or(|here| here >= stream.revision);
@@ -151,7 +153,7 @@ fn is_settled(control: &Control, stream: &StreamView) -> bool {
         && !stream.shards.iter().any(|place| is_awaited(stream, place))
 }
 
-/// Whether other streams wait until a shard has applied its stream's current settings.
+/// Returns true if other streams are waiting for this shard to apply its stream's current settings.
 fn is_awaited(stream: &StreamView, place: &ShardPlace) -> bool {
     place.updated < stream.awaited
 }
@@ -175,16 +177,15 @@ async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
     update_shards(control, stream, |_| true).await
 }
 
-/// Reports to the catalog the shards that have applied what other streams wait for. Each group's leader reports its
-/// own.
+/// Reports to the catalog which shards have applied the revision that other streams are waiting for. Each group leader
+/// reports its own shards.
 async fn tell_updated(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.shards.iter().any(|place| is_awaited(stream, place)) {
         return Ok(());
     }
     let updated = update_shards(control, stream, |place| is_awaited(stream, place)).await;
     let is_reported = |place: &&ShardPlace| {
-        // What a replica here has applied is committed, so any replica could report it; to avoid duplicates only the
-        // leader does.
+        // Applied state is committed, so any replica could report it. Only the leader does, to avoid duplicates.
         let applied = revision_here(control, place.shard).is_some_and(|here| here >= stream.awaited);
         let group = control.groups.get(place.group);
         applied && is_awaited(stream, place) && group.is_some_and(|group| is_ours(control, &group))
@@ -202,16 +203,13 @@ async fn tell_updated(control: &Control, stream: &StreamView) -> Result<(), Prop
             shard_ids,
         };
         control
-            .try_propose(
-                "shards that are up to date",
-                pb::meta_command::Op::ShardsUpdated(updated),
-            )
+            .try_propose("reporting updated shards", pb::meta_command::Op::ShardsUpdated(updated))
             .await;
     }
     updated
 }
 
-/// Applies the stream's settings to those of its shards that are led here.
+/// Applies the stream's settings to the shards that this node leads.
 async fn update_shards(
     control: &Control,
     stream: &StreamView,
@@ -244,17 +242,17 @@ async fn update_shards(
 
 async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.doomed {
-        // A clock that jumped, or is wrong, must not end a grace period early.
+        // A wrong or jumping clock must not end a grace period early.
         let Some(expiry) = control.clock.expiry() else {
             return Ok(());
         };
         if expiry.of_age_us(stream.grace_us) >= stream.removed_until.get() && control.leads_meta() {
             propose_forget(control, stream, false, Vec::new()).await;
         }
-        // The rest follows when the view shows the stream as doomed: from then on it cannot be brought back.
+        // Deletion continues once the view shows the stream as doomed, after which it cannot be restored.
         return Ok(());
     }
-    // With peers, the meta group's leader collects the state of all shards.
+    // In a cluster, the catalog leader checks that all shards are deleted.
     let mut all_dropped = control.peers.is_none();
     let mut left = Vec::new();
     for place in &stream.shards {
@@ -262,7 +260,7 @@ async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
             left.push(place.shard.get());
             continue;
         }
-        // A dropped shard could no longer report that it accepts nothing more.
+        // Keep the shard until it has reported that it is closed. It could not do so after deletion.
         if is_awaited(stream, place) && revision_here(control, place.shard).is_some() {
             all_dropped = false;
             continue;
@@ -271,7 +269,7 @@ async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
             continue;
         }
         let Some(group) = control.groups.get(place.group).filter(|group| is_ours(control, group)) else {
-            // The group's leader drops it.
+            // The group's leader deletes the shard.
             all_dropped = false;
             continue;
         };
@@ -302,11 +300,11 @@ async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, l
         )
         .await;
     if let Err(e) = outcome {
-        tracing::warn!(stream = %stream.spec.name, error = %e, "a removed stream could not be forgotten; it is tried again");
+        tracing::warn!(stream = %stream.spec.name, error = %e, "cannot delete a removed stream from the catalog; retrying");
     }
 }
 
-/// Removes shards that were forgotten while their group could not drop them.
+/// Deletes shards whose stream was deleted from the catalog while their group was unavailable.
 async fn drop_forgotten(control: &Control) {
     for group in control.groups.all().into_iter().filter(|group| is_ours(control, group)) {
         let record = control.view.group_record(group.id);
@@ -315,20 +313,22 @@ async fn drop_forgotten(control: &Control) {
         for shard_id in forgotten.copied() {
             let remove = pb::group_command::Op::RemoveShard(pb::RemoveShard { shard_id });
             if let Err(error) = control.propose_shard(&group, remove).await {
-                tracing::debug!(group = %group.id, %error, "a forgotten shard is not removed; it is tried again");
+                tracing::debug!(group = %group.id, %error, "cannot delete the shard of a deleted stream; retrying");
             }
         }
     }
 }
 
-/// Whether this node proposes for the group: a node without peers always does.
+/// Returns true if this node leads the group with a live quorum. Always true on a standalone node.
 fn is_ours(control: &Control, group: &Group) -> bool {
     control.peers.is_none() || group.leads_quorum(QUORUM_AGE)
 }
 
-/// Stops replicas that were removed from their groups and deletes their data, then reports it to the catalog, after
-/// which the node may get another replica of the group. This needs a statement of the catalog that the replica was
-/// removed; a replica that the catalog merely does not know is left alone.
+/// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The
+/// node can then receive a new replica of the same group.
+///
+/// Data is deleted only if the catalog shows that the replica was removed. Replicas that are merely unknown to the
+/// catalog are kept.
 async fn clear_out(control: &Control) -> Done {
     let (mut cleared, mut done) = (0, Done::Enough);
     for (group, owner) in control.groups.left_here() {
@@ -339,25 +339,26 @@ async fn clear_out(control: &Control) -> Done {
         if group == GroupId::META || !is_removed(control, group, owner) {
             continue;
         }
-        // The change that removes it may have been given up since: then the replica stays.
+        // The membership change may have been aborted since, in which case the replica stays.
         let is_yet_to_go = owner.is_some_and(|owner| is_member(control, group, owner));
         if is_yet_to_go && (control.barrier().await.is_err() || !is_removed(control, group, owner)) {
             continue;
         }
-        // It may have run again since the change was decided, and have what the others lack.
+        // The replica may have run again since the change was planned, and may hold entries that the others are
+        // missing.
         if let Some(owner) = owner.filter(|owner| is_yet_to_go || control.is_forgotten_replica(group, *owner))
             && !control.has_majority_without(group, owner).await
         {
-            tracing::debug!(%group, %owner, "a replica that is to go stays until a majority has everything without it");
+            tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
             continue;
         }
         let replica = owner.map(ReplicaId::get);
         match control.groups.clear_out(group).await {
             Ok(()) => {
                 cleared += 1;
-                tracing::info!(%group, replica, "what a removed replica had left here is removed");
+                tracing::info!(%group, replica, "deleted the data of a removed replica");
             }
-            Err(error) => tracing::warn!(%group, replica, %error, "what a removed replica has left is not removed yet"),
+            Err(error) => tracing::warn!(%group, replica, %error, "cannot delete the data of a removed replica yet"),
         }
     }
     let left = control.groups.left_here();
@@ -370,15 +371,17 @@ async fn clear_out(control: &Control) -> Done {
                     group_id: record.group_id,
                     replica_id: gone.replica_id,
                 });
-                control.try_propose("a replica that is gone", op).await;
+                control.try_propose("reporting a deleted replica", op).await;
             }
         }
     }
     done
 }
 
-/// Removes sealed shards that no group on this node will adopt, and notes those that stay: a group cannot send its state otherwise.
-/// `among` restricts it to these streams.
+/// Resolves sealed shards after a shard move. Deletes those that no local group will adopt, and marks those whose move
+/// was aborted. A group cannot send a snapshot while it has an unresolved sealed shard.
+///
+/// If `among` is set, only those streams are checked.
 async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.groups.directory();
     let left = |handle: &ShardHandle| handle.target().is_some() && is_left(control, handle.shard, handle.group());
@@ -397,7 +400,8 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
                 .collect()
         }
     };
-    // The leader that had the unseal committed may be gone, and the next one may need to send a snapshot to commit anything.
+    // The leader that committed the unseal may have failed, and the next leader may need to send a snapshot before it
+    // can commit anything.
     let stays = |handle: &ShardHandle| {
         let (view, group) = (&control.view, handle.group());
         handle.target().is_some()
@@ -405,11 +409,12 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
             && view.owner_of(handle.shard) == Some(group)
     };
     let found: Vec<_> = handles.into_iter().filter(|at| left(at) || stays(at)).collect();
-    // A view that is behind must not decide this.
+    // Never decide this from a stale view.
     if found.is_empty() || control.barrier().await.is_err() {
         return;
     }
-    // Read first: these moves are over if the shard has none after that. One that a rescue has forgotten may have been adopted.
+    // Read the cluster record first: if the shard has no move after that, all moves below `next_move_id` have ended.
+    // Skip moves that a rescue dropped from the catalog, because the shard may have been adopted.
     if let Some(cluster) = control.view.cluster() {
         let is_known = |handle: &ShardHandle| handle.target().is_some_and(|to| !cluster.may_have_moved(to.get()));
         let staying = found.iter().filter(|handle| is_known(handle) && stays(handle));
@@ -419,15 +424,17 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
         let (shard, group) = (handle.shard, handle.group());
         match control.groups.drop_sealed(group, shard).await {
             Ok(()) => {
-                tracing::info!(%shard, %group, "the shard has gone on to other nodes; what was sealed here is removed")
+                tracing::info!(%shard, %group, "the shard has moved to other nodes; deleted the local sealed copy")
             }
-            Err(error) => tracing::warn!(%shard, %group, %error, "what was sealed here is not removed yet"),
+            Err(error) => {
+                tracing::warn!(%shard, %group, %error, "cannot delete the local sealed copy of the shard yet")
+            }
         }
     }
 }
 
-/// Whether a shard that is sealed in a group here was adopted elsewhere, or removed for good. Ids are assigned once, in
-/// ascending order.
+/// Returns true if a locally sealed shard was adopted on other nodes or permanently deleted. Relies on ids being
+/// assigned in ascending order and never reused.
 fn is_left(control: &Control, shard: ShardId, group: GroupId) -> bool {
     let view = &control.view;
     let given = |cluster: pb::ClusterRecord| {
@@ -449,9 +456,10 @@ fn is_here(control: &Control, replica: &pb::ReplicaRecord) -> bool {
     replica.node_id == control.facts.node.get()
 }
 
-/// Whether the catalog, as far as this node knows it, says that this replica of a group was removed. Ids are assigned
-/// once, in ascending order: a replica whose id is below the next one to be assigned, and which is not in the group's
-/// record, existed before.
+/// Returns true if the view shows that this replica was removed from its group.
+///
+/// Ids are assigned in ascending order and never reused. A replica whose id is below the next unassigned id, and which
+/// is absent from the group's record, must therefore have been removed.
 fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bool {
     let Some(cluster) = control.view.cluster() else {
         return false;
@@ -460,10 +468,10 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
         return group.get() < cluster.next_group_id && !control.holds_forgotten(group);
     };
     match owner {
-        // It cannot go on, and its successor is placed on this node.
+        // The replica has failed permanently and is being replaced on this node.
         Some(owner) if is_succeeded(control, &record, owner) => true,
         Some(owner) if owner.get() >= cluster.next_replica_id || is_member(control, group, owner) => false,
-        // After a rescue, it may be of a forgotten group that had the same id.
+        // After a rescue, the replica may belong to a group with the same id that the catalog has lost.
         Some(owner) => {
             record
                 .removed
@@ -471,7 +479,7 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
                 .any(|gone| gone.replica_id == owner.get() && is_here(control, gone))
                 || !control.holds_forgotten(group)
         }
-        // Set aside by a version that did not record the owner, and that set aside only removed replicas.
+        // Older versions quarantined replicas without recording the owner, but only did so for removed replicas.
         None => control.groups.is_aside(group),
     }
 }
@@ -481,7 +489,7 @@ pub(super) fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -
     place.is_some_and(|place| place.replicas.iter().any(|(id, _)| *id == replica))
 }
 
-/// Whether a replica here that cannot go on is being replaced by another one on this node.
+/// Returns true if a permanently failed local replica is being replaced by a new replica on this node.
 fn is_succeeded(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -> bool {
     let faulty = control.groups.never_runs(GroupId::new(record.group_id), owner);
     let Some(change) = record
@@ -500,8 +508,7 @@ fn is_succeeded(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -
     faulty && change.add.iter().any(here)
 }
 
-/// Purges the logs of groups that sealed or adopted shards up to those entries, so that no new replica starts from
-/// them.
+/// Purges each group's log up to its last seal or adopt entry, so that new replicas never replay those entries.
 async fn purge_to_floors(control: &Control) {
     for group in control.groups.all() {
         if let Some(record) = control.view.group_record(group.id) {
@@ -511,22 +518,22 @@ async fn purge_to_floors(control: &Control) {
     control.groups.purge_to_floors().await;
 }
 
-/// Shards that belong to no stream are reported, never removed.
+/// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
 fn quarantine(control: &Control) {
-    // A view that is behind would take new shards for unknown ones.
+    // With a stale view, new shards would appear to be unknown.
     if control.peers.is_some() && !control.leads_meta() && !control.follows_meta() {
         return;
     }
     let here = control.groups.directory().all();
     let mut unknown = control.view.unknown_of(here.iter().map(|handle| handle.shard));
     if !unknown.is_empty() {
-        // Those that were forgotten go when their groups are led again.
+        // Shards of deleted streams are cleaned up when their groups have a leader again.
         let groups = control.view.groups();
         let records = groups.iter().filter_map(|place| control.view.group_record(place.group));
         let forgotten: Vec<u64> = records.flat_map(|record| record.forgotten_shards.clone()).collect();
         unknown.retain(|shard| !forgotten.contains(&shard.get()));
     }
-    // Groups that the catalog does not list do not run.
+    // Groups missing from the catalog are not running, so their shards must be read from disk.
     let forgotten = control.forgotten_shards().unwrap_or_default();
     let unknown: BTreeSet<ShardId> = unknown
         .into_iter()
@@ -539,7 +546,7 @@ fn quarantine(control: &Control) {
         control.alarms.raise(
             crate::base::alarms::AlarmKind::Quarantine,
             format!(
-                "shards that no stream names are kept aside: {}",
+                "shards that belong to no stream are quarantined: {}",
                 unknown.iter().map(ShardId::to_string).collect::<Vec<_>>().join(", ")
             ),
         );

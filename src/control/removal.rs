@@ -1,6 +1,7 @@
-//! Permanent removals: of nodes, and of replicas of the catalog that never run again. Before the leader proposes one,
-//! it asks which nodes answer *now*, and reads the current voters from the log. What was reported a moment ago, and the
-//! voters that the catalog asks for, prove nothing.
+//! Safety checks for permanently removing a node or a failed catalog replica.
+//!
+//! Before the catalog leader proposes a removal, it pings all nodes and reads the current voters from the Raft log.
+//! Earlier reports may be stale, and the voters that the catalog requests may differ from the actual ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,35 +16,36 @@ use crate::raft::Group;
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
-/// From this feature level on a command may state the voters by the log.
+/// First feature level at which a command can carry the voters from the Raft log.
 const STATES_VOTERS: u32 = 2;
-/// How long the other nodes may take to answer.
+/// Timeout for responses from the other nodes.
 const ANSWER: Duration = Duration::from_millis(1_500);
-/// How long to wait for a change of the catalog's voters that must come first.
+/// Maximum wait for a catalog voter change that must complete before the removal.
 const VOTE: Duration = Duration::from_secs(3);
-/// The same for a change that had better come first, but need not.
+/// Maximum wait for a catalog voter change that should complete first but is not required.
 const SETTLE: Duration = Duration::from_millis(2_000);
-/// Pause between two checks whether it is made.
+/// Interval between checks for a completed voter change.
 const AGAIN: Duration = Duration::from_millis(30);
 
-/// What the catalog's quorum looks like without a node's vote.
+/// The effect of losing a node's vote on the catalog's quorum.
 enum Vote {
     Spared,
-    /// Enough others answer, but until the change under way is made, one more failure would cost the quorum.
+    /// Enough other voters respond, but one more failure would lose the quorum until the current voter change
+    /// completes.
     Changing,
     Needed(MetaRefusal),
 }
 
-/// The nodes that answered, without the one that is removed.
+/// Ping responses, excluding the node that is being removed.
 struct Answers {
     nodes: BTreeSet<NodeId>,
-    /// From the leaders of groups: which replicas have (nearly) everything.
+    /// The replicas that are caught up, as reported by each group's leader.
     current: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
 }
 
 impl Answers {
-    /// Drops the nodes that were removed since they answered: another removal may have come first, and what a removed node has
-    /// counts for nothing.
+    /// Excludes nodes that were removed after they responded. A concurrent removal may have committed first, and
+    /// replicas on a removed node must not count towards a quorum.
     fn forget_removed(&mut self, nodes: &[pb::NodeRecord]) {
         for node in nodes.iter().filter(|node| node.state() == pb::NodeState::Removed) {
             self.nodes.remove(&NodeId::new(node.node_id));
@@ -52,9 +54,8 @@ impl Answers {
 }
 
 impl Control {
-    /// On the catalog's leader, before a removal is proposed: waits until the catalog can spare the node's vote, and
-    /// writes into the command what only the leader knows. While the guard is held, the catalog's voters are not
-    /// changed.
+    /// Runs on the catalog leader before a removal is proposed. Waits until the catalog's quorum does not depend on the
+    /// node, and adds the leader's observations to the command. The returned guard blocks catalog voter changes.
     pub(super) async fn before_removal(
         &self,
         meta: &Group,
@@ -64,13 +65,13 @@ impl Control {
         let (node, timeout, settle) = if let Op::RemoveNode(remove) = &*op {
             (NodeId::new(remove.node_id), VOTE, SETTLE)
         } else if let Op::ReplaceMetaReplica(replace) = &*op {
-            // The planner retries by itself.
+            // The planner retries automatically.
             (NodeId::new(replace.node_id), Duration::ZERO, Duration::ZERO)
         } else {
             return Ok(None);
         };
         let begun = Instant::now();
-        // A leader elected a moment ago may not have applied everything yet.
+        // A newly elected leader may not have applied all committed entries yet.
         self.barrier_here().await?;
         let mut answers = self.ask_all(node).await;
         let probe = match matches!(op, Op::RemoveNode(_)) && level >= STATES_VOTERS {
@@ -81,12 +82,12 @@ impl Control {
             let left = timeout.saturating_sub(begun.elapsed());
             let Ok(guard) = tokio::time::timeout(left, self.orders.meta_members.lock()).await else {
                 return Err(AdminError::Refused(MetaRefusal::InFlight {
-                    what: "the meta group's voters are being changed".into(),
+                    what: "a change of the catalog's voters is in progress".into(),
                 }));
             };
             answers.forget_removed(&self.view.nodes());
-            // The order matters: a change that enters the log between these reads leads to the voters that the catalog
-            // wants at this epoch.
+            // Read in this order. A change that enters the log between the two reads then leads to the voters that the
+            // catalog requests at this epoch.
             let wanted = self.view.cluster().and_then(|cluster| cluster.meta).unwrap_or_default();
             let sets = meta.voter_sets();
             let mut current = meta.current();
@@ -118,7 +119,8 @@ impl Control {
         }
     }
 
-    /// Writes an entry that changes nothing, and returns its index or a later one. A replica whose disk hangs lacks nothing until then.
+    /// Appends a no-op entry and returns its index or a later one. Without a new entry, a replica with a hung disk
+    /// would appear to be caught up.
     async fn probe(&self, meta: &Group, level: u32) -> Result<Option<LogIndex>, AdminError> {
         let command = pb::MetaCommand {
             time_us: self.clock.now_us(),
@@ -127,7 +129,7 @@ impl Control {
             op: Some(Op::SetClusterVersion(pb::SetClusterVersion { version: level })),
         };
         let mut pending = meta.submit(level, pb::group_command::Op::Meta(command)).await?;
-        // Who has it is looked at afterwards.
+        // Ignore the result. The caller checks which replicas have the entry.
         let _ = tokio::time::timeout(ANSWER, pending.wait()).await;
         Ok(meta.log().last().map(|last| LogIndex::new(last.index)))
     }
@@ -145,8 +147,8 @@ impl Control {
         }
     }
 
-    /// Asks every node. The answer of the node that is removed counts only for the groups it leads: nobody else knows
-    /// the state of their replicas.
+    /// Pings every node. The response of the node being removed is used only for the groups that it leads, because only
+    /// a leader knows which replicas are caught up.
     async fn ask_all(&self, going: NodeId) -> Answers {
         let pongs = self.ping_nodes(&[], ANSWER).await;
         let nodes = pongs
@@ -172,7 +174,8 @@ impl Control {
         silent.map(|node| node.node_id).collect()
     }
 
-    /// Whether the meta group can spare the node's vote. The catalog itself refuses what waiting would not change.
+    /// Determines whether the catalog keeps its quorum without the node. Cases that waiting cannot fix are left for the
+    /// catalog to reject.
     fn vote_of(
         &self,
         node: NodeId,
@@ -206,19 +209,19 @@ impl Control {
                 .map(|set| (set.iter().filter(counts).count(), set.len() / 2 + 1));
             counted.find(|(live, needed)| live < needed)
         };
-        // A node whose disk hangs, or whose replica has ended, still answers.
+        // A node with a hung disk or a failed replica still responds to pings.
         let unanswered = short_of(&is_left);
         let short = unanswered.or_else(|| short_of(&|id| is_left(id) && current.contains(*id)));
         let is_one_of_two = matches!(sets, [set] if set.len() == 2);
         let what = match short {
             None if is_as_wanted => return Vote::Spared,
             None => return Vote::Changing,
-            Some(_) if unanswered.is_none() => "the meta group, of which a replica is behind or does not work,",
+            Some(_) if unanswered.is_none() => "the catalog, which has a lagging or failed replica,",
             Some(_) if is_one_of_two => {
-                "the meta group, of which this node is one of two voters, (`mainstem node drain` takes its vote)"
+                "the catalog, in which this node is one of two voters (`mainstem node drain` removes its vote),"
             }
             Some(_) if is_as_wanted && going.state() != pb::NodeState::Draining => return Vote::Spared,
-            Some(_) => "the meta group, whose voters are still being changed,",
+            Some(_) => "the catalog, whose voters are still being changed,",
         };
         let (live, needed) = short.unwrap_or_default();
         Vote::Needed(MetaRefusal::WouldBreakQuorum {
@@ -228,8 +231,8 @@ impl Control {
         })
     }
 
-    /// Groups that have shards and a replica on the node, and may lose their majority of complete replicas with it.
-    /// Where a change of voters may have been made, both majorities count.
+    /// Returns the non-empty groups that have a replica on the node and could lose their majority of caught-up replicas
+    /// without it. If a voter change may have been committed, both the old and the new majority are checked.
     fn weak_without(&self, node: NodeId, answers: &Answers) -> Vec<u64> {
         let is_weak = |record: &pb::GroupRecord| {
             let Some(current) = answers.current.get(&GroupId::new(record.group_id)) else {
@@ -273,7 +276,7 @@ fn voters_to_pb(epoch: u64, sets: &[BTreeSet<ReplicaId>]) -> pb::MetaVoters {
 mod tests {
     use super::*;
 
-    /// Of two nodes that are removed at once, the second still has the answer of the first.
+    /// When two nodes are removed concurrently, the second removal still holds a response from the first node.
     #[test]
     fn a_node_that_was_removed_since_it_answered_does_not_count() {
         let record = |node_id, state: pb::NodeState| pb::NodeRecord {

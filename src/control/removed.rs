@@ -1,5 +1,5 @@
-//! A node that was removed from its cluster reports that and serves no clients: its copy of the catalog is out of date,
-//! and its data belongs to no group any more.
+//! Detects that this node was removed from its cluster. A removed node raises an alarm and serves no clients, because
+//! its catalog is stale and its data no longer belongs to any group.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::base::alarms::AlarmKind;
 use crate::raft::transport::Peers;
 use crate::wire::internal::v1::NodeState;
 
-/// Runs until this node is removed: it sees that in its copy of the catalog, or other nodes notify it.
+/// Waits until the catalog or a peer reports that this node was removed, then raises the alarm.
 pub(super) async fn watch(control: Arc<Control>, peers: Peers, token: CancellationToken) {
     let (mut changes, mut notified) = (control.view.watch(), peers.watch_removal());
     loop {
@@ -19,8 +19,8 @@ pub(super) async fn watch(control: Arc<Control>, peers: Peers, token: Cancellati
         if *notified.borrow_and_update() || known.is_some_and(|node| node.state() == NodeState::Removed) {
             control.alarms.raise(
                 AlarmKind::Removed,
-                "this node was removed from its cluster for good, and serves nobody: stop it; to use its machine again, start it \
-                 with an empty data directory",
+                "this node was permanently removed from its cluster and serves no clients: stop it; to reuse the \
+                 machine, start it with an empty data directory",
             );
             return;
         }

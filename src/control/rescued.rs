@@ -1,4 +1,7 @@
-//! Data on this node that the catalog has forgotten in a rescue. That the catalog does not list it is no reason to delete it.
+//! Identifies local data that the catalog has forgotten.
+//!
+//! A rescue can roll the catalog back to an older state. Data created after that state is missing from the catalog, but
+//! must not be deleted.
 
 use super::Control;
 use super::reconcile::is_member;
@@ -9,8 +12,8 @@ use crate::raft::Group;
 use crate::storage::StorageError;
 
 impl Control {
-    /// Whether a replica may have been added by a change that the catalog has forgotten. The entries that a rescue commits may have given
-    /// its id to another one.
+    /// Returns true if the replica may have been added by a change that a rescue rolled back. The entries that the
+    /// rescue commits may have reassigned its id to another replica.
     pub(super) fn is_forgotten_replica(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_known = self.view.group_record(group).is_some();
         self.view.cluster().is_some_and(|cluster| {
@@ -19,8 +22,8 @@ impl Control {
         })
     }
 
-    /// Whether a planned move may have been carried out already, so that it can only go on. No shard is adopted before all replicas have
-    /// its seal.
+    /// Returns true if a planned shard move may already have been executed, in which case it must be completed rather
+    /// than aborted. A shard is adopted only after all its replicas have applied the seal.
     pub(super) fn is_in_doubt(&self, on: &ShardOnItsWay) -> bool {
         let handle = self.groups.directory().get(on.shard);
         let is_open = handle.is_some_and(|at| at.group().get() == on.moving.from_group && at.target().is_none());
@@ -28,20 +31,22 @@ impl Control {
         if is_open || !cluster.is_some_and(|cluster| cluster.may_have_moved(on.moving.to_group)) {
             return false;
         }
-        // In this order: an adoption from before the rescue is applied by then, or never will be.
+        // Check the term first. Once an entry of the current term is applied, any adoption from before the rescue has
+        // either been applied or never will be.
         let is_current = self
             .groups
             .is(GroupId::new(on.moving.to_group), Group::has_applied_present_term);
         !(is_current && self.is_adopted(on) == Some(false))
     }
 
-    /// Whether the shard is on this node's disk in the group that it moves to, which may not run yet. `None`: the disk does not tell.
+    /// Returns whether the shard is stored on this node under the move's target group, which may not be running yet.
+    /// Returns `None` if the state cannot be read.
     pub(super) fn is_adopted(&self, on: &ShardOnItsWay) -> Option<bool> {
         let mut all = self.groups.state().shards().ok()?.into_iter();
         Some(all.any(|(shard, group, _)| shard == on.shard && group.get() == on.moving.to_group))
     }
 
-    /// Whether the catalog has forgotten a group, or a shard that it has here.
+    /// Returns true if the catalog has forgotten the group or one of its local shards.
     pub(super) fn holds_forgotten(&self, group: GroupId) -> bool {
         let cluster = self.view.cluster();
         let has_one = |shards: Vec<(ShardId, GroupId)>| shards.iter().any(|(_, owner)| *owner == group);
@@ -49,7 +54,8 @@ impl Control {
             || self.forgotten_shards().map_or(true, has_one)
     }
 
-    /// The shards in replicas here that the catalog does not list, and that are kept because it may have forgotten them.
+    /// Returns the shards of local replicas that are missing from the catalog and are kept because a rescue may have
+    /// dropped them.
     pub(super) fn shards_of_forgotten_replicas(&self) -> Result<Vec<ShardId>, StorageError> {
         if self.view.cluster().is_none_or(|cluster| cluster.skipped.is_empty()) {
             return Ok(Vec::new());
@@ -63,7 +69,8 @@ impl Control {
         Ok(all.map(|(shard, _, _)| shard).collect())
     }
 
-    /// The shards of forgotten streams and moves on this node's disk, with their groups, whether or not these run.
+    /// Returns the local shards of forgotten streams and moves, with their groups. Includes groups that are not
+    /// running.
     pub(super) fn forgotten_shards(&self) -> Result<Vec<(ShardId, GroupId)>, StorageError> {
         let Some(cluster) = self.view.cluster().filter(|cluster| !cluster.skipped.is_empty()) else {
             return Ok(Vec::new());

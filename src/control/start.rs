@@ -1,4 +1,4 @@
-//! How the control plane of a node starts: alone, as the founder of a cluster, or as a member of one.
+//! Starts the control plane on a standalone node, on the founder of a cluster, or on a cluster member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,22 +21,22 @@ use crate::raft::transport::Peers;
 use crate::raft::{Group, Groups, Origin, ProposeError};
 use crate::wire::internal as pb;
 
-/// How long a node waits for a group at its start.
+/// Timeout for a group to become ready at startup.
 pub(super) const START: Duration = Duration::from_secs(30);
-/// How long a node with peers waits until it knows the leaders of its groups. It serves without them, but has to look
-/// for them.
+/// Maximum time a starting cluster member waits to learn its groups' leaders. After that it serves requests anyway and
+/// discovers the leaders on demand.
 const LEADERS: Duration = Duration::from_secs(3);
-/// Pause between two attempts to register this start with the cluster.
+/// Delay between attempts to register this node with the cluster.
 const REGISTER_EVERY: Duration = Duration::from_millis(250);
-/// How often a node without a copy of the catalog checks whether it was assigned a replica of it.
+/// Interval at which a node without a catalog checks whether it has been assigned a catalog replica.
 const LOOK: Duration = Duration::from_millis(500);
-/// A replica of the meta group that has had no contact with a leader for so long, while its successor is known, is not told of its
-/// removal any more.
+/// If a replaced catalog replica has had no contact with a leader for this long, the node stops waiting for the group
+/// to notify it of its removal.
 const UNHEARD: Duration = Duration::from_secs(5);
-/// Pause after the cluster has refused the registration.
+/// Delay before retrying a registration that the cluster rejected.
 const REFUSED_EVERY: Duration = Duration::from_secs(15);
 
-/// What a node contributes when it starts.
+/// The identity and configuration that a node registers with its cluster.
 #[derive(Debug, Clone)]
 pub struct NodeFacts {
     pub node: NodeId,
@@ -44,21 +44,21 @@ pub struct NodeFacts {
     pub incarnation: u64,
     pub client_address: String,
     pub cluster_name: String,
-    /// Groups shared by ordinary streams; fixed when the cluster is made.
+    /// Number of Raft groups shared by streams that are not dedicated. Fixed when the cluster is founded.
     pub pool_groups: u32,
-    /// The other fields matter only to nodes with peers.
+    /// This field and the following ones are unused on a standalone node.
     pub store_id: u128,
     pub peer_address: String,
-    /// Where nodes of other clusters reach it; empty: nowhere.
+    /// Address for links from other clusters. Empty if the node has no gateway.
     pub gateway_address: String,
     pub zone: String,
     pub tags: BTreeMap<String, String>,
-    /// Used when the cluster is founded.
+    /// Initial value of the cluster setting. Used only when this node founds the cluster.
     pub replace_after: Duration,
 }
 
 impl NodeFacts {
-    /// The node's record, as sent to the cluster.
+    /// Builds the command that registers this node.
     pub fn join_node(&self) -> pb::JoinNode {
         pb::JoinNode {
             node_id: self.node.get(),
@@ -76,7 +76,7 @@ impl NodeFacts {
         }
     }
 
-    /// Whether the catalog's record of this node is up to date.
+    /// Returns true if the catalog's record of this node is up to date.
     fn is_registered(&self, known: &pb::NodeRecord) -> bool {
         known.incarnation == self.incarnation
             && known.store_id == format!("{:032x}", self.store_id)
@@ -90,18 +90,18 @@ impl NodeFacts {
     }
 }
 
-/// How the meta group starts on a node with peers.
+/// Parameters for starting the catalog replica on a cluster member.
 #[derive(Debug, Clone)]
 pub struct MetaStart {
     pub peers: Peers,
     pub cluster_id: String,
     pub replica: ReplicaId,
-    /// The cluster is, or was, founded by this node.
+    /// True if this node founds or has founded the cluster.
     pub founder: bool,
 }
 
 impl Control {
-    /// The control plane of a node, idle until it is [started](Self::start).
+    /// Creates the control plane. It is idle until [`start`](Self::start) is called.
     pub fn new(
         view: Arc<View>,
         groups: Arc<Groups>,
@@ -125,9 +125,11 @@ impl Control {
         })
     }
 
-    /// Starts the meta group and every group that has a replica here. Without peers, it founds the cluster at the first
-    /// start, and returns when all groups have a leader here and have applied their logs. With peers, it returns when
-    /// the node knows its cluster; data groups do not wait for the meta group's quorum.
+    /// Starts the catalog and every Raft group that has a replica on this node.
+    ///
+    /// A standalone node founds its cluster on first start, and returns when all groups have elected a leader and
+    /// applied their logs. A cluster member returns when it has loaded the catalog. Data groups do not wait for the
+    /// catalog's quorum.
     pub async fn start(self: &Arc<Self>, meta_start: Option<MetaStart>, tasks: &Tasks) -> Result<(), AdminError> {
         match meta_start {
             None => self.start_alone().await?,
@@ -138,7 +140,7 @@ impl Control {
     }
 
     async fn start_alone(&self) -> Result<(), AdminError> {
-        // The meta group's replica on a node that founds a cluster is always replica 1.
+        // The founder's catalog replica is always replica 1.
         let meta = self.groups.start(GroupId::META, ReplicaId::new(1)).await?;
         meta.wait_ready(START).await?;
         self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None)
@@ -160,14 +162,14 @@ impl Control {
         );
         let watch = removed::watch(self.clone(), start.peers.clone(), tasks.token());
         tasks.spawn("removal", watch);
-        // The node's hints may be older than the last replica that was here.
+        // The hints file may name an older replica than the one on disk.
         let replica = self.groups.owner(GroupId::META).unwrap_or(start.replica);
-        // A successor of the first replica joins, even though the hints say that this node founded the cluster.
+        // A replacement for the first replica must join the group, even though the hints mark this node as the founder.
         let is_first = replica.get() == FIRST_META_REPLICA && !self.groups.never_runs(GroupId::META, replica);
         let founds = start.founder && is_first;
         let origin = match founds {
             true => Origin::Found([replica].into()),
-            // Has no effect on a log that holds entries already.
+            // Joining has no effect if the log already has entries.
             false => Origin::Join,
         };
         let damage = self.groups.damage_found();
@@ -180,35 +182,37 @@ impl Control {
             };
             self.found_cluster(start.cluster_id, Some(settings)).await?;
             self.register_here().await?;
-            // A new cluster starts at the newest version that its founder knows.
+            // A new cluster starts at the highest version that its founder supports.
             version::raise(self).await;
         } else if let Err(error) = started {
             if self.groups.damage_found() > damage {
                 return Err(error.into());
             }
-            // The other groups still start, as far as the node knows them. This replica is tried again, or replaced.
-            tracing::error!(%replica, %error, "the node's replica of the catalog could not be started");
+            // Start the other known groups anyway. This replica is retried or replaced later.
+            tracing::error!(%replica, %error, "cannot start this node's catalog replica");
         }
         tasks.spawn("registration", register(self.clone(), tasks.token()));
         let (mut changes, begun) = (self.view.watch(), tokio::time::Instant::now());
-        // The steps begun together with the replica are not cut short.
+        // Check the deadline only between iterations, so that starting a replica is never cancelled halfway.
         while self.view.cluster().is_none() && begun.elapsed() < START {
             self.keep_meta().await;
-            // Look again whether or not something has changed.
+            // Poll again after a change or after the interval.
             let _ = tokio::time::timeout(LOOK, changes.changed()).await;
         }
         if self.view.cluster().is_none() {
-            tracing::warn!("this node has heard nothing of its cluster yet: it serves nothing until it does");
+            tracing::warn!(
+                "this node has not received the catalog from its cluster yet and serves no requests until it does"
+            );
         }
         self.start_groups(true).await?;
         let all = self.groups.all();
         let heard = futures_util::future::join_all(all.iter().map(|group| async move {
             let mut leader = group.watch_leader();
-            // The end of a replica is reported elsewhere.
+            // An error means that the replica has stopped, which is reported elsewhere.
             let _ = leader.wait_for(|view| view.leader.is_some()).await;
         }));
         if tokio::time::timeout(LEADERS, heard).await.is_err() {
-            tracing::warn!("not every group that has a replica here has a leader yet");
+            tracing::warn!("some Raft groups on this node have no leader yet");
         }
         tasks.spawn_vital("cluster version", version::keep_newest(self.clone(), tasks.token()));
         tasks.spawn_vital("executor", executor::lead(self.clone(), tasks.token()));
@@ -235,7 +239,7 @@ impl Control {
         Ok(())
     }
 
-    /// Enters this node into the catalog, which it leads.
+    /// Registers this node in the catalog. This node must be the catalog leader.
     async fn register_here(&self) -> Result<(), AdminError> {
         let op = pb::meta_command::Op::JoinNode(self.facts.join_node());
         if let MetaOutcome::Refused(refusal) = self.propose_meta(String::new(), op).await? {
@@ -244,10 +248,11 @@ impl Control {
         Ok(())
     }
 
-    /// Keeps the node's replica of the meta group running. A replica that lost its vote has left the group for a
-    /// moment, and stopped; it has to come back as a learner. One that ended by itself is started again. If that does
-    /// not help, the catalog assigns another replica to the node: the meta group's leader announces it, and the data of
-    /// the former one is removed.
+    /// Keeps this node's catalog replica running.
+    ///
+    /// A demoted voter briefly leaves the group and stops, and is restarted here as a learner. A failed replica is also
+    /// restarted. If it keeps failing, the catalog leader assigns the node a new replica, and the old replica's data is
+    /// deleted.
     pub(super) async fn keep_meta(&self) {
         let id = GroupId::META;
         let known = self.view.node(self.facts.node).map(|node| node.meta_replica_id);
@@ -257,31 +262,33 @@ impl Control {
             return;
         };
         if let Some(former) = former.filter(|former| *former < wanted) {
-            // While it is still a member, the group informs it of its removal, and it leaves by itself.
+            // A replica that is still in contact with the group is notified of its removal and stops on its own.
             let running = self.groups.get(id).filter(|meta| meta.fault().is_none());
             if running.is_some_and(|meta| !is_unheard(&meta)) {
                 return;
             }
-            // The others may be silent because they need its vote. Leaders of version 1 do not tell.
+            // The others may have no leader because they need this replica's vote. Wait until a leader confirms that it
+            // has none. Leaders at cluster version 1 do not send this confirmation.
             if self.view.feature_level() >= 2 && !self.liveness.has_no_vote(former) {
                 return;
             }
-            tracing::warn!(%replica, "the node gets another replica of the catalog");
+            tracing::warn!(%replica, "replacing this node's catalog replica");
             if let Err(error) = self.groups.clear_out(id).await {
-                tracing::warn!(%error, "what its former replica of the catalog has left is not removed yet");
+                tracing::warn!(%error, "cannot delete the data of the previous catalog replica yet");
                 return;
             }
         } else if known == Some(0) || !self.groups.may_start(id) {
-            // The node was removed and has no replica any more; or the replica runs, or must not be tried yet.
+            // Either the node was removed and has no replica, or the replica is running or waiting for its restart
+            // delay.
             return;
         }
         if let Err(error) = self.groups.start_as(id, replica, Origin::Join).await {
-            tracing::warn!(%replica, %error, "the node's replica of the catalog could not be started");
+            tracing::warn!(%replica, %error, "cannot start this node's catalog replica");
         }
     }
 
-    /// Starts every group that has a replica on this node and does not run yet. Damage that is found while the node
-    /// itself starts ends the node.
+    /// Starts every group that has a replica on this node and is not running. If `start` is true, the node itself is
+    /// starting, and corrupt data is a fatal error.
     pub(super) async fn start_groups(&self, start: bool) -> Result<(), ProposeError> {
         for place in self.view.groups() {
             for (replica, node) in &place.replicas {
@@ -291,8 +298,8 @@ impl Control {
                 if self.peers.is_none() {
                     self.groups.start(place.group, *replica).await?;
                 } else if self.groups.is_other(place.group, *replica) {
-                    // The reconciler deletes the former replica's data as soon as its removal is known.
-                    tracing::debug!(group = %place.group, %replica, "a former replica's data is in the way yet");
+                    // The reconciler deletes the previous replica's data once the catalog shows its removal.
+                    tracing::debug!(group = %place.group, %replica, "waiting for the previous replica's data to be deleted");
                 } else {
                     let origin = self.origin(place.group, *replica);
                     let floor = self.view.group_record(place.group).map_or(0, |record| record.log_floor);
@@ -305,8 +312,8 @@ impl Control {
                         if start && self.groups.damage_found() > damage {
                             return Err(error);
                         }
-                        // The other groups still start.
-                        tracing::error!(group = %place.group, %replica, %error, "a replica could not be started");
+                        // Start the other groups anyway.
+                        tracing::error!(group = %place.group, %replica, %error, "cannot start a replica");
                     }
                 }
             }
@@ -314,8 +321,8 @@ impl Control {
         Ok(())
     }
 
-    /// A group that was never formed is founded by all of its first voters; a new replica of a formed group starts
-    /// empty.
+    /// Decides how a replica starts. The initial voters of a new group bootstrap it together. A replica added to an
+    /// existing group starts empty and joins.
     fn origin(&self, group: GroupId, replica: ReplicaId) -> Origin {
         let Some(record) = self.view.group_record(group) else {
             return Origin::Join;
@@ -329,14 +336,14 @@ impl Control {
     }
 }
 
-/// Whether a replica has run for a while without contact to a leader.
+/// Returns true if the replica has had no contact with a leader for `LEADER_CONTACT_TIMEOUT`.
 fn is_unheard(replica: &Group) -> bool {
     let ran = replica.watch_leader().borrow().at.elapsed();
     let heard = replica.freshness().heard;
     ran >= UNHEARD && heard.is_none_or(|ago| ago >= UNHEARD)
 }
 
-/// Registers this start of the node with the cluster: its current addresses and its incarnation.
+/// Registers this node's current addresses and incarnation with the cluster, retrying until it succeeds.
 async fn register(control: Arc<Control>, token: CancellationToken) {
     let mut last = String::new();
     loop {
@@ -350,17 +357,14 @@ async fn register(control: Arc<Control>, token: CancellationToken) {
             None => return,
             Some(Ok(MetaOutcome::NodeRegistered { .. })) => return,
             Some(Ok(MetaOutcome::Refused(refusal))) => {
-                tracing::error!(%refusal, "the cluster does not take this node back");
+                tracing::error!(%refusal, "the cluster rejected this node's registration");
                 REFUSED_EVERY
             }
             Some(Ok(_)) => REFUSED_EVERY,
             Some(Err(error)) => {
                 let text = error.to_string();
                 if text != last {
-                    tracing::warn!(
-                        error = text,
-                        "the cluster cannot be told of this start yet; it is tried again"
-                    );
+                    tracing::warn!(error = text, "cannot register with the cluster yet; retrying");
                     last = text;
                 }
                 REGISTER_EVERY

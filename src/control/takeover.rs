@@ -1,14 +1,17 @@
-//! Decides who writes a stream that several clusters have: pure, from what a cluster's own copy is and what it hears from
-//! another cluster. There are no clocks and no leases in this. Each decision is committed to the cluster's own catalog, which
-//! refuses it if the copy has changed meanwhile.
+//! The region failover state machine, which decides which cluster writes a mirrored stream.
 //!
-//! A cluster writes a stream in an epoch. The later of two epochs has the higher number, or was granted by the former writer,
-//! or has the greater mark. Who hears of a later epoch than the own one stops. The reasons: docs/decisions/0074.
+//! All functions are pure. They take this cluster's copy state and, where needed, the state announced by another
+//! cluster. They use no clocks or leases. The caller commits each result to its own catalog, which rejects it if the
+//! copy state has changed concurrently.
+//!
+//! A cluster writes a stream in an epoch. Epochs are ordered by number, then by whether the previous writer granted
+//! them, then by `mark`, a random token that identifies the promotion. A writer that learns of a later epoch stops
+//! writing. See `docs/internals/regions.md`.
 
 use crate::machine::meta::takes_messages;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
-/// How many marks of hand-overs that were given up are remembered.
+/// Maximum number of aborted failovers whose tokens are remembered.
 const GIVEN_UP_MAX: usize = 16;
 
 /// The first epoch of every stream.
@@ -18,7 +21,7 @@ const FIRST: WriterEpoch = WriterEpoch {
     mark: 0,
 };
 
-/// The epoch of a copy; `None` stands for the first one.
+/// Returns the epoch of a copy. `None` represents the first epoch.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
     epoch.unwrap_or(FIRST)
 }
@@ -28,20 +31,20 @@ fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
     (epoch.number, epoch.granted, epoch.mark)
 }
 
-/// Whether the first of two epochs is the later one.
+/// Returns true if `one` is a later epoch than `other`.
 pub fn is_later(one: Option<WriterEpoch>, other: Option<WriterEpoch>) -> bool {
     order(one) > order(other)
 }
 
-/// What a copy becomes when its cluster hears from `cluster` what that one's copy is. `None`: it stays as it is. A mirror goes over
-/// to another writer only if it may.
+/// Returns the new local state after `cluster` announces its state as `theirs`, or `None` if nothing changes. A mirror
+/// switches to a different cluster only if `may_follow` allows it.
 pub fn hear(
     own: &StreamCopy,
     cluster: &str,
     theirs: &CopyState,
     may_follow: impl Fn(&str) -> bool,
 ) -> Option<StreamCopy> {
-    // When it heard of this epoch, it could not go over to the cluster that writes in it.
+    // The mirror already knows this epoch, but could not switch to its writer at the time.
     let was_left = own.role() == CopyRole::Mirror
         && theirs.role() == CopyRole::Writer
         && own.cluster != cluster
@@ -51,7 +54,7 @@ pub fn hear(
         return None;
     }
     let writer = match theirs.role() {
-        // While it hands over, it names the cluster that asks.
+        // During a failover, `theirs.cluster` names the requesting cluster, which is not the writer yet.
         CopyRole::Writer | CopyRole::HandingOver => cluster,
         CopyRole::Mirror | CopyRole::Fenced | CopyRole::Aside => theirs.cluster.as_str(),
     };
@@ -62,14 +65,17 @@ pub fn hear(
             ..own.clone()
         };
         match own.hand_over != 0 && cluster != own.cluster {
-            true => stop_asking(&next, format!("{cluster:?} writes the stream by now: promote it again")),
+            true => stop_asking(
+                &next,
+                format!("cluster {cluster:?} is now the writer: promote the stream again"),
+            ),
             false => next,
         }
     };
     match own.role() {
-        // Nobody writes in an epoch without a mark: it is the number that a mirror has kept, see `follow`.
+        // An epoch without a token has no writer. It is only a number kept by a mirror; see `follow`.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced if epoch_of(theirs.epoch).mark == 0 => None,
-        // Another cluster has gone on without this one; whoever follows it tells that, too.
+        // Another cluster was promoted. This is announced by that cluster and by any of its mirrors.
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced => Some(StreamCopy {
             role: CopyRole::Fenced.into(),
             cluster: writer.to_owned(),
@@ -77,11 +83,11 @@ pub fn hear(
             hand_over: 0,
             ..own.clone()
         }),
-        // The one that is followed may stop for good, as may its link.
+        // Follow the writer directly, because the current upstream or its link may fail permanently.
         CopyRole::Mirror if own.cluster == cluster && may_follow(writer) => Some(following(writer)),
-        // The next epoch gets a number above every one that was heard of.
+        // Record the epoch, so that a later promotion picks a higher number.
         CopyRole::Mirror if own.cluster == cluster => Some(following(cluster)),
-        // A third cluster has gone on in the place of the one that is followed. An epoch that was granted to this one may be waiting.
+        // A third cluster has replaced the upstream. Do not switch while a grant for this cluster may still be pending.
         CopyRole::Mirror => {
             let next = epoch_of(theirs.epoch);
             let went_elsewhere = next.granted && next.mark != own.hand_over;
@@ -92,16 +98,18 @@ pub fn hear(
     }
 }
 
-/// Fails for a mirror that has asked for the stream: what is granted then would have no taker.
+/// Fails if this mirror has a pending promotion. Changing its state could leave a granted stream without a writer.
 fn check_idle(own: &StreamCopy) -> Result<(), String> {
     match own.role() == CopyRole::Mirror && own.hand_over != 0 {
-        true => Err(format!("it asks {:?} to hand it over", own.cluster)),
+        true => Err(format!("a promotion request to cluster {:?} is pending", own.cluster)),
         false => Ok(()),
     }
 }
 
-/// Makes a mirror follow another cluster's copy. `None`: it does already. If that one does not write the stream, either, it leads on to
-/// the one that does: so the epoch counts as earlier than it is.
+/// Points a mirror at `cluster`. Returns `None` if it already follows that cluster.
+///
+/// The epoch is lowered to the earliest one with the same number. If `cluster` is also a mirror, its next announcement
+/// then counts as later and redirects this mirror to the writer.
 pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, String> {
     match own.role() {
         CopyRole::Mirror if own.cluster == cluster => Ok(None),
@@ -116,18 +124,20 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Str
                 ..own.clone()
             }))
         }
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced | CopyRole::Aside => Err("it is no mirror".into()),
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Fenced | CopyRole::Aside => {
+            Err("it is not a mirror".into())
+        }
     }
 }
 
-/// Begins to write the stream without asking anybody.
+/// Makes this cluster the writer without the consent of the current writer.
 pub fn force(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     match own.role() {
         CopyRole::Mirror | CopyRole::Fenced => Ok(StreamCopy {
             role: CopyRole::Writer.into(),
             cluster: String::new(),
             epoch: Some(WriterEpoch {
-                // The next one may have been granted to some cluster, which does not know it yet.
+                // Skip one number. The next epoch may already be granted to a cluster that has not received the grant.
                 number: epoch_of(own.epoch).number + 2,
                 granted: false,
                 mark,
@@ -135,30 +145,32 @@ pub fn force(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
             hand_over: 0,
             ..own.clone()
         }),
-        CopyRole::Writer => Err("this cluster writes it already".into()),
-        CopyRole::HandingOver => Err("it is being handed over to another cluster; that ends within seconds".into()),
-        CopyRole::Aside => Err("it keeps what was set aside, and takes nothing".into()),
+        CopyRole::Writer => Err("this cluster is already the writer".into()),
+        CopyRole::HandingOver => {
+            Err("a failover to another cluster is in progress and should finish within seconds".into())
+        }
+        CopyRole::Aside => Err("it is a read-only stream of quarantined messages".into()),
     }
 }
 
-/// Begins to ask the writer to hand the stream over.
+/// Starts a planned promotion by recording a request to the current writer.
 pub fn ask(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     match own.role() {
-        // Asked again, it waits for the answer to the first request.
+        // A repeated call keeps the token of the pending request.
         CopyRole::Mirror => Ok(StreamCopy {
             hand_over: if own.hand_over == 0 { mark } else { own.hand_over },
             refused: String::new(),
             ..own.clone()
         }),
         CopyRole::Fenced => Err(format!(
-            "it does not follow the copy in {:?}, which writes the stream: let it rejoin first",
+            "it is fenced and does not follow the writer, cluster {:?}: rejoin it first",
             own.cluster
         )),
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => force(own, mark),
     }
 }
 
-/// Gives up asking, because the writer has refused it for good.
+/// Cancels a pending promotion and records the reason.
 pub fn stop_asking(own: &StreamCopy, refused: String) -> StreamCopy {
     StreamCopy {
         hand_over: 0,
@@ -167,8 +179,8 @@ pub fn stop_asking(own: &StreamCopy, refused: String) -> StreamCopy {
     }
 }
 
-/// Takes the epoch that the former writer has granted. `None`: it is for another request, or this copy has gone another way
-/// since.
+/// Accepts an epoch granted by the previous writer. Returns `None` if the grant is for another request or has been
+/// superseded.
 pub fn accept(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
     let is_meant = own.role() == CopyRole::Mirror
         && own.hand_over != 0
@@ -183,37 +195,41 @@ pub fn accept(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
     })
 }
 
-/// The answer of the writer to a cluster that wants to go on in its place.
+/// The writer's decision on a promotion request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HandOver {
-    /// The copy must become this one first.
+    /// The writer must first commit this state, which stops writes.
     Seal(Box<StreamCopy>),
-    /// Nothing is written any more: the ends of the shards decide.
+    /// Writes have stopped. The request can be granted once the requester has reached the tail of every shard.
     Sealed,
-    /// The cluster that asks has another epoch than the writer. It hears of this one soon, unless the request is an old one.
+    /// The requester is in a different epoch. It will learn the current one shortly, unless the request is stale.
     NotYet,
-    /// It was granted before.
+    /// The request was already granted.
     Granted(WriterEpoch),
     Refused(String),
 }
 
-/// What to answer to `cluster`, which asks with this mark while its copy is in this epoch. Only the epoch after that one is
-/// granted: a request that comes late or twice is not granted again, and a promotion by force outranks the grant.
+/// Decides on a promotion request from `cluster` with token `mark`, made in `epoch`.
+///
+/// Only the epoch that directly follows `epoch` is granted. A delayed or duplicate request is therefore never granted
+/// twice, and a forced promotion always outranks the grant.
 pub fn asked(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpoch>) -> HandOver {
     if let Some(granted) = own.granted.filter(|granted| granted.mark == mark) {
         return match is_later(own.epoch, Some(granted)) {
-            true => {
-                HandOver::Refused("it was handed over, not taken in time, and written by another cluster since".into())
-            }
+            true => HandOver::Refused(
+                "the promotion was granted but not completed in time, and another cluster has \
+                    become the writer since"
+                    .into(),
+            ),
             false => HandOver::Granted(granted),
         };
     }
     if own.given_up.contains(&mark) {
-        return HandOver::Refused("it was not taken in time, and is written here again".into());
+        return HandOver::Refused("the failover timed out, and the previous writer has resumed writing".into());
     }
     let is_other_epoch = order(epoch) != order(own.epoch);
     match own.role() {
-        CopyRole::Writer if own.detached => HandOver::Refused("it is a stream of its own here".into()),
+        CopyRole::Writer if own.detached => HandOver::Refused("the stream was detached in that cluster".into()),
         CopyRole::Writer if is_other_epoch => HandOver::NotYet,
         CopyRole::HandingOver if own.hand_over == mark && is_other_epoch => HandOver::NotYet,
         CopyRole::Writer => HandOver::Seal(Box::new(StreamCopy {
@@ -223,13 +239,14 @@ pub fn asked(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpo
             ..own.clone()
         })),
         CopyRole::HandingOver if own.hand_over == mark => HandOver::Sealed,
-        CopyRole::HandingOver => HandOver::Refused(format!("it is being handed over to {:?}", own.cluster)),
-        CopyRole::Mirror | CopyRole::Fenced => HandOver::Refused(format!("{:?} writes it", own.cluster)),
-        CopyRole::Aside => HandOver::Refused("it keeps what was set aside".into()),
+        CopyRole::HandingOver => HandOver::Refused(format!("a failover to cluster {:?} is in progress", own.cluster)),
+        CopyRole::Mirror | CopyRole::Fenced => HandOver::Refused(format!("cluster {:?} is the writer", own.cluster)),
+        CopyRole::Aside => HandOver::Refused("it is a read-only stream of quarantined messages".into()),
     }
 }
 
-/// Hands a sealed stream over to the cluster that asked, and follows it from then on. Only if that one has everything.
+/// Grants a sealed stream to the requesting cluster and turns the local copy into its mirror. The caller must have
+/// verified that the requester has every message.
 pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
     let granted = WriterEpoch {
         number: epoch_of(own.epoch).number + 1,
@@ -246,7 +263,7 @@ pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
     (copy, granted)
 }
 
-/// Writes a stream again that nobody has taken. The hand-over is never granted from then on.
+/// Aborts a failover that was not completed and resumes writing. The aborted request is never granted afterwards.
 pub fn reopen(own: &StreamCopy) -> Option<StreamCopy> {
     (own.role() == CopyRole::HandingOver).then(|| {
         let mut given_up = own.given_up.clone();
@@ -263,8 +280,8 @@ pub fn reopen(own: &StreamCopy) -> Option<StreamCopy> {
     })
 }
 
-/// Makes a copy that another cluster has taken over a mirror of that one. A mirror stays one: it may have something of its own
-/// that has to be set aside.
+/// Turns a fenced copy into a mirror of the new writer. Also accepts a mirror, which may hold divergent messages that
+/// must be quarantined.
 pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
     check_idle(own)?;
     match own.role() {
@@ -274,12 +291,12 @@ pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
             ..own.clone()
         }),
         CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => {
-            Err("no other cluster is known to have taken it over".into())
+            Err("no other cluster is known to have become the writer".into())
         }
     }
 }
 
-/// Makes a mirror a stream of its own.
+/// Turns a mirror into an independent stream.
 pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     check_idle(own)?;
     match own.role() {
@@ -290,11 +307,11 @@ pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
                 ..forced
             })
         }
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => Err("it is no mirror".into()),
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => Err("it is not a mirror".into()),
     }
 }
 
-/// The state of a copy, as it is announced to other clusters.
+/// Builds the copy state that is announced to other clusters.
 pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     let copy = copy.cloned().unwrap_or_default();
     CopyState {

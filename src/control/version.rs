@@ -1,5 +1,7 @@
-//! Raises the cluster's version as soon as every node supports the next one. New formats are written only once their
-//! version is in force; a node that does not support the version in force is not admitted.
+//! Raises the cluster version as soon as every node supports a higher one.
+//!
+//! New formats are written only after their version is active. A node that does not support the active version cannot
+//! join.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,15 +12,16 @@ use super::Control;
 use crate::model::GroupId;
 use crate::wire::internal as pb;
 
-/// Pause after a proposal that failed.
+/// Maximum interval between checks, which also retries failed proposals.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// The newest version that a node supports. Nodes that report none are from before there were versions.
+/// Returns the highest version that a node supports. Nodes that predate cluster versions report 0 and support version
+/// 1.
 pub(super) fn supported_by(node: &pb::NodeRecord) -> u32 {
     node.cluster_version_max.max(1)
 }
 
-/// The newest version that every node supports, and the newest that any node supports.
+/// Returns the highest version supported by all nodes, and the highest supported by any node.
 pub(super) fn known(nodes: &[pb::NodeRecord]) -> (u32, u32) {
     let present = || nodes.iter().filter(|node| node.state() != pb::NodeState::Removed);
     let all = present().map(supported_by).min().unwrap_or(1);
@@ -26,7 +29,7 @@ pub(super) fn known(nodes: &[pb::NodeRecord]) -> (u32, u32) {
     (all, any)
 }
 
-/// Puts the newest version that every node supports into force, if it is newer than the current one.
+/// Activates the highest version that all nodes support, if it is above the current one.
 pub(super) async fn raise(control: &Control) {
     let now = control.view.cluster().map(|cluster| cluster.cluster_version.max(1));
     let (all, _) = known(&control.view.nodes());
@@ -35,11 +38,14 @@ pub(super) async fn raise(control: &Control) {
     }
     let op = pb::meta_command::Op::SetClusterVersion(pb::SetClusterVersion { version: all });
     if control.try_propose("raising the cluster version", op).await {
-        tracing::info!(version = all, "every node knows this cluster version: it is in force");
+        tracing::info!(
+            version = all,
+            "all nodes support this cluster version; it is now active"
+        );
     }
 }
 
-/// Runs until cancelled; active only while this node leads the meta group.
+/// Raises the version whenever possible while this node leads the catalog. Runs until cancelled.
 pub(super) async fn keep_newest(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.view.watch();
     loop {
@@ -47,7 +53,7 @@ pub(super) async fn keep_newest(control: Arc<Control>, token: CancellationToken)
         if control.groups.get(GroupId::META).is_some_and(|meta| meta.leads()) {
             raise(&control).await;
         }
-        // A node that joins or leaves changes the catalog; a new leader does not, hence the timeout.
+        // Node changes wake this task through the catalog. A leader change does not, hence the timeout.
         let wait = tokio::time::timeout(AGAIN, changes.changed());
         if token.run_until_cancelled(wait).await.is_none() {
             return;

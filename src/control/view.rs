@@ -1,5 +1,6 @@
-//! The node's view of the cluster's streams, which the meta group's apply keeps up to date. Every request reads it
-//! first, so a look-up costs one short read lock and one clone of an `Arc`.
+//! This node's in-memory view of the catalog, updated as the catalog replica applies entries.
+//!
+//! Every request reads the view, so a lookup costs only a short read lock and an `Arc` clone.
 
 mod copies;
 mod level;
@@ -19,7 +20,7 @@ use crate::raft::{MetaChange, MetaObserver};
 use crate::wire::{internal as pb, v1};
 pub use stream::{ShardPlace, StreamView};
 
-/// A shard that is being moved from one group to another, as the catalog has it.
+/// A shard that is moving between Raft groups, as recorded in the catalog.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShardOnItsWay {
     pub stream: String,
@@ -27,7 +28,7 @@ pub struct ShardOnItsWay {
     pub moving: pb::ShardMove,
 }
 
-/// A group and the nodes that have its replicas.
+/// A Raft group and the nodes that host its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupPlace {
     pub group: GroupId,
@@ -41,20 +42,20 @@ struct Inner {
     groups: BTreeMap<GroupId, GroupPlace>,
     group_records: BTreeMap<GroupId, Arc<pb::GroupRecord>>,
     streams: HashMap<StreamId, Arc<StreamView>>,
-    /// The few streams with steps pending: those being created, and removed ones.
+    /// Streams that are being created or have been removed.
     unsettled: BTreeSet<StreamId>,
-    /// Streams with shards that other streams may have to wait for.
+    /// Streams with shards that have not yet applied a change that other streams may be waiting for.
     updating: BTreeSet<StreamId>,
-    /// Streams that depend on others: copies, and those with sources.
+    /// Streams that take part in mirroring or have sources.
     copies: BTreeSet<StreamId>,
-    /// As the catalog has them.
+    /// The raw catalog records.
     stream_records: HashMap<StreamId, Arc<pb::StreamRecord>>,
-    /// The stream of each shard, and the group that owns it.
+    /// The stream and the owning group of each shard.
     owners: HashMap<ShardId, (StreamId, GroupId)>,
     moves: BTreeMap<ShardId, ShardOnItsWay>,
-    /// Only streams that are not removed. Ordered, for listings.
+    /// Stream ids by namespace and name, ordered for listing. Excludes removed streams.
     names: BTreeMap<(String, String), StreamId>,
-    /// By namespace; also only of streams that are not removed.
+    /// Subject indexes by namespace. Excludes removed streams.
     subjects: HashMap<String, SubjectIndex>,
 }
 
@@ -63,7 +64,7 @@ fn filters(stream: &StreamView) -> impl Iterator<Item = Filter> {
 }
 
 impl Inner {
-    /// Whether a group can have a quorum again: not if it was lost with its nodes.
+    /// Returns false if the group has permanently lost its quorum because its nodes were removed.
     fn can_apply(&self, group: GroupId) -> bool {
         let is_removed = |node: &pb::NodeRecord| node.state() == pb::NodeState::Removed;
         let is_gone =
@@ -91,7 +92,7 @@ impl Inner {
 
     fn unindex_shards(&mut self, stream: &StreamView) {
         for place in &stream.shards {
-            // It may have been set aside, under another stream.
+            // A quarantined shard now belongs to another stream.
             if self.owners.get(&place.shard).is_some_and(|(id, _)| *id == stream.id) {
                 self.owners.remove(&place.shard);
                 self.moves.remove(&place.shard);
@@ -133,17 +134,17 @@ impl Inner {
     }
 }
 
-/// The view. Written by the meta group's apply, read everywhere.
+/// This node's view of the catalog. Only the catalog replica's apply loop writes to it.
 #[derive(Debug)]
 pub struct View {
     inner: RwLock<Inner>,
-    /// Streams changed since the reconciler last took them. Never more than there are streams.
+    /// Streams that changed since the reconciler last drained this set. Bounded by the number of streams.
     touched: Mutex<BTreeSet<StreamId>>,
-    /// Raised by every change.
+    /// Incremented on every change.
     revision: watch::Sender<Revision>,
-    /// Raised when nodes come or go, or change their client addresses.
+    /// Incremented when a node joins, is removed, or changes its client address.
     addresses: watch::Sender<u64>,
-    /// The highest feature level that another node has seen in force.
+    /// The highest active feature level reported by another node.
     level_elsewhere: std::sync::atomic::AtomicU32,
 }
 
@@ -160,60 +161,55 @@ impl Default for View {
 }
 
 impl View {
-    /// Wakes on every change.
+    /// Subscribes to all changes.
     pub fn watch(&self) -> watch::Receiver<Revision> {
         self.revision.subscribe()
     }
 
-    /// Wakes when nodes come or go, or change their client addresses. That is rare, so any number of sessions can wait
-    /// for it.
+    /// Subscribes to changes of the node set and of client addresses. These are rare, so every client session can
+    /// subscribe.
     pub fn watch_addresses(&self) -> watch::Receiver<u64> {
         self.addresses.subscribe()
     }
 
-    /// The cluster's own record, once it exists.
+    /// Returns the cluster record, or `None` before the cluster is initialised.
     pub fn cluster(&self) -> Option<pb::ClusterRecord> {
         self.inner.read().cluster.clone()
     }
 
-    /// Every node.
+    /// Returns all nodes, including removed ones.
     pub fn nodes(&self) -> Vec<pb::NodeRecord> {
         self.inner.read().nodes.values().cloned().collect()
     }
 
-    /// Every group.
     pub fn groups(&self) -> Vec<GroupPlace> {
         self.inner.read().groups.values().cloned().collect()
     }
 
-    /// One group.
     pub fn group(&self, group: GroupId) -> Option<GroupPlace> {
         self.inner.read().groups.get(&group).cloned()
     }
 
-    /// A group as the catalog has it.
     pub fn group_record(&self, group: GroupId) -> Option<Arc<pb::GroupRecord>> {
         self.inner.read().group_records.get(&group).cloned()
     }
 
-    /// Every group as the catalog has it.
     pub fn group_records(&self) -> Vec<Arc<pb::GroupRecord>> {
         self.inner.read().group_records.values().cloned().collect()
     }
 
-    /// A node.
     pub fn node(&self, node: NodeId) -> Option<pb::NodeRecord> {
         self.inner.read().nodes.get(&node).cloned()
     }
 
-    /// A node's address for clients; `None`: not known.
+    /// Returns a node's client address, if it is known.
     pub fn client_address(&self, node: NodeId) -> Option<String> {
         let inner = self.inner.read();
         let record = inner.nodes.get(&node)?;
         Some(record.client_address.clone()).filter(|address| !address.is_empty())
     }
 
-    /// The node that hosts a replica of the meta group.
+    /// Returns the node that hosts the given catalog replica.
     pub fn meta_node(&self, replica: ReplicaId) -> Option<NodeId> {
         let inner = self.inner.read();
         let mut nodes = inner.nodes.iter();
@@ -222,12 +218,12 @@ impl View {
             .map(|(id, _)| *id)
     }
 
-    /// The group that owns a shard; `None`: the shard belongs to no stream.
+    /// Returns the group that owns a shard, or `None` if the shard belongs to no stream.
     pub fn owner_of(&self, shard: ShardId) -> Option<GroupId> {
         self.inner.read().owners.get(&shard).map(|(_, group)| *group)
     }
 
-    /// Whether a shard belongs to a stream that is not removed.
+    /// Returns true if the shard belongs to a stream that has not been removed.
     pub fn is_in_use(&self, shard: ShardId) -> bool {
         let inner = self.inner.read();
         let stream = inner
@@ -237,25 +233,26 @@ impl View {
         stream.is_some_and(|stream| stream.state != v1::StreamState::Removed)
     }
 
-    /// The revision of the settings that a shard should have; `None`: no stream names it.
+    /// Returns the settings revision that a shard should have, or `None` if the shard belongs to no stream.
     pub fn revision_of(&self, shard: ShardId) -> Option<Revision> {
         let inner = self.inner.read();
         let (stream, _) = inner.owners.get(&shard)?;
         inner.streams.get(stream).map(|stream| stream.revision)
     }
 
-    /// The shards that are being moved from or to a group. Ascending.
+    /// Returns the shards that are moving into or out of a group, ordered by shard id.
     pub fn moves_of(&self, group: GroupId) -> Vec<ShardOnItsWay> {
         let touches = |on: &&ShardOnItsWay| [on.moving.from_group, on.moving.to_group].contains(&group.get());
         self.inner.read().moves.values().filter(touches).cloned().collect()
     }
 
-    /// All shards that are being moved. Ascending.
+    /// Returns all moving shards, ordered by shard id.
     pub fn moves(&self) -> Vec<ShardOnItsWay> {
         self.inner.read().moves.values().cloned().collect()
     }
 
-    /// The cluster as the planner needs it; every node counts as live. `None`: there is no cluster yet.
+    /// Returns the planner's model of the cluster, with every node marked live. Returns `None` before the cluster is
+    /// initialised.
     pub fn shape(&self) -> Option<ClusterShape> {
         let inner = self.inner.read();
         Some(ClusterShape::of(
@@ -266,26 +263,26 @@ impl View {
         ))
     }
 
-    /// A stream that is not removed, by name.
+    /// Looks up a stream by name. Removed streams are not found.
     pub fn stream(&self, namespace: &str, name: &str) -> Option<Arc<StreamView>> {
         let inner = self.inner.read();
         let id = inner.names.get(&(namespace.to_owned(), name.to_owned()))?;
         inner.streams.get(id).cloned()
     }
 
-    /// A stream by id, removed or not.
+    /// Looks up a stream by id, including removed streams.
     pub fn stream_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
         self.inner.read().streams.get(&id).cloned()
     }
 
-    /// The stream that has a subject; there is at most one in a namespace.
+    /// Returns the stream that owns a subject. A subject has at most one owner per namespace.
     pub fn stream_by_subject(&self, namespace: &str, subject: &str) -> Option<Arc<StreamView>> {
         let inner = self.inner.read();
         let owner = inner.subjects.get(namespace)?.owner_of(subject)?;
         inner.streams.get(&owner).cloned()
     }
 
-    /// Streams of a namespace in order of name, beginning after `after`.
+    /// Lists the streams of a namespace in name order, starting after `after`.
     pub fn list(&self, namespace: &str, prefix: &str, after: Option<&str>, limit: usize) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
         let from = match after {
@@ -301,8 +298,8 @@ impl View {
             .collect()
     }
 
-    /// Streams that are not removed, in order of namespace and name, starting with this one: as many as needed until
-    /// those after the first have more than `shards` shards.
+    /// Returns a page of streams in order of namespace and name, starting at the given name. The page ends once the
+    /// streams after the first have more than `shards` shards in total. Excludes removed streams.
     pub fn streams_from(&self, (namespace, name): (&str, &str), shards: usize) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
         let listed = inner.names.range((namespace.to_owned(), name.to_owned())..);
@@ -320,40 +317,41 @@ impl View {
         found
     }
 
-    /// How many streams are not removed.
+    /// Returns the number of streams, excluding removed ones.
     pub fn live_streams(&self) -> usize {
         self.inner.read().names.len()
     }
 
-    /// Every stream, removed ones too.
+    /// Returns all streams, including removed ones.
     pub fn all_streams(&self) -> Vec<Arc<StreamView>> {
         self.inner.read().streams.values().cloned().collect()
     }
 
-    /// Streams that are being created, and removed ones.
+    /// Returns the streams that are being created or have been removed.
     pub fn unsettled(&self) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
         let ids = inner.unsettled.iter();
         ids.filter_map(|id| inner.streams.get(id).cloned()).collect()
     }
 
-    /// Whether some shard has yet to apply that its stream was removed, was restored, or lost subjects.
+    /// Returns true if a shard has not yet applied the stream's removal, its restoration, or the removal of subjects.
     pub fn is_updating(&self, stream: StreamId) -> bool {
         self.inner.read().updating.contains(&stream)
     }
 
-    /// The shards of a stream that still remove what its settings keep by now, as far as this view knows.
+    /// Returns the indexes of shards that still enforce older retention settings, and so may delete messages that the
+    /// current settings keep.
     pub fn shards_behind(&self, stream: StreamId) -> Vec<u32> {
         let inner = self.inner.read();
         let record = inner.stream_records.get(&stream);
         let behind = record.into_iter().flat_map(|record| shards_behind(record));
-        // A shard that was lost with its nodes never applies anything.
+        // Skip shards that have permanently lost their quorum. They will never apply anything.
         let behind = behind.filter(|place| inner.can_apply(GroupId::new(place.group_id)));
         behind.map(|place| place.index).collect()
     }
 
-    /// The shards of a removed stream that may still take messages: they have not applied the removal, and their group was not
-    /// lost with its nodes.
+    /// Returns the indexes of a removed stream's shards that may still accept messages because they have not applied
+    /// the removal. Excludes shards that have permanently lost their quorum.
     pub fn shards_still_open(&self, stream: StreamId) -> Vec<u32> {
         let inner = self.inner.read();
         let Some(record) = inner.stream_records.get(&stream) else {
@@ -363,7 +361,7 @@ impl View {
         late.map(|place| place.index).collect()
     }
 
-    /// What a stream must wait for before it can become active; `None`: nothing that the catalog knows.
+    /// Describes what blocks the stream's activation, or returns `None` if the catalog shows nothing.
     pub fn activation_waits_for(&self, stream: StreamId) -> Option<String> {
         let inner = self.inner.read();
         let updating = inner.updating.iter().filter_map(|id| inner.stream_records.get(id));
@@ -372,12 +370,12 @@ impl View {
         })
     }
 
-    /// Streams changed since the last call. For the reconciler alone.
+    /// Drains the set of changed streams. Only the reconciler may call this.
     pub(super) fn take_touched(&self) -> BTreeSet<StreamId> {
         std::mem::take(&mut *self.touched.lock())
     }
 
-    /// Those of these shards that belong to no stream.
+    /// Returns the given shards that belong to no stream.
     pub fn unknown_of(&self, shards: impl IntoIterator<Item = ShardId>) -> Vec<ShardId> {
         let inner = self.inner.read();
         let unknown = |shard: &ShardId| !inner.owners.contains_key(shard);
@@ -423,17 +421,18 @@ impl MetaObserver for View {
                     }
                     MetaChange::Stream(record) => match StreamView::compile(record) {
                         Err(e) => {
-                            // Only validated records are proposed, so one that does not compile is damaged.
-                            tracing::error!(stream = %record.stream_id, error = %e, "a stream record cannot be used");
+                            // Records are validated before they are proposed, so this one must be corrupt.
+                            tracing::error!(stream = %record.stream_id, error = %e, "invalid stream record in the catalog");
                         }
                         Ok(mut stream) => {
-                            // A stream that was removed and restored is readable again.
+                            // Keep the existing cancellation tokens unless they have fired. A restored stream needs new
+                            // ones.
                             if let Some(known) = inner.streams.get(&stream.id) {
                                 let shards = |stream: &StreamView| stream.shards.first().map(|place| place.shard);
                                 match shards(known) == shards(&stream) {
                                     true if !known.removal.is_cancelled() => stream.removal = known.removal.clone(),
                                     true => {}
-                                    // Its former shards were set aside.
+                                    // The previous shards were quarantined.
                                     false => known.removal.cancel(),
                                 }
                                 if !known.takeover.is_cancelled() {
@@ -465,7 +464,7 @@ impl MetaObserver for View {
                             inner.stream_records.insert(stream.id, record.clone());
                             if let Some(old) = inner.streams.insert(stream.id, stream.clone()) {
                                 inner.unindex(&old);
-                                // A mirror that is created again has the same id, and other shards.
+                                // A recreated mirror has the same id but different shards.
                                 inner.unindex_shards(&old);
                             }
                             inner.index_shards(record);

@@ -1,9 +1,11 @@
-//! Compares the replicas of each group that is led here, shard by shard, and has a replica rebuilt that differs from
-//! the majority. Entries written before feature level 2 could leave replicas unequal, and nothing later makes them
-//! equal (docs/decisions/0066).
+//! Checks that the replicas of each locally led group have identical state, and rebuilds a replica that diverges from
+//! the majority.
 //!
-//! A leader compares all shards of its group before it decides: a replica is right only if it agrees with the majority
-//! in all of them, since a rebuilt replica gets its whole state from the leader.
+//! Entries written before feature level 2 could make replicas diverge, and later entries do not repair that. See
+//! `docs/internals/placement.md`.
+//!
+//! The leader compares the digests of all shards before it acts. A replica is correct only if it agrees with the
+//! majority on every shard, because a rebuilt replica receives its whole state from the leader.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -24,41 +26,41 @@ use crate::wire::internal as pb;
 use pb::group_command::Op as GroupOp;
 use pb::{CompareStep, MoveStep};
 
-/// From this feature level on, entries leave equal replicas equal, and replicas report digests.
+/// First feature level at which apply is fully deterministic and replicas report digests.
 const LEVEL: u32 = 2;
-/// Shards of one entry. Each replica computes their digests while it applies the entry: this takes about a millisecond
-/// for 200,000 message ids, and next to nothing without any.
+/// Maximum number of shards checked by one log entry. Replicas compute the digests during apply, which takes about a
+/// millisecond per 200,000 message ids.
 const SHARDS_MAX: usize = 16;
-/// A leader starts comparing this long after it took over the group or the group changed, and retries after the same
-/// time if a comparison could not be finished.
+/// Delay before a comparison starts after a leader or membership change, and before an incomplete comparison is
+/// retried.
 const CALM: Duration = Duration::from_secs(10);
-/// How long a replica may take to return its digests, and to purge its log.
+/// Timeout for a replica to return its digests.
 const ANSWER: Duration = Duration::from_secs(2);
 const PURGE: Duration = Duration::from_secs(5);
 const PURGE_LOOK: Duration = Duration::from_millis(50);
-/// Shards that a message names.
+/// Maximum number of shards listed in a message.
 const NAMED_MAX: usize = 5;
 
 /// The digests that each replica returned, one for each compared shard.
 type Digests = BTreeMap<ReplicaId, Vec<u64>>;
 
-/// How far the comparison of the groups led here has come.
+/// Progress of the comparison of each locally led group.
 #[derive(Default)]
 pub struct Comparisons(Mutex<HashMap<GroupId, Comparison>>);
 
-/// The comparison of one group by one leader. The epoch is that of the group's members.
+/// One leader's comparison of one group. It restarts when the group's membership epoch changes.
 struct Comparison {
     epoch: u64,
-    /// When it starts.
+    /// Earliest time at which the comparison starts.
     from: Instant,
-    /// A shard waits to be moved, so the comparison comes before the moves.
+    /// A shard move is waiting for this comparison, so it takes priority over moves.
     urgent: bool,
-    /// The shards left to compare; `None`: it has not started.
+    /// The shards that remain to be compared, or `None` before the comparison starts.
     left: Option<Vec<ShardId>>,
     compared: Vec<ShardId>,
     answers: Digests,
     over: bool,
-    /// It is over, without a majority that agrees.
+    /// The comparison finished without a majority in agreement.
     undecided: bool,
 }
 
@@ -76,13 +78,13 @@ impl Comparison {
         }
     }
 
-    /// The next shards to compare. Returns the same ones until [`note`](Self::note) has recorded their digests.
+    /// Returns the next batch of shards. The batch stays the same until [`record`](Self::record) is called.
     fn next(&mut self, all: impl FnOnce() -> Vec<ShardId>) -> Vec<ShardId> {
         let left = self.left.get_or_insert_with(all);
         left[left.len().saturating_sub(SHARDS_MAX)..].to_vec()
     }
 
-    /// Records digests. True: those were the last shards.
+    /// Records the digests of a batch. Returns true if it was the last batch.
     fn note(&mut self, shards: Vec<ShardId>, answers: Digests) -> bool {
         if let Some(left) = &mut self.left {
             left.truncate(left.len() - shards.len());
@@ -122,7 +124,7 @@ fn judge(voters: &BTreeSet<ReplicaId>, answers: &Digests) -> Verdict {
     }
 }
 
-/// Names the shards in which the replicas differ.
+/// Lists the shards on which the replicas differ, for messages.
 fn unequal(compared: &[ShardId], answers: &Digests) -> String {
     let differs = |at: &usize| {
         let digests: BTreeSet<_> = answers.values().map(|digests| digests.get(*at)).collect();
@@ -133,8 +135,8 @@ fn unequal(compared: &[ShardId], answers: &Digests) -> String {
 }
 
 impl Control {
-    /// Whether replicas of a group led here have yet to be compared, and all are available for it. `Some(true)`: a
-    /// shard waits to be moved until they are.
+    /// Returns `Some` if the group is due for a comparison and all its replicas are available. The value is true if a
+    /// shard move is waiting for the comparison.
     pub(super) fn is_to_compare(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
         let record = self.view.group_record(group.id)?;
         if self.peers.is_none() || record.replicas.len() < 2 || self.view.feature_level() < LEVEL {
@@ -156,20 +158,20 @@ impl Control {
         can.then_some(urgent)
     }
 
-    /// Whether no replica is being added or removed, and no shard is between two groups.
+    /// Returns true if no membership change is in progress and no shard move has passed the planning step.
     fn may_compare(&self, group: GroupId, record: &pb::GroupRecord) -> bool {
         let moves = self.view.moves_of(group);
         record.change.is_none() && moves.iter().all(|on| on.moving.step() == MoveStep::Planned)
     }
 
-    /// The group is not led here any more: its new leader compares.
+    /// Discards the comparison of a group that this node no longer leads. The new leader starts its own.
     pub(super) fn stop_comparing(&self, group: GroupId) {
         if self.comparisons.0.lock().remove(&group).is_some() {
             self.alarms.clear_for(AlarmKind::ReplicasDiffer, &group.to_string());
         }
     }
 
-    /// Forgets groups that are not here any more.
+    /// Discards the comparisons of groups that no longer run on this node.
     pub(super) fn stop_comparing_gone(&self) {
         let is_gone = |group: &&GroupId| self.groups.get(**group).is_none();
         let gone: Vec<GroupId> = self.comparisons.0.lock().keys().filter(is_gone).copied().collect();
@@ -180,7 +182,7 @@ impl Control {
         self.comparisons.0.lock().get_mut(&group).map(f)
     }
 
-    /// Compares the next shards. After the last of them it decides what to do.
+    /// Compares the next batch of shards, and acts on the result after the last batch.
     pub(super) async fn compare(&self, group: &Group) -> Result<(), ProposeError> {
         let Some(record) = self.view.group_record(group.id) else {
             return Ok(());
@@ -211,7 +213,7 @@ impl Control {
         let Some((compared, mut answers)) = finished.flatten() else {
             return Ok(());
         };
-        // Drops a replica that answered only for some shards: its node was removed meanwhile.
+        // Ignore replicas with incomplete digests. Their node was removed during the comparison.
         answers.retain(|_, digests| digests.len() == compared.len());
         let subject = group.id.to_string();
         match judge(&group.members().voters, &answers) {
@@ -223,8 +225,8 @@ impl Control {
                 self.purge_logs(group, &record.replicas, index).await;
                 let what = unequal(&compared, &answers);
                 let reason = format!(
-                    "the replicas of {} differ in {what}, and no majority agrees: nothing is changed, and these shards do not move; \
-                     docs/guides/cluster.md says what to do",
+                    "the replicas of {} differ in {what}, and no majority agrees: no replica was rebuilt, and these \
+                     shards cannot be moved; see docs/operate/recovery.md",
                     group.id
                 );
                 self.alarms.raise_for(AlarmKind::ReplicasDiffer, &subject, reason);
@@ -234,7 +236,7 @@ impl Control {
             Verdict::Odd(odd) => {
                 let (what, named) = (unequal(&compared, &answers), odd.iter().map(ReplicaId::to_string));
                 let named = named.collect::<Vec<_>>().join(", ");
-                tracing::error!(group = %group.id, shards = what, replicas = named, "replicas differ from the majority");
+                tracing::error!(group = %group.id, shards = what, replicas = named, "replicas have diverged from the majority");
                 self.with_comparison(group.id, again);
                 self.replace_odd(group, &record, &odd, index).await;
             }
@@ -242,7 +244,8 @@ impl Control {
         Ok(())
     }
 
-    /// Has one replica that differs rebuilt; the others follow after it. A leader that differs hands over first.
+    /// Rebuilds one diverged replica. Later comparisons handle any others. A diverged leader transfers leadership
+    /// instead.
     async fn replace_odd(&self, group: &Group, record: &pb::GroupRecord, odd: &BTreeSet<ReplicaId>, index: LogIndex) {
         let is_odd = |replica: &&pb::ReplicaRecord| odd.contains(&ReplicaId::new(replica.replica_id));
         let (bad, good): (Vec<_>, Vec<_>) = record.replicas.iter().partition(is_odd);
@@ -251,12 +254,12 @@ impl Control {
             let candidate = good
                 .iter()
                 .map(|replica: &&pb::ReplicaRecord| ReplicaId::new(replica.replica_id));
-            // This keeps the planner from handing the group back.
+            // Prevent the planner from transferring leadership back.
             group.record_order();
             if let Some(candidate) = candidate.filter(|candidate| voters.contains(candidate)).min()
                 && let Err(error) = group.transfer_leader(candidate, TRANSFER).await
             {
-                tracing::warn!(group = %group.id, %error, "the replica that differs still leads");
+                tracing::warn!(group = %group.id, %error, "cannot transfer leadership away from the diverged replica");
             }
             return;
         }
@@ -266,18 +269,18 @@ impl Control {
             now.is_some_and(|now| now.epoch == record.epoch && self.may_compare(group.id, &now))
         };
         if !purged || self.barrier().await.is_err() || !is_as_before() || !group.leads() {
-            tracing::info!(group = %group.id, "the replica that differs stays for now: the others are not ready");
+            tracing::info!(group = %group.id, "postponing the rebuild of a diverged replica: the other replicas are not ready");
             return;
         }
         if let Some(replica) = bad.first() {
             let gone = self.ask_compared(group.id, replica, index, CompareStep::GiveUp, ANSWER);
             let done = gone.await.is_some();
-            tracing::warn!(group = %group.id, replica = replica.replica_id, done, "a replica that differs is to be rebuilt");
+            tracing::warn!(group = %group.id, replica = replica.replica_id, done, "requested the rebuild of a diverged replica");
         }
     }
 
-    /// Has the replicas purge their logs, so that a rebuilt replica starts from a snapshot: older entries could make it
-    /// as unequal as its predecessor was. False: not every replica has purged its log.
+    /// Asks the replicas to purge their logs, so that a rebuilt replica starts from a snapshot. Replaying old entries
+    /// could make it diverge again. Returns true if all replicas have purged their logs.
     async fn purge_logs<'a>(
         &self,
         group: &Group,
@@ -290,7 +293,8 @@ impl Control {
         join_all(asked).await.iter().all(Option::is_some)
     }
 
-    /// Whether all replicas are equal in a shard that is to be moved; otherwise the reason why it must wait.
+    /// Checks that all replicas agree on a shard before it is moved. The inner error is the reason why the move must
+    /// wait.
     pub(super) async fn must_be_equal(
         &self,
         group: &Group,
@@ -322,8 +326,8 @@ impl Control {
         Ok(Err(format!("the replicas of {} differ in {shard}", group.id)))
     }
 
-    /// Each replica's digests of some shards, as of one entry; `None`: a replica did not answer. Replicas on removed
-    /// nodes are left out, since they never run again.
+    /// Returns each replica's digests of `shards` at the same log index, or `None` if a replica does not respond. Skips
+    /// replicas on removed nodes, which never run again.
     async fn ask_digests(
         &self,
         group: &Group,
@@ -377,8 +381,8 @@ impl Control {
         pb::NodePong::decode(answer.await.ok()?).ok()?.compared
     }
 
-    /// Carries out a comparison step that the leader of a group requests from the replica here. `None`: the replica is
-    /// not here, or failed.
+    /// Executes a comparison step on the local replica for the group's leader. Returns `None` if the replica is missing
+    /// or has failed.
     pub(super) async fn compared(&self, call: &pb::CompareReplica) -> Option<pb::Compared> {
         let (id, index) = (GroupId::new(call.group_id), LogIndex::new(call.index));
         let group = self.groups.get(id)?;
@@ -402,7 +406,8 @@ impl Control {
                 Some(pb::Compared::default())
             }
             CompareStep::GiveUp => {
-                // This replica leads by now, or is not the one that was compared: the comparison is repeated.
+                // Decline if this replica has become the leader or is not the one that was compared. The comparison
+                // will be repeated.
                 if group.status().is_leader || group.checked(index).is_none() {
                     return None;
                 }
@@ -436,9 +441,13 @@ mod tests {
             Verdict::Odd(ids(&[2]))
         );
         let two = digests(&[&[7, 8, 1], &[7, 9, 1], &[6, 8, 1]]);
-        assert_eq!(judge(&voters, &two), Verdict::Undecided, "no two agree on all");
+        assert_eq!(
+            judge(&voters, &two),
+            Verdict::Undecided,
+            "no two replicas agree on all shards"
+        );
         assert_eq!(judge(&ids(&[1, 2]), &digests(&[&[7], &[8]])), Verdict::Undecided);
-        // A learner does not count for the majority, but can be odd.
+        // A learner does not count towards the majority, but can still be found to have diverged.
         assert_eq!(judge(&ids(&[1]), &digests(&[&[7], &[8]])), Verdict::Odd(ids(&[2])));
         assert_eq!(unequal(&[4, 5, 6].map(ShardId::new), &two), "s4, s5");
     }

@@ -1,6 +1,8 @@
-//! Hands over what this node leads while it hears nothing from the catalog's leader and other nodes do, as with one broken
-//! link. Such a group would go on publishing, but could not replace a lost replica, and would not hear that its stream was
-//! changed or removed.
+//! Transfers leadership away from a node that is partitioned from the catalog leader while other nodes are not, for
+//! example by one broken network link.
+//!
+//! Groups led by such a node would still accept publishes. However, they could not replace a lost replica, and would
+//! miss updates and removals of their streams.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,14 +19,14 @@ use crate::model::{GroupId, NodeId};
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
 
-/// How often this is checked.
+/// Interval between partition checks.
 const LOOK: Duration = Duration::from_secs(2);
-/// A node that has heard nothing for this long is cut off …
+/// A node with no contact with the catalog leader for this long is considered partitioned.
 const SILENCE: Duration = Duration::from_secs(10);
-/// … and one that has heard something within this time is not.
+/// A node may receive leadership only if it has had contact with the catalog leader within this time.
 const HEARS: Duration = Duration::from_secs(3);
 
-/// Runs until cancelled.
+/// Checks for a partition periodically and transfers leadership if there is one. Runs until cancelled.
 pub async fn hand_over_when_cut_off(control: Arc<Control>, token: CancellationToken) {
     while token.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
         if let Some(peers) = control.peers.as_ref().filter(|_| control.is_cut_off()) {
@@ -34,13 +36,13 @@ pub async fn hand_over_when_cut_off(control: Arc<Control>, token: CancellationTo
 }
 
 impl Control {
-    /// Whether this node has heard nothing of its cluster for a while.
+    /// Returns true if this node has had no contact with the catalog leader for `PARTITION_TIMEOUT`.
     pub fn is_cut_off(&self) -> bool {
         self.hears_catalog(SILENCE) == Some(false)
     }
 
-    /// Whether this node's replica of the meta group leads, or has heard from the leader within this time. `None`: there is
-    /// no replica here, or it has only just started.
+    /// Returns whether the local catalog replica leads with a quorum or has had contact with the leader in the last
+    /// `within`. Returns `None` if the replica is not running or has just started.
     pub(super) fn hears_catalog(&self, within: Duration) -> Option<bool> {
         let meta = self.groups.get(GroupId::META)?;
         if meta.leads() {
@@ -77,7 +79,7 @@ impl Control {
                 pb::NodePong::decode(answer).ok()?.hears_catalog.then_some(node)
             }
         });
-        // If none hears anything, the catalog has no leader, and another leader of the group would be no better.
+        // If no node has contact, the catalog has no leader and a transfer would not help.
         let hearing: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect();
         for group in led {
             let (voters, current) = (group.members().voters, group.current());
@@ -85,13 +87,13 @@ impl Control {
                 hearing.contains(node) && voters.contains(replica) && current.contains(replica)
             };
             if let Some((replica, node)) = place(group.id).find(fits) {
-                tracing::warn!(group = %group.id, %node, "this node is cut off from the catalog: it hands the group over");
+                tracing::warn!(group = %group.id, %node, "this node is partitioned from the catalog leader; transferring leadership of the group");
                 self.orders.transfer(group.id, replica);
             }
         }
     }
 
-    /// The answer to a node that asks whether this one hears from the catalog.
+    /// Responds to a node that asks whether this node has contact with the catalog leader.
     pub(super) fn catalog_pong(&self) -> pb::NodePong {
         pb::NodePong {
             hears_catalog: self.hears_catalog(HEARS) == Some(true),

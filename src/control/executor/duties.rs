@@ -1,6 +1,8 @@
-//! The duties of a group's leader: report to the catalog that the group is formed, add learners, make the changes of
-//! members that the catalog asks for, and report when they are committed. Each duty is derived from the current state
-//! of the catalog and the group, so any leader continues where the last one stopped.
+//! Tasks of a Raft group's leader: reporting that the group has formed, adding learners, executing the membership
+//! changes that the catalog requests, and reporting their completion.
+//!
+//! Each task is derived from the current state of the catalog and the group, so a new leader resumes where the previous
+//! one stopped.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -23,34 +25,33 @@ use crate::raft::{ChangeError, Group, Members, ProposeError};
 use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
-/// The pause between two checks without an event.
+/// Interval between checks for tasks when no event arrives. Also the delay before a failed task is retried.
 pub(super) const LOOK: Duration = Duration::from_millis(300);
-/// A change of members that is not done in this time is checked again.
+/// Timeout for one task. A task that times out is derived again.
 const CHANGE: Duration = Duration::from_secs(20);
-/// A joint change that cannot be made for so long, because future voters do not answer, is given up; so is the move of
-/// a shard that cannot start.
+/// Time after which a blocked voter change or shard move is aborted.
 pub(super) const GIVE_UP: Duration = Duration::from_secs(10);
-/// The most orders that can wait.
+/// Maximum number of queued leadership transfers.
 const ORDERS_MAX: usize = 256;
 
-/// Orders that the meta group's leader gives for groups led here.
+/// State shared by the tasks of locally led groups.
 #[derive(Default)]
 pub struct Orders {
-    /// Since when a joint change cannot be made (by its epoch), or the move of a shard cannot start (by its number), and when that was
-    /// found last. A group never has both.
+    /// Blocked voter changes (keyed by epoch) and shard moves (keyed by move id), with the times at which each was
+    /// first and last found to be blocked. A group never has both at the same time.
     impossible: Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>,
     waiting: Mutex<VecDeque<(GroupId, ReplicaId)>>,
     more: Notify,
-    /// Held while the catalog's voters are changed, and while a node that may be one of them is removed: each decision
-    /// depends on what the other changes.
+    /// Serialises catalog voter changes with node removals, because each is validated against state that the other
+    /// modifies.
     pub(in crate::control) meta_members: tokio::sync::Mutex<()>,
 }
 
 impl Orders {
-    /// Records that something cannot be done now. True: this has been so for the given time.
+    /// Records that an operation is blocked. Returns true if it has been blocked for at least `after`.
     pub(super) fn is_hopeless(&self, key: (GroupId, u64), after: Duration) -> bool {
         let mut impossible = self.impossible.lock();
-        // Earlier changes and moves are not asked about any more.
+        // Drop the entries of operations that have ended and are no longer checked.
         impossible.retain(|_, (_, found)| found.elapsed() < GIVE_UP);
         let now = Instant::now();
         let (since, found) = impossible.entry(key).or_insert((now, now));
@@ -58,13 +59,13 @@ impl Orders {
         since.elapsed() >= after
     }
 
-    /// It can be done after all, or is given up.
+    /// Clears the blocked state of an operation that has proceeded or was aborted.
     pub(super) fn possible(&self, key: (GroupId, u64)) {
         self.impossible.lock().remove(&key);
     }
 
-    /// Orders the group to be handed to a replica. If the queue is full, the order is lost, and given again in the next
-    /// round.
+    /// Queues a leadership transfer. If the queue is full, the request is dropped, and the planner repeats it in the
+    /// next round.
     pub(super) fn transfer(&self, group: GroupId, to: ReplicaId) {
         let mut waiting = self.waiting.lock();
         if waiting.len() < ORDERS_MAX && !waiting.iter().any(|(id, _)| *id == group) {
@@ -74,8 +75,8 @@ impl Orders {
     }
 }
 
-/// A duty.
-// There is at most one per group, for as long as it takes to do it.
+/// A step that a group's leader performs.
+// The size is irrelevant: each group has at most one task at a time.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Duty {
@@ -91,7 +92,7 @@ pub(super) enum Duty {
     Compare,
 }
 
-/// Runs until cancelled: carries out one duty per group at a time, and groups in parallel.
+/// Runs the tasks of locally led groups until cancelled. Groups run concurrently, with one task per group at a time.
 pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
     let mut busy: HashSet<GroupId> = HashSet::new();
     let mut work: FuturesUnordered<BoxFuture<'static, GroupId>> = FuturesUnordered::new();
@@ -123,7 +124,7 @@ pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
             () = token.cancelled() => return,
             Some(done) = work.next(), if !work.is_empty() => drop(busy.remove(&done)),
             _ = changes.changed() => {}
-            // The regular check makes up for missed events.
+            // The periodic check covers missed events.
             _ = events.recv() => {}
             () = control.orders.more.notified() => {}
             () = tokio::time::sleep(LOOK) => {}
@@ -131,7 +132,7 @@ pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
     }
 }
 
-/// A group's members, as reported to the catalog.
+/// Converts a group's membership for a report to the catalog.
 fn membership(members: &Members) -> pb::GroupMembership {
     pb::GroupMembership {
         voters: members.voters.iter().map(|id| id.get()).collect(),
@@ -144,7 +145,7 @@ pub(super) fn ids(raw: &[u64]) -> BTreeSet<ReplicaId> {
     raw.iter().map(|id| ReplicaId::new(*id)).collect()
 }
 
-/// The voters that the group should have once its pending change, if any, is made.
+/// Returns the voters that the group should have after its pending change, if any.
 fn wanted_voters(record: &pb::GroupRecord, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
     let (add, remove) = match &record.change {
         Some(change) => (ids(&change.add), ids(&change.remove)),
@@ -153,9 +154,11 @@ fn wanted_voters(record: &pb::GroupRecord, voters: &BTreeSet<ReplicaId>) -> BTre
     voters.union(&add).filter(|id| !remove.contains(id)).copied().collect()
 }
 
-/// Whether this leader or an earlier one has given up a change that was ready: the log shows that, and no leader makes
-/// the change any more. Its learners are removed; a change without learners leaves a repeated entry with the same
-/// members.
+/// Returns true if the group's log shows that a leader aborted a change that was ready to execute. No later leader may
+/// execute that change.
+///
+/// An abort is recorded by removing the change's learners. If the change has no learners, it is recorded by a
+/// membership entry that repeats the current members.
 fn is_given_up(
     record: &pb::GroupRecord,
     change: &pb::ReplicaChange,
@@ -169,8 +172,10 @@ fn is_given_up(
     left && members.voters == *voters
 }
 
-/// The next duty of `own`, the leader of a data group. If the group is still joint, the leader that began its change,
-/// or the call that did, has ended: this leader completes it, since nothing else does.
+/// Returns the next task for `own`, the leader of a data group.
+///
+/// If the group is still in joint consensus, the leader or call that started the change has ended, and this leader must
+/// complete it.
 fn data_duty(
     record: &pb::GroupRecord,
     own: ReplicaId,
@@ -190,10 +195,10 @@ fn data_duty(
             group_id: record.group_id,
             membership: Some(membership(members)),
         });
-        return (members.voters == voters).then_some(Duty::Report("a new group", formed));
+        return (members.voters == voters).then_some(Duty::Report("reporting a formed group", formed));
     }
     let Some(change) = &record.change else {
-        // Left over from a change that was given up.
+        // Remove learners left behind by an aborted change.
         let stray = members
             .learners
             .iter()
@@ -211,7 +216,10 @@ fn data_duty(
             membership: Some(membership(members)),
             why: "too few of those that should vote answer".into(),
         };
-        return Some(Duty::Report("a change that is given up", Op::AbortChange(abort)));
+        return Some(Duty::Report(
+            "reporting an aborted replica change",
+            Op::AbortChange(abort),
+        ));
     }
     if let Some(new) = add.iter().find(|id| !members.contains(**id)) {
         return Some(Duty::AddLearner(*new));
@@ -227,7 +235,7 @@ fn data_duty(
                 epoch: change.epoch,
                 replica_id: replica.replica_id,
             };
-            Duty::Report("a replica that has caught up", Op::ReplicaCaughtUp(report))
+            Duty::Report("reporting a caught-up replica", Op::ReplicaCaughtUp(report))
         });
     }
     let wanted = wanted_voters(record, &voters);
@@ -237,11 +245,14 @@ fn data_duty(
             epoch: change.epoch,
             membership: Some(membership(members)),
         };
-        return Some(Duty::Report("a change of replicas", Op::ChangeCommitted(committed)));
+        return Some(Duty::Report(
+            "reporting a committed replica change",
+            Op::ChangeCommitted(committed),
+        ));
     }
     if !wanted.contains(&own) {
-        // A leader is never removed: it first hands over to a voter that stays. If no voter stays, it continues into
-        // the joint change, which makes new voters: until then there is no replica to hand over to.
+        // A leader that is being removed first transfers leadership to a remaining voter. If no current voter remains,
+        // there is no transfer target yet, so it proceeds with the joint change.
         let candidate = wanted
             .iter()
             .find(|id| members.voters.contains(id) && current.contains(id));
@@ -252,7 +263,7 @@ fn data_duty(
     Some(Duty::Change(wanted))
 }
 
-/// The next duty of the meta group's leader.
+/// Returns the next task for the catalog leader.
 fn meta_duty(wanted: &pb::MetaMembership, members: &Members, current: &BTreeSet<ReplicaId>) -> Option<Duty> {
     if !members.committed || wanted.voters.is_empty() {
         return None;
@@ -306,7 +317,8 @@ impl Control {
         let work = async {
             match &duty {
                 Duty::Report(what, op) => {
-                    // The log of a leader that was replaced lacks the learners as well, and its successor may have made the change.
+                    // A deposed leader's log is also missing the learners, but its successor may have executed the
+                    // change. Confirm leadership before reporting an abort.
                     if matches!(op, Op::AbortChange(_))
                         && (group.read_barrier().await.is_err() || self.duty_of(&group).as_ref() != Some(&duty))
                     {
@@ -316,7 +328,7 @@ impl Control {
                         });
                     }
                     if !self.try_propose(what, op.clone()).await {
-                        // Pause, so that a catalog that refuses the proposal does not get it again at once.
+                        // Back off, so that a rejected proposal is not repeated in a tight loop.
                         tokio::time::sleep(LOOK).await;
                     }
                     Ok(())
@@ -341,18 +353,18 @@ impl Control {
             Ok(Err(error)) => {
                 match error {
                     ChangeError::NotLeader { .. } | ChangeError::InProgress { .. } => {
-                        tracing::debug!(group = %id, ?duty, %error, "not done; it is looked at again");
+                        tracing::debug!(group = %id, ?duty, %error, "group task failed; retrying");
                     }
                     ChangeError::Refused { .. }
                     | ChangeError::TimedOut { .. }
                     | ChangeError::Stopped { .. }
                     | ChangeError::Unknown { .. } => {
-                        tracing::warn!(group = %id, ?duty, %error, "not done; it is looked at again");
+                        tracing::warn!(group = %id, ?duty, %error, "group task failed; retrying");
                     }
                 }
                 tokio::time::sleep(LOOK).await;
             }
-            Err(_) => tracing::warn!(group = %id, ?duty, "not done within {CHANGE:?}; it is looked at again"),
+            Err(_) => tracing::warn!(group = %id, ?duty, "group task timed out after {CHANGE:?}; retrying"),
         }
         id
     }
@@ -417,7 +429,11 @@ mod tests {
             step(&before, &members(&[1, 2, 3], &[]), &[1, 2]),
             Some(Duty::AddLearner(ReplicaId::new(4)))
         );
-        assert_eq!(step(&before, &members(&[1, 2, 3], &[4]), &[1, 2]), None, "it is behind");
+        assert_eq!(
+            step(&before, &members(&[1, 2, 3], &[4]), &[1, 2]),
+            None,
+            "the learner has not caught up"
+        );
         let caught_up = step(&before, &members(&[1, 2, 3], &[4]), &[1, 2, 4]);
         assert!(matches!(caught_up, Some(Duty::Report(_, Op::ReplicaCaughtUp(_)))));
         let ready = record(&[1, 2, 3], &[4], &[3], true);
@@ -432,13 +448,17 @@ mod tests {
         assert_eq!(
             step(&ready, &joint, &[1, 2, 4]),
             Some(Duty::Change(set(&[1, 2, 4]))),
-            "whoever began it has ended"
+            "the new leader completes the joint change"
         );
         let entered = Members {
             committed: false,
             ..joint
         };
-        assert_eq!(step(&ready, &entered, &[1, 2, 4]), None, "it is under way");
+        assert_eq!(
+            step(&ready, &entered, &[1, 2, 4]),
+            None,
+            "the joint change is not committed yet"
+        );
         let done = step(&ready, &members(&[1, 2, 4], &[]), &[1, 2, 4]);
         assert!(matches!(done, Some(Duty::Report(_, Op::ChangeCommitted(_)))));
         let over = record(&[1, 2, 4], &[], &[], false);
@@ -449,7 +469,7 @@ mod tests {
         );
     }
 
-    /// The next leader follows the log: it does not make a change that its predecessor has given up.
+    /// The next leader sees the abort in the log and must not execute the change.
     #[test]
     fn a_change_that_was_given_up_is_reported_and_not_made() {
         let own = ReplicaId::new(1);
@@ -515,7 +535,11 @@ mod tests {
             step(&members(&[1], &[2]), &[1, 2]),
             Some(Duty::AddLearner(ReplicaId::new(3)))
         );
-        assert_eq!(step(&members(&[1], &[2, 3, 4]), &[1, 2]), None, "one is behind");
+        assert_eq!(
+            step(&members(&[1], &[2, 3, 4]), &[1, 2]),
+            None,
+            "one learner has not caught up"
+        );
         assert_eq!(
             step(&members(&[1], &[2, 3, 4]), &[1, 2, 3]),
             Some(Duty::Change(set(&[1, 2, 3])))

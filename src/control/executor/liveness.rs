@@ -1,4 +1,4 @@
-//! Which nodes can be reached, from the view of the meta group's leader.
+//! Tracks which nodes and replicas are available, as observed by the catalog leader.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,20 +13,20 @@ use crate::wire::internal as pb;
 
 const LIVE_FOR: Duration = Duration::from_micros(LIVE_FOR_US);
 
-/// When each node last answered.
+/// State learned from the catalog leader's pings and from the responses to them.
 #[derive(Debug, Default)]
 pub struct Liveness {
     inner: Mutex<Inner>,
-    /// This node's replica of the meta group, as announced by the meta group's leader; 0: not announced yet.
+    /// This node's catalog replica id as announced by the catalog leader, or 0 before the first announcement.
     own_meta: AtomicU64,
-    /// The voters of the meta group when that was last announced.
+    /// The catalog's voters in the latest announcement.
     meta_voters: Mutex<Vec<u64>>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     seen: HashMap<NodeId, Instant>,
-    /// The replicas that have ended, as each node has reported.
+    /// The failed replicas that each node has reported.
     ended: HashMap<NodeId, Vec<u64>>,
     leads_since: Option<Instant>,
 }
@@ -38,7 +38,8 @@ impl Liveness {
         inner.ended.insert(node, ended.to_vec());
     }
 
-    /// Ids are assigned in ascending order, so an outdated leader cannot set an older one again.
+    /// Records the catalog leader's announcement. Replica ids only increase, so a stale leader cannot restore an older
+    /// one.
     pub(super) fn set_own_meta(&self, replica: u64, voters: &[u64]) {
         let former = self.own_meta.fetch_max(replica, Ordering::AcqRel);
         if replica >= former && !voters.is_empty() {
@@ -46,8 +47,8 @@ impl Liveness {
         }
     }
 
-    /// Whether a former replica of the meta group on this node has lost its vote. It never gets it back: the catalog has assigned another
-    /// one.
+    /// Returns true if this node's previous catalog replica is no longer a voter. That is permanent, because the
+    /// catalog has assigned a replacement.
     pub(in crate::control) fn has_no_vote(&self, former: ReplicaId) -> bool {
         let voters = self.meta_voters.lock();
         former < self.own_meta() && !voters.is_empty() && !voters.contains(&former.get())
@@ -67,9 +68,10 @@ impl Liveness {
 }
 
 impl Control {
-    /// Nodes on which nothing may be placed now, from the view of this node, which leads the meta group. A node with a
-    /// broken connection counts as unreachable at once, a silent one after a while. A new leader has only the
-    /// connections to go by.
+    /// Returns the nodes that must not receive new replicas. Call this only on the catalog leader.
+    ///
+    /// A node is unreachable as soon as its connection breaks, or after `LIVENESS_TIMEOUT` without a ping response. A
+    /// new leader has no ping history yet and uses only the connection state.
     pub(in crate::control) fn unreachable_nodes(&self) -> Vec<u64> {
         let Some(peers) = &self.peers else { return Vec::new() };
         let links = peers.links();
@@ -87,7 +89,8 @@ impl Control {
             .collect()
     }
 
-    /// Whether the replica of a group that the catalog places here is unrecoverable. Shards that it has are left when they are forgotten.
+    /// Returns true if the local replica of the group is unrecoverable. Its shards are left on disk when their stream
+    /// is deleted.
     pub(in crate::control) fn is_unrecoverable_here(&self, group: GroupId) -> bool {
         let record = self.view.group_record(group).filter(|_| self.view.feature_level() >= 2);
         let own = |replica: &&pb::ReplicaRecord| replica.node_id == self.facts.node.get();
@@ -95,9 +98,10 @@ impl Control {
         own.is_some_and(|own| self.groups.is_unrecoverable(group, ReplicaId::new(own.replica_id)))
     }
 
-    /// Replicas that have ended and may never run again, from the same view: their groups get no new shards if they are too many.
+    /// Returns the replicas that have failed and may never run again. A group with too many of them receives no new
+    /// shards. Call this only on the catalog leader.
     pub(in crate::control) fn ended_replicas(&self) -> Vec<u64> {
-        // Older nodes do not know this field, and would place the shards elsewhere.
+        // Older nodes ignore this field and would compute a different placement.
         if self.view.feature_level() < 2 {
             return Vec::new();
         }

@@ -1,5 +1,8 @@
-//! Carries out the plan. The meta group's leader pings every node each second, plans, proposes changes of the catalog,
-//! and sends orders to the leaders of groups. On every node, the leaders of groups carry out their duties.
+//! Executes the planner's decisions.
+//!
+//! Once a second, the catalog leader pings every node, runs the planner, proposes the resulting catalog changes, and
+//! requests leadership transfers. On every node, the leaders of Raft groups then perform the membership changes and
+//! shard moves that the catalog records.
 
 mod compare;
 mod cut_off;
@@ -34,25 +37,25 @@ use crate::raft::Group;
 use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
 
-/// The pause between two rounds when nothing changes.
+/// Interval between rounds when nothing changes.
 const ROUND: Duration = Duration::from_secs(1);
-/// The pause while streams wait for shards on other nodes.
+/// Interval between rounds while shards are being created or deleted on other nodes.
 const SOON: Duration = Duration::from_millis(100);
-/// How long a node may take to answer.
+/// Timeout for a ping.
 const PING: Duration = Duration::from_millis(1_000);
-/// How long a hand-over may take.
+/// Timeout for a leadership transfer.
 const TRANSFER: Duration = Duration::from_secs(5);
-/// The most proposals of one round.
+/// Maximum number of actions executed in one round.
 const PROPOSALS_MAX: usize = 64;
 
-/// What the meta group's leader knows from the nodes' answers.
+/// The catalog leader's observations, collected from ping responses.
 struct Observed {
     begun: Instant,
     reports: Reports,
-    /// From the last round.
+    /// Shards that were reported to exist in the last round.
     shards_here: std::collections::HashSet<ShardId>,
     shards_gone: std::collections::HashSet<ShardId>,
-    /// Replicas whose data is damaged or gone, while their nodes go on.
+    /// Replicas on running nodes whose data is corrupt or missing.
     unrecoverable: std::collections::HashSet<u64>,
 }
 
@@ -67,20 +70,21 @@ impl Observed {
         }
     }
 
-    /// Time since this leadership began, by the monotonic clock; never 0, which means "never".
+    /// Returns the monotonic time since this node became leader. The result is at least 1, because 0 means "never".
     fn now(&self) -> TimeUs {
         TimeUs::new(1 + u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 }
 
-/// Runs until cancelled; active only while this node leads the meta group.
+/// Runs planning rounds while this node leads the catalog, until cancelled.
 pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.view.watch();
     let mut observed: Option<Observed> = None;
     let mut looked = Instant::now();
     loop {
         changes.borrow_and_update();
-        // After the process was suspended every other node seems to have been silent for as long.
+        // Discard observations after a process pause. Otherwise every other node would appear to have been unresponsive
+        // for the whole pause.
         if control.clock.stood_still_since(looked) {
             observed = None;
         }
@@ -103,7 +107,7 @@ pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
                 control.liveness.follow();
             }
         }
-        // React to a change soon, but handle several in a row together.
+        // Wake early on a catalog change, with a short delay that batches consecutive changes.
         let wait = async {
             tokio::select! {
                 _ = changes.changed() => tokio::time::sleep(SOON.min(pause)).await,
@@ -117,8 +121,8 @@ pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
 }
 
 impl Control {
-    /// One round of the meta group's leader. True: streams wait for something that does not show as a change of the
-    /// view.
+    /// Runs one planning round. Returns true if shards are being created or deleted. Their progress does not change the
+    /// view, so it must be polled.
     async fn round(&self, meta: &Group, observed: &mut Observed) -> bool {
         let begun = Instant::now();
         let in_question = self.shards_in_question();
@@ -128,7 +132,7 @@ impl Control {
         let actions = plan(&shape, &observed.reports, observed.now());
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
         for action in unblocked.take(PROPOSALS_MAX) {
-            // Another leader plans by what it has observed itself.
+            // Stop if leadership may have been lost. The next leader plans from its own observations.
             if !meta.leads_quorum(QUORUM_AGE) || self.clock.stood_still_since(begun) {
                 break;
             }
@@ -137,7 +141,7 @@ impl Control {
         !in_question.is_empty()
     }
 
-    /// The shards of streams that are being created or dropped.
+    /// Returns the shards of streams that are being created or deleted.
     fn shards_in_question(&self) -> Vec<pb::ShardPlacement> {
         let streams = self.view.unsettled();
         let unsettled = streams
@@ -154,7 +158,7 @@ impl Control {
         places.collect()
     }
 
-    /// Pings every node that was not removed, and returns the answers that arrive in time.
+    /// Pings every node that has not been removed, and returns the responses that arrive within `timeout`.
     pub(super) async fn ping_nodes(
         &self,
         shards: &[pb::ShardPlacement],
@@ -185,7 +189,7 @@ impl Control {
         join_all(pings).await.into_iter().flatten().collect()
     }
 
-    /// Whether a majority of a group's voters has everything, according to its leader, without this one.
+    /// Returns true if the group's leader reports that a majority of the voters is caught up, not counting `replica`.
     pub(in crate::control) async fn has_majority_without(&self, group: GroupId, replica: ReplicaId) -> bool {
         let Some(record) = self.view.group_record(group) else {
             return false;
@@ -194,7 +198,7 @@ impl Control {
         let pongs = self.ping_nodes(&[], PING).await;
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|pong| pong.group_id == group.get() && pong.leads);
-        // After a rescue it may have voters that the catalog has forgotten, and need them.
+        // After a rescue, the group may depend on voters that the catalog has forgotten.
         let is_listed = |id: &u64| record.replicas.iter().any(|known| known.replica_id == *id);
         let led = led.filter(|pong| pong.voters.iter().all(is_listed));
         let complete = led.map(|pong| {
@@ -253,14 +257,16 @@ impl Control {
             leader: Some(meta.replica),
             voters: match members.committed && !members.joint {
                 true => members.voters,
-                // A change is under way, so the voters match none of the memberships that the catalog may ask for.
+                // A membership change is in progress. Report no voters, which matches no membership that the catalog
+                // can request.
                 false => Default::default(),
             },
             current: meta.current(),
         };
     }
 
-    /// Whether half or more of a group's voters were on nodes that were removed, or are unrecoverable: it will not have a leader again.
+    /// Returns true if at least half of the group's voters are unrecoverable or were on removed nodes. Such a group can
+    /// never elect a leader again.
     fn is_lost(&self, group: GroupId, unrecoverable: &std::collections::HashSet<u64>) -> bool {
         let is_gone = |replica: &pb::ReplicaRecord| {
             let node = self.view.node(NodeId::new(replica.node_id));
@@ -270,19 +276,20 @@ impl Control {
         (self.view.group_record(group)).is_some_and(|record| is_lost(&record, is_gone))
     }
 
-    /// Activates streams whose shards all exist, and forgets those whose shards are all gone.
+    /// Activates streams whose shards all exist, and deletes the records of removed streams whose shards are all
+    /// deleted.
     async fn settle_streams(&self, observed: &Observed) {
         let begun = Instant::now();
         for stream in self.view.unsettled() {
-            // Nodes that are not asked for long count as unreachable. The rest follows in the next round.
+            // Limit the time between pings, or nodes would appear unreachable. The next round continues.
             if begun.elapsed() >= ROUND {
                 break;
             }
             let all = |set: &std::collections::HashSet<ShardId>| stream.shards.iter().all(|p| set.contains(&p.shard));
-            // When a group has lost its quorum for good, no replica can drop its shards any more: they count as gone.
+            // A group that has permanently lost its quorum cannot delete its shards, so treat them as deleted.
             let is_gone =
                 |p: &ShardPlace| observed.shards_gone.contains(&p.shard) || self.is_lost(p.group, &Default::default());
-            // Damaged data may turn out to be readable after all.
+            // Corrupt data may become readable again, so record these shards for later cleanup.
             let is_left = |p: &&ShardPlace| !is_gone(p);
             let may_leave = self.view.feature_level() >= 2;
             let gone = || {
@@ -297,17 +304,17 @@ impl Control {
                     dropped: true,
                     left_shards: stream.shards.iter().filter(is_left).map(|p| p.shard.get()).collect(),
                 });
-                self.try_propose("forgetting a stream", op).await;
+                self.try_propose("deleting a stream record", op).await;
             }
         }
     }
 
-    /// True: the catalog has activated it.
+    /// Proposes the stream's activation. Returns true if the catalog accepted it.
     pub(super) async fn activate(&self, seen: &StreamView) -> bool {
         let stream = seen.id;
-        // The catalog would refuse it again and again.
+        // Avoid proposing an activation that the catalog is certain to reject.
         if let Some(wait) = self.view.activation_waits_for(stream) {
-            tracing::debug!(%stream, wait, "not active yet");
+            tracing::debug!(%stream, wait, "the stream cannot be activated yet");
             return false;
         }
         let op = pb::meta_command::Op::ActivateStream(pb::ActivateStream {
@@ -317,16 +324,16 @@ impl Control {
         self.try_propose("activating a stream", op).await
     }
 
-    /// Proposes something that a later round finds again if the proposal fails. True: it was accepted.
+    /// Proposes a command that a later round retries on failure. Returns true if the catalog accepted it.
     pub(super) async fn try_propose(&self, what: &'static str, op: pb::meta_command::Op) -> bool {
         match self.propose_meta(String::new(), op).await {
             Ok(MetaOutcome::Refused(refusal)) => {
-                tracing::debug!(what, %refusal, "the catalog does not take this");
+                tracing::debug!(what, %refusal, "the catalog rejected the proposal");
                 false
             }
             Ok(_) => true,
             Err(error) => {
-                tracing::info!(what, %error, "not done; it is tried again");
+                tracing::info!(what, %error, "catalog proposal failed; retrying");
                 false
             }
         }
@@ -334,19 +341,19 @@ impl Control {
 
     async fn carry_out(&self, meta: &Group, action: &Action) {
         if let Step::ChangeReplicas { group, add, .. } = &action.step {
-            // The former replica's data on that node is set aside: another replica cannot run over it.
+            // A node cannot receive a new replica of a group until it has deleted the data of its previous one.
             let record = self.view.group_record(*group);
             let was_on = |node: &NodeId| {
                 let record = record.as_ref();
                 record.is_some_and(|record| record.removed.iter().any(|replica| replica.node_id == node.get()))
             };
             if add.iter().any(was_on) {
-                tracing::debug!(%action, "a node that has given up a replica of a group gets no other one of it");
+                tracing::debug!(%action, "the node has not yet deleted its previous replica of the group");
                 return;
             }
         }
         if let Some(op) = action.step.command() {
-            tracing::info!(%action, "planned");
+            tracing::info!(%action, "executing a planned action");
             self.try_propose("a planned step", op).await;
             return;
         }
@@ -355,7 +362,7 @@ impl Control {
             Step::ChangeReplicas { .. }
             | Step::AbortChange { .. }
             | Step::SplitShard { .. }
-            // The groups' leaders find these steps by themselves: see `duties.rs`.
+            // Group leaders derive these steps from the catalog; see the `group_tasks` module.
             | Step::SealShard { .. }
             | Step::UnsealShard { .. }
             | Step::AdoptShard { .. }
@@ -364,7 +371,7 @@ impl Control {
             | Step::ReplaceMetaReplica { .. }
             | Step::Hold { .. } => return,
         };
-        // The leader may have changed since the ping.
+        // The target node may have become unreachable since the ping.
         let node = match self.view.group(group) {
             Some(place) => place.replicas.iter().find(|(id, _)| *id == to).map(|(_, node)| *node),
             None => self.view.meta_node(to),
@@ -372,15 +379,15 @@ impl Control {
         if node.is_some_and(|node| self.unreachable_nodes().contains(&node.get())) {
             return;
         }
-        tracing::info!(%action, "handing over");
+        tracing::info!(%action, "transferring leadership");
         if group != GroupId::META {
             self.order_transfer(group, to).await;
         } else if let Err(error) = meta.transfer_leader(to, TRANSFER).await {
-            tracing::warn!(%error, "the meta group was not handed over");
+            tracing::warn!(%error, "cannot transfer leadership of the catalog");
         }
     }
 
-    /// Sends the order to every node that has a replica of the group; the one that leads carries it out.
+    /// Sends a transfer request to every node that has a replica of the group. Only the leader acts on it.
     async fn order_transfer(&self, group: GroupId, to: ReplicaId) {
         let (Some(peers), Some(place)) = (&self.peers, self.view.group(group)) else {
             return;
@@ -399,7 +406,7 @@ impl Control {
             .map(|(_, node)| peers.call(*node, PeerMethod::NodePing, ping.clone(), PING));
         for answer in join_all(calls).await {
             if let Err(error) = answer {
-                tracing::debug!(%error, "a node did not hear an order");
+                tracing::debug!(%error, "cannot send a leadership transfer request to a node");
             }
         }
     }

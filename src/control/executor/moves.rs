@@ -1,10 +1,11 @@
-//! Moves a shard from one group to another: the leader of the old group seals it, the leader of the new one adopts it.
-//! Both steps are derived from the catalog, so any leader continues where the last one stopped, and both may be
-//! repeated.
+//! Moves a shard between Raft groups. The source group's leader seals the shard, and the target group's leader adopts
+//! it.
 //!
-//! The seal is reported to the catalog, which decides the move, only when every replica of the old group has applied it
-//! and flushed its state: from then on each node has what the adoption needs, whatever happens to the logs. If a
-//! replica does not answer, the catalog decides that the shard stays, and its group unseals it.
+//! Both steps are idempotent and derived from the catalog, so a new leader resumes where the previous one stopped.
+//!
+//! Reporting the seal to the catalog commits the move. The seal is reported only after every replica of the source
+//! group has applied it and flushed its state, so that each node can adopt the shard regardless of what happens to the
+//! logs. If a replica does not respond, the catalog aborts the move and the source group unseals the shard.
 
 use std::time::Duration;
 
@@ -24,11 +25,11 @@ use pb::MoveStep;
 use pb::group_command::Op as GroupOp;
 use pb::meta_command::Op;
 
-/// How long the replicas of a group may take to apply all entries and flush their state. Publishers wait meanwhile.
+/// Timeouts for a replica to apply its log and to flush its state. Publishes to a sealed shard block during this time.
 const APPLY: Duration = Duration::from_secs(1);
 const FLUSH: Duration = Duration::from_secs(2);
 
-/// What every replica of a group has to do.
+/// The state that every replica must reach at a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ask {
     Applied,
@@ -36,14 +37,15 @@ enum Ask {
 }
 
 impl Control {
-    /// The leader's next duty for the shards that leave or join its group. A shard that has to be unsealed comes first,
-    /// because publishers wait for it.
+    /// Returns the leader's next task for shards that are moving into or out of its group. Unsealing has priority,
+    /// because publishes are blocked until it completes.
     pub(super) fn move_duty(&self, group: &Group) -> Option<Duty> {
         let moves = self.view.moves_of(group.id);
         let leaves = |on: &&ShardOnItsWay| on.moving.from_group == group.id.get();
         let given_up = |on: &&ShardOnItsWay| leaves(on) && on.moving.step() == MoveStep::GivenUp;
         if let Some(on) = moves.iter().find(given_up) {
-            // The quorum for the unseal may need a replica that waits for a snapshot, which every undecided seal holds back.
+            // The unseal may need a replica that is waiting for a snapshot, and no snapshot can be sent while any seal
+            // is unresolved. Abort the group's other sealed moves first.
             let mut duty = Duty::Unseal(on.clone());
             for other in moves.iter().filter(leaves) {
                 let Some(handle) = self.groups.directory().get(other.shard) else {
@@ -63,9 +65,10 @@ impl Control {
         moves.into_iter().find_map(|on| {
             let to = GroupId::new(on.moving.to_group);
             match (on.moving.step(), leaves(&&on)) {
-                // Between the seal and the adoption the shard accepts nothing, so the target group must be ready first.
+                // The shard rejects writes between seal and adoption, so the target group must be ready first.
                 (MoveStep::Planned, true) if self.can_adopt(to) => Some(Duty::Seal(on)),
-                // No replica can be replaced while a shard is moved, so what this move waits for may never come.
+                // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
+                // after a timeout.
                 (MoveStep::Planned, true) if self.orders.is_hopeless((group.id, on.moving.move_id), GIVE_UP) => {
                     Some(Duty::GiveUpMove(on, format!("{to} is not formed, or has no leader")))
                 }
@@ -82,35 +85,36 @@ impl Control {
         })
     }
 
-    /// Whether a group is formed and has a leader. Both groups are on the same nodes, so it has a replica here.
+    /// Returns true if the target group has formed and has a leader. It runs on the same nodes as the source group, so
+    /// it has a local replica.
     fn can_adopt(&self, to: GroupId) -> bool {
         let formed = self.view.group_record(to).is_some_and(|record| record.formed);
         let led = || self.groups.get(to).is_some_and(|group| group.status().leader.is_some());
         formed && led()
     }
 
-    /// Seals a shard in its old group, if the catalog still wants that, and if every replica is available for it.
+    /// Seals a shard in its source group, if the move is still current and every replica is available.
     pub(super) async fn seal_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
         if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
             return Ok(());
         }
-        // Check the replicas before the seal, so that publishers do not wait for one that is away. What is flushed now
-        // need not be flushed after the seal.
+        // Check the replicas before sealing, so that publishes are not blocked by an offline replica. Flushing now also
+        // shortens the flush after the seal.
         let here = group.status().last_applied.unwrap_or_default();
         let steps = [(here, Ask::Applied), (here, Ask::Flushed)];
         let ready = match self.ask_everywhere(group, &steps).await {
-            // Replicas that differ could not adopt the shard, and would stop.
+            // A diverged replica would fail the adoption and stop.
             Ok(()) => self.must_be_equal(group, on.shard).await?,
             Err(why) => Err(why),
         };
         if let Err(why) = ready {
             let handle = self.groups.directory().get(on.shard);
             let sealed = handle.is_some_and(|handle| handle.target().is_some());
-            // An earlier leader has sealed it already: publishers wait.
+            // If a previous leader has already sealed the shard, publishes are blocked, so abort immediately.
             if sealed || self.orders.is_hopeless((group.id, on.moving.move_id), GIVE_UP) {
                 self.give_move_up(group, on, why).await;
             } else {
-                tracing::info!(shard = %on.shard, group = %group.id, why, "a shard cannot be sealed yet");
+                tracing::info!(shard = %on.shard, group = %group.id, why, "cannot seal the shard yet");
                 tokio::time::sleep(LOOK).await;
             }
             return Ok(());
@@ -124,7 +128,8 @@ impl Control {
             .execute(self.view.feature_level(), GroupOp::SealShard(seal))
             .await?;
         let applied = match applied {
-            // A rescue has forgotten that it was adopted. Its new group says so again, without a look at the seal.
+            // The shard may have been adopted before a rescue rolled the catalog back. The target group then confirms
+            // the adoption without checking the seal, so a placeholder is enough.
             Applied::Command(GroupOutcome::NoShard) if self.is_in_doubt(on) => {
                 Applied::Command(match self.is_adopted(on) {
                     Some(true) => GroupOutcome::Sealed {
@@ -149,52 +154,50 @@ impl Control {
                     self.give_move_up(group, on, why).await;
                     return Ok(());
                 }
-                tracing::info!(shard = %on.shard, group = %group.id, to = on.moving.to_group, %tail, "sealed");
+                tracing::info!(shard = %on.shard, group = %group.id, to = on.moving.to_group, %tail, "sealed a shard for a move");
                 let sealed = pb::ShardSealed {
                     shard_id: on.shard.get(),
                     stream_id: on.stream.clone(),
                     move_id: on.moving.move_id,
                     seal: Some(seal),
                 };
-                self.try_propose("a seal", Op::ShardSealed(sealed)).await;
+                self.try_propose("reporting a sealed shard", Op::ShardSealed(sealed))
+                    .await;
             }
-            // It was removed with its stream and cannot be sealed any more.
+            // The shard was deleted with its stream.
             Applied::Command(GroupOutcome::NoShard) => self.abort_move(on, "the shard was removed").await,
-            // The catalog has meanwhile decided that it stays, and a rescue may have forgotten that.
+            // The move was already aborted, and a rescue may have rolled that back in the catalog.
             Applied::Command(GroupOutcome::Unsealed) => {
                 self.give_move_up(group, on, "its group has given it up".into()).await
             }
             other @ (Applied::Done | Applied::Command(_)) => {
-                tracing::error!(shard = %on.shard, group = %group.id, ?other, "the shard cannot be sealed")
+                tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot seal the shard")
             }
         }
         Ok(())
     }
 
-    /// Asks the catalog to decide that the shard stays.
+    /// Asks the catalog to abort the move, so that the shard stays in its source group.
     pub(super) async fn give_move_up(&self, group: &Group, on: &ShardOnItsWay, why: String) {
         if self.is_in_doubt(on) {
-            tracing::info!(shard = %on.shard, why, "a move from before the rescue waits: remove the nodes that are gone");
+            tracing::info!(shard = %on.shard, why, "a shard move from before the rescue is blocked: remove the lost nodes");
             return tokio::time::sleep(LOOK).await;
         }
-        tracing::warn!(shard = %on.shard, group = %group.id, to = on.moving.to_group, why, "the shard does not move");
+        tracing::warn!(shard = %on.shard, group = %group.id, to = on.moving.to_group, why, "aborting the shard move");
         let up = pb::GiveUpShardMove {
             shard_id: on.shard.get(),
             stream_id: on.stream.clone(),
             move_id: on.moving.move_id,
             why,
         };
-        match self
-            .try_propose("a move that is given up", Op::GiveUpShardMove(up))
-            .await
-        {
+        match self.try_propose("aborting a shard move", Op::GiveUpShardMove(up)).await {
             true => self.orders.possible((group.id, on.moving.move_id)),
-            // The catalog has no leader, or refuses.
+            // The catalog has no leader or rejected the command.
             false => tokio::time::sleep(LOOK).await,
         }
     }
 
-    /// Unseals a shard that stays in its group, once the catalog has decided so.
+    /// Unseals a shard after the catalog has aborted its move.
     pub(super) async fn unseal_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
         let unseal = pb::UnsealShard {
             shard_id: on.shard.get(),
@@ -208,7 +211,7 @@ impl Control {
                 self.abort_move(on, "its group has it, unsealed").await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {
-                tracing::error!(shard = %on.shard, group = %group.id, ?other, "the shard cannot be unsealed")
+                tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot unseal the shard")
             }
         }
         Ok(())
@@ -221,12 +224,12 @@ impl Control {
             move_id: on.moving.move_id,
             why: why.into(),
         };
-        self.try_propose("a shard that does not move", Op::AbortShardMove(abort))
+        self.try_propose("reporting an aborted shard move", Op::AbortShardMove(abort))
             .await;
     }
 
-    /// Returns when every replica of the group has done these things in order, or with the reason why not. Replicas on
-    /// removed nodes are left out, since they never run again.
+    /// Waits until every replica of the group has completed `steps` in order. Skips replicas on removed nodes, which
+    /// never run again.
     async fn ask_everywhere(&self, group: &Group, steps: &[(LogIndex, Ask)]) -> Result<(), String> {
         let record = self.view.group_record(group.id).ok_or("its group is gone")?;
         let comes_back = |replica: &&pb::ReplicaRecord| {
@@ -270,8 +273,8 @@ impl Control {
         pong.is_some_and(|pong| pong.flushed)
     }
 
-    /// Waits until the replica here has applied the log up to the given index, and flushes. False: the replica is not
-    /// here, or failed.
+    /// Waits until the local replica has applied the requested index, and flushes its state if requested. Returns false
+    /// if the replica is missing or has failed.
     pub(super) async fn flush(&self, order: &pb::FlushOrder) -> bool {
         let (id, index) = (GroupId::new(order.group_id), LogIndex::new(order.index));
         let replica = ReplicaId::new(order.replica_id);
@@ -294,8 +297,8 @@ impl Control {
         run_blocking(flushed).await.is_ok_and(|done| done.unwrap_or(false))
     }
 
-    /// Adopts a sealed shard in its new group, if the catalog still wants that: a leader with an old view must not
-    /// adopt it again after it has moved on.
+    /// Adopts a sealed shard in its target group. A barrier confirms the move first, so that a leader with a stale view
+    /// cannot adopt a shard that has since moved again.
     pub(super) async fn adopt_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
         if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
             return Ok(());
@@ -311,17 +314,18 @@ impl Control {
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Adopted { tail, .. }) => {
-                tracing::info!(shard = %on.shard, group = %group.id, from = on.moving.from_group, %tail, "adopted");
+                tracing::info!(shard = %on.shard, group = %group.id, from = on.moving.from_group, %tail, "adopted a moved shard");
                 let adopted = pb::ShardAdopted {
                     shard_id: on.shard.get(),
                     stream_id: on.stream.clone(),
                     move_id: on.moving.move_id,
                     index: index.get(),
                 };
-                self.try_propose("an adoption", Op::ShardAdopted(adopted)).await;
+                self.try_propose("reporting an adopted shard", Op::ShardAdopted(adopted))
+                    .await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {
-                tracing::error!(shard = %on.shard, group = %group.id, ?other, "the shard cannot be adopted")
+                tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot adopt the shard")
             }
         }
         Ok(())

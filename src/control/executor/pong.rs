@@ -1,4 +1,5 @@
-//! A node's answer to the ping of the meta group's leader, and the orders in that ping.
+//! Handles `NodePing` requests: reports this node's state to the catalog leader and executes the requests that a ping
+//! carries.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -12,20 +13,20 @@ use crate::machine::placement::{may_have_changed, voters_after};
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
-/// How long the balance of leaders does not undo an ordered hand-over.
+/// Time during which leader balancing does not revert a requested leadership transfer.
 const ORDER_HOLDS: Duration = Duration::from_secs(600);
-/// How long the answer to a ping waits for the removal of a shard.
+/// Maximum time a ping response waits for a shard to be deleted.
 const REMOVAL: Duration = Duration::from_millis(500);
-/// So many are removed at a time.
+/// Maximum number of shards deleted per ping.
 const REMOVALS: usize = 1_024;
 
-/// Shards of removed streams that are not here and never will be, with the term in which their group's leader has found that: an earlier
-/// one may have begun to create them.
+/// Shards of removed streams that are confirmed to be permanently absent from this node, with the Raft term of the
+/// confirmation. A confirmation is valid only in its term, because another leader may have started to create the shard.
 #[derive(Default)]
 pub struct Gone(Mutex<HashMap<ShardId, Term>>);
 
 impl Control {
-    /// Answers a ping and starts to carry out its orders.
+    /// Responds to a ping and starts the leadership transfers that it requests.
     pub(in crate::control) async fn pong(&self, ping: &pb::NodePing) -> pb::NodePong {
         if let Some(order) = &ping.flush {
             return pb::NodePong {
@@ -92,11 +93,11 @@ impl Control {
                 },
             });
         }
-        // A new leader may not have applied all committed entries yet.
+        // Use a read barrier, because a new leader may not have applied all committed entries yet.
         let groups: BTreeSet<GroupId> = ping.shards.iter().map(|place| GroupId::new(place.group_id)).collect();
         let led = groups.into_iter().filter_map(|id| self.groups.get(id));
         let led = led.filter(|group| group.leads_quorum(QUORUM_AGE));
-        // All at once: one after the other, they would take longer than the answer may.
+        // Run the barriers concurrently. In sequence they could exceed the ping timeout.
         let sure = join_all(led.map(async |group| group.read_barrier().await.is_ok().then_some(group.id)));
         let sure: BTreeSet<GroupId> = sure.await.into_iter().flatten().collect();
         let mut missing = Vec::new();
@@ -111,19 +112,21 @@ impl Control {
                 None => missing.push(place),
             }
         }
-        // The others in the next round.
+        // The next ping handles the rest.
         missing.truncate(REMOVALS);
         let gone = join_all(missing.into_iter().map(|place| self.is_gone(place))).await;
         pong.shards_gone.extend(gone.into_iter().flatten());
         pong
     }
 
-    /// Tells a shard that is not here, and never will be. Its stream may have been removed while the shard was being created: the entry
-    /// may be in the log and not committed. A removal behind it settles that.
+    /// Returns the shard id if the shard is permanently absent.
+    ///
+    /// The stream may have been removed while the shard was being created, so an uncommitted create entry may still be
+    /// in the log. Committing a remove entry after it resolves that.
     async fn is_gone(&self, place: &pb::ShardPlacement) -> Option<u64> {
         let shard = ShardId::new(place.shard_id);
         let stream = self.view.stream_of(shard);
-        // From then on, this node does not create it, and the stream cannot be restored.
+        // Once the stream is doomed, it cannot be restored and this node no longer creates its shards.
         let is_removed = stream.is_some_and(|stream| stream.state == v1::StreamState::Removed && stream.doomed);
         let group = self.groups.get(GroupId::new(place.group_id)).filter(|_| is_removed)?;
         let term = group.status().term;
@@ -142,11 +145,11 @@ impl Control {
         Some(place.shard_id)
     }
 
-    /// Replicas that the catalog places here and that never run here (again).
+    /// Returns the replicas that the catalog assigns to this node but that can never run here.
     pub(in crate::control) fn never_run(&self) -> Vec<ReplicaId> {
         let own = self.facts.node;
         let mut found = self.placed_here(|group, replica| self.groups.never_runs(group, replica));
-        // A replica of the meta group that was replaced runs until it is informed of that.
+        // A replaced catalog replica keeps running until it is notified.
         let meta = self.view.node(own).map(|node| ReplicaId::new(node.meta_replica_id));
         let is_over =
             |meta: &ReplicaId| !self.groups.holds(GroupId::META) && self.groups.never_runs(GroupId::META, *meta);
@@ -154,13 +157,14 @@ impl Control {
         found
     }
 
-    /// Replicas here that never help their group to a quorum again: no restart brings them back, or they are stranded.
+    /// Returns the local replicas that can never contribute to a quorum again, because a restart cannot repair them or
+    /// they are stranded.
     fn unrecoverable(&self) -> Vec<ReplicaId> {
         self.placed_here(|group, replica| self.groups.is_unrecoverable(group, replica) || self.is_stranded(group))
     }
 
-    /// Whether the replica here has a change of voters in its log whose new voters were removed with their nodes. Only it knows that
-    /// the change was begun; the catalog still lists the former voters.
+    /// Returns true if the local replica's log contains a voter change whose new voters were removed with their nodes.
+    /// Only this replica knows that the change started. The catalog still lists the previous voters.
     fn is_stranded(&self, group: GroupId) -> bool {
         let record = self.view.group_record(group).filter(|record| may_have_changed(record));
         let (Some(record), Some(replica)) = (record, self.groups.get(group)) else {
@@ -187,7 +191,8 @@ impl Control {
         found
     }
 
-    /// Starts to carry out an order, if the group is led here. If it fails, the order is given again.
+    /// Queues a requested leadership transfer if this node leads the group. The planner repeats the request if it
+    /// fails.
     fn obey(&self, order: &pb::LeaderOrder) {
         let Some(group) = self.groups.get(GroupId::new(order.group_id)) else {
             return;

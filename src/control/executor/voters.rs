@@ -1,5 +1,7 @@
-//! Joint changes of a group's voters. Once such a change is entered, the group needs a majority of the future voters as
-//! well, so the change must not count on a replica that has failed since it was planned.
+//! Changes a group's voters through joint consensus.
+//!
+//! In joint consensus the group also needs a majority of the new voters. A change must therefore not start if it
+//! depends on a replica that has failed since it was planned.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,15 +12,15 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::{ChangeError, Group};
 use crate::wire::internal as pb;
 
-/// When a change that adds no replica is given up. No data was copied for it, and it is soon planned again with the
-/// replicas that answer then.
+/// Time after which a blocked change that only removes replicas is aborted. It is short because no data was copied, and
+/// the planner soon retries with the replicas that are available.
 const GIVE_UP_REMOVAL: Duration = Duration::from_secs(3);
-/// How long the future voters may take to answer.
+/// Timeout for the new voters to respond.
 const ANSWER: Duration = Duration::from_millis(800);
 
 impl Control {
-    /// Adds a replica as a learner, if the catalog still wants it. An old copy of the catalog could bring back a
-    /// replica that was given up, and whose data its node removes.
+    /// Adds a learner after a barrier confirms that the catalog still requests it. With a stale view, the leader could
+    /// add a replica whose change was aborted and whose data is being deleted.
     pub(super) async fn take_in(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
         let is_old = group.id != GroupId::META
             && (self.barrier().await.is_err() || self.duty_of(group) != Some(Duty::AddLearner(replica)));
@@ -29,9 +31,11 @@ impl Control {
         group.add_learner(replica).await.map(drop)
     }
 
-    /// Makes the joint change that the catalog wants, if it still does, provided that all new voters are up to date and
-    /// a majority of the future voters answers: otherwise the group could stop for good. A change that cannot be made
-    /// for long is given up: this is recorded in the log and reported to the catalog.
+    /// Executes the voter change that the catalog requests.
+    ///
+    /// All added voters must be caught up, and a majority of the new voters must respond. Otherwise the group could
+    /// permanently lose its quorum. A change that stays blocked is aborted, which is recorded in the group's log and
+    /// then reported to the catalog.
     pub(super) async fn change_voters(&self, group: &Group, voters: &BTreeSet<ReplicaId>) -> Result<(), ChangeError> {
         let wanted = || self.duty_of(group) == Some(Duty::Change(voters.clone()));
         if self.barrier().await.is_err() || !wanted() {
@@ -45,7 +49,7 @@ impl Control {
         let key = (group.id, record.epoch);
         let (members, current) = (group.members(), group.current());
         let has_all = |id| members.joint || current.contains(id);
-        // A node that was removed takes no part in anything. It may still be a voter that a later change replaces.
+        // Replicas on removed nodes never count. One may remain a voter until a later change replaces it.
         let is_removed = |node: u64| {
             let node = self.view.node(NodeId::new(node));
             node.is_some_and(|node| node.state() == pb::NodeState::Removed)
@@ -74,7 +78,7 @@ impl Control {
         }
         self.orders.possible(key);
         let Some(change) = change else { return Ok(()) };
-        tracing::info!(group = %group.id, why = change.why, "too few voters-to-be answer: the change is given up");
+        tracing::info!(group = %group.id, why = change.why, "aborting the replica change: too few of the new voters are responding");
         if change.add.is_empty() {
             return group.confirm_members().await.map(drop);
         }
@@ -84,14 +88,14 @@ impl Control {
         Ok(())
     }
 
-    /// Makes the voters of the catalog's own group match the catalog, if it still wants them and a majority of them
-    /// answers.
+    /// Changes the voters of the catalog group, if the catalog still requests the change and a majority of the new
+    /// voters responds.
     pub(super) async fn change_meta_voters(
         &self,
         group: &Group,
         voters: &BTreeSet<ReplicaId>,
     ) -> Result<(), ChangeError> {
-        // A leader elected a moment ago may not have applied everything yet.
+        // A newly elected leader may not have applied all committed entries yet.
         if self.barrier().await.is_err() || !group.is_answered_by(voters, ANSWER).await {
             tokio::time::sleep(LOOK).await;
             return Ok(());
@@ -102,7 +106,7 @@ impl Control {
             return Ok(());
         }
         group.change_membership_from(known, voters.clone()).await?;
-        tracing::info!(voters = voters.len(), "the meta group's voters were changed");
+        tracing::info!(voters = voters.len(), "changed the catalog's voters");
         Ok(())
     }
 }

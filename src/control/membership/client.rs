@@ -1,4 +1,4 @@
-//! The joiner's side of joining.
+//! The client side of the join protocol, run by the joining node.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -25,63 +25,63 @@ use pb::join_frame::Step;
 use pb::joining_client::JoiningClient;
 
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// The pause between two rounds over all addresses: this at first, …
+/// Initial delay between rounds over all addresses. It doubles after each round.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// … doubling up to this; …
+/// Maximum delay between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// … or to this, while other nodes look for their cluster, too: it is about to be founded.
+/// Maximum delay while other nodes are also looking for a cluster, which means that one is about to be founded.
 const PAUSE_TOGETHER: Duration = Duration::from_millis(500);
-/// The error that a client listener's answer is mapped to.
-const NOT_FOR_PEERS: &str = "that is an address for clients: --join takes the one where a node listens for its peers \
-                             (--peer-listen), port 7412 by default";
-/// Words of errors that occur before any byte was exchanged.
+/// Error text for a join address that turns out to be a client listener.
+const NOT_FOR_PEERS: &str =
+    "that is a client address: --join takes a node's peer address (--peer-listen), port 7412 by default";
+/// Substrings of errors that occur before a connection is established.
 const UNREACHED: &[&str] = &["refused", "unreachable", "No route", "timed out", "elapsed", "lookup"];
 
-/// What a joining node sends.
+/// The identity that a joining node presents.
 #[derive(Debug, Clone)]
 pub struct JoinFacts {
     pub cluster_name: String,
-    /// The cluster that it was in: it joins no other.
+    /// The cluster that the node previously belonged to. If set, the node joins no other cluster.
     pub cluster_id: Option<String>,
     pub store_id: u128,
-    /// The node id and the store id are filled in here.
+    /// The node's record. The node id and store id are filled in during the exchange.
     pub node: pb::JoinNode,
 }
 
-/// What a node receives when it has joined.
+/// The result of a successful join.
 #[derive(Debug, Clone)]
 pub struct Joined {
     pub cluster_id: String,
     pub node: NodeId,
     pub meta_replica: ReplicaId,
-    /// Node, address of its peer listener, its replica of the meta group.
+    /// Node id, peer address and catalog replica of each other member.
     pub peers: Vec<(NodeId, String, Option<ReplicaId>)>,
 }
 
-/// Why a node was not admitted. Trying again would not help.
+/// A permanent failure to join.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
     #[error("this node cannot join through {address}: {text}")]
     Refused { address: String, text: String },
-    #[error("told to stop before a node of the cluster could be reached: {last}")]
+    #[error("stopped before any node of the cluster could be reached: {last}")]
     Stopped { last: String },
 }
 
-/// How to reach the cluster.
+/// Configuration for joining a cluster.
 #[derive(Debug, Clone)]
 pub struct Joining {
     /// `HOST:PORT` of peer listeners.
     pub addresses: Vec<String>,
     pub token: Vec<u8>,
-    /// How to connect, for example over TLS; `None`: plain TCP.
+    /// Custom connector, for example for TLS. `None` uses plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
     pub facts: JoinFacts,
 }
 
-/// An address to ask: one of `--join`, or one of those that its name resolves to.
+/// One endpoint to contact: a `--join` address, or one of the IP addresses that it resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct JoinAddress {
-    /// HOST:PORT, as it was given.
+    /// `HOST:PORT` as configured.
     pub address: String,
     /// The resolved address, if the name has several.
     pub at: Option<SocketAddr>,
@@ -94,9 +94,9 @@ impl fmt::Display for JoinAddress {
     }
 }
 
-/// The addresses that a name resolves to, one by one: there may be a node at each.
+/// Resolves an address to all of its endpoints, because each may be a different node.
 async fn places(address: &str) -> Vec<JoinAddress> {
-    // A name that does not resolve is reported when the connection to it fails.
+    // Ignore resolution errors here. They are reported when the connection fails.
     let found = tokio::net::lookup_host(address).await;
     let mut all: Vec<SocketAddr> = found.into_iter().flatten().collect();
     all.sort();
@@ -111,22 +111,22 @@ async fn places(address: &str) -> Vec<JoinAddress> {
     }
 }
 
-/// The answer of an address that did not admit this node.
+/// The result of contacting an address that did not admit this node.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ProbeResult {
-    /// No valid answer: nothing listens there, or the answer is not proven.
+    /// The address is unreachable, or its response is not authenticated.
     Nothing,
-    /// A member of a cluster, which does not admit this node now.
+    /// A cluster member that cannot admit this node at the moment.
     Member,
-    /// A node that is in no cluster yet.
+    /// A node that is not in a cluster yet.
     Outside(pb::JoinStanding),
 }
 
-/// Why an address did not admit this node.
+/// A failed join attempt at one address.
 enum Trouble {
-    /// Final.
+    /// The rejection is permanent.
     Refused(String),
-    /// It may succeed later.
+    /// A later attempt may succeed.
     Passing(ProbeResult, String),
 }
 
@@ -134,7 +134,7 @@ fn passing(what: impl Into<String>) -> Trouble {
     Trouble::Passing(ProbeResult::Nothing, what.into())
 }
 
-/// A peer that holds the token and has answered the hello.
+/// A connection to a peer that has proved that it holds the token.
 struct Greeted {
     hello: pb::JoinHello,
     challenge: pb::JoinChallenge,
@@ -146,18 +146,18 @@ struct Greeted {
 /// The result of a round over all addresses.
 pub(super) enum Round {
     Joined(Joined),
-    /// The answer of each address.
+    /// No address admitted this node. Contains the result from each one.
     Answers(Vec<(JoinAddress, ProbeResult)>),
 }
 
-/// Asks all addresses, round after round.
+/// Retry state for contacting all join addresses in rounds.
 pub(super) struct Rounds<'a> {
     joining: &'a Joining,
     stop: &'a CancellationToken,
-    /// This node may found the cluster, so others without a cluster are no reason for a warning.
+    /// True if this node may found the cluster. Finding other unjoined nodes is then expected and is not logged.
     may_found: bool,
     pause: Duration,
-    /// The last problem logged for each address, so that each is logged once.
+    /// The last error logged for each address, used to suppress repeats.
     logged: HashMap<String, String>,
     last: String,
 }
@@ -180,7 +180,7 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Asks one address after the other, until one admits this node, or refuses it for good.
+    /// Tries each address in turn until one admits this node or rejects it permanently.
     pub async fn ask(&mut self) -> Result<Round, JoinError> {
         let joining = self.joining;
         let mut all = Vec::with_capacity(joining.addresses.len());
@@ -213,7 +213,7 @@ impl<'a> Rounds<'a> {
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
         let trouble = !self.may_found || !matches!(answer, ProbeResult::Outside(_));
         if trouble && self.logged.get(&place) != Some(&text) {
-            tracing::warn!("not joined yet, trying again: {text}");
+            tracing::warn!("cannot join the cluster yet; retrying: {text}");
             self.logged.insert(place, text.clone());
         }
         self.last = text;
@@ -234,8 +234,8 @@ impl<'a> Rounds<'a> {
     }
 }
 
-/// Leaves out the silent addresses of a name if another one answers and they seem to belong to one node: because that
-/// node advertises this very name, or because the name has one address of each version of IP.
+/// Drops the unresponsive endpoints of a host name if another endpoint responded and they appear to be the same node.
+/// That is the case if the node advertises this host name, or if the name has exactly one IPv4 and one IPv6 address.
 fn of_one_name(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
     let is_own_name = |(place, answer): &(JoinAddress, ProbeResult)| match answer {
         ProbeResult::Outside(standing) => standing.address.eq_ignore_ascii_case(&place.address),
@@ -254,8 +254,7 @@ fn of_one_name(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress
 }
 
 impl Joining {
-    /// Asks one address after the other, in rounds, until a member admits this node or refuses it for good, or `stop`
-    /// is cancelled.
+    /// Retries all addresses until a member admits this node, a member rejects it permanently, or `stop` is cancelled.
     pub async fn run(&self, stop: &CancellationToken) -> Result<Joined, JoinError> {
         let mut rounds = Rounds::new(self, stop, false);
         loop {
@@ -266,7 +265,7 @@ impl Joining {
         }
     }
 
-    /// The node of this cluster that listens at an address, if one answers.
+    /// Returns the id of the node at `address`, if it responds and belongs to this cluster.
     pub async fn who(&self, address: &str) -> Option<NodeId> {
         let place = JoinAddress {
             address: address.to_owned(),
@@ -279,15 +278,15 @@ impl Joining {
         (ours && standing.node_id != 0).then(|| NodeId::new(standing.node_id))
     }
 
-    /// The error of a connection, with a hint at its likely cause.
+    /// Appends the likely cause to a connection error.
     fn hinted(&self, text: String) -> String {
-        // Over TLS the error itself names the cause.
+        // TLS errors already name their cause.
         if self.dial.is_some() || UNREACHED.iter().any(|word| text.contains(word)) {
             return text;
         }
         format!(
-            "{text}; if the nodes of that cluster speak TLS to each other, give this one --tls-cert, --tls-key and --tls-peer-ca, \
-             too; and --join takes the address for peers, port 7412 by default"
+            "{text}; if that cluster uses TLS between nodes, also set --tls-cert, --tls-key and --tls-peer-ca on \
+             this node; check that --join is a peer address (port 7412 by default)"
         )
     }
 
@@ -297,7 +296,7 @@ impl Joining {
             (None, None) | (Some(_), _) => place.address.clone(),
         };
         let endpoint = Endpoint::from_shared(format!("http://{called}"))
-            .map_err(|e| Trouble::Refused(format!("it is no address: {e}")))?
+            .map_err(|e| Trouble::Refused(format!("invalid address: {e}")))?
             .connect_timeout(CONNECT_MAX);
         let connected = match self.dial.clone() {
             None => endpoint.connect().await,
@@ -316,7 +315,7 @@ impl Joining {
         connected.map_err(|e| passing(self.hinted(error_chain(&e))))
     }
 
-    /// Connects, sends the hello, and checks the other side's proof that it holds the token.
+    /// Connects, sends the hello, and verifies that the peer holds the token.
     async fn greet(&self, place: &JoinAddress) -> Result<Greeted, Trouble> {
         let channel = self.connect(place).await?;
         let (frames, outbound) = mpsc::channel(4);
@@ -334,7 +333,7 @@ impl Joining {
         });
         let mut client = JoiningClient::new(channel);
         let answered = tokio::time::timeout(STEP_MAX, client.join(outbound)).await;
-        let answered = answered.map_err(|_| passing("it does not answer"))?;
+        let answered = answered.map_err(|_| passing("the request timed out"))?;
         let mut inbound = answered
             .map_err(|status| match status.code() == Code::Unimplemented {
                 true => passing(NOT_FOR_PEERS),
@@ -344,7 +343,7 @@ impl Joining {
         let challenge = match next(&mut inbound).await? {
             Step::Challenge(challenge) => challenge,
             Step::Hello(_) | Step::Request(_) | Step::Answer(_) | Step::Refused(_) => {
-                return Err(passing("it does not answer as a member does"));
+                return Err(passing("it sent an unexpected message in the join protocol"));
             }
         };
         let transcript = Transcript {
@@ -356,10 +355,10 @@ impl Joining {
         if challenge.nonce.len() != proof::NONCE_BYTES
             || !proof::holds(&self.token, Role::Challenge, transcript, &challenge.proof)
         {
-            let text = "the tokens differ: all nodes of a cluster have the same; give this node the cluster's with \
-                        --token-file";
+            let text = "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token \
+                with --token-file";
             let theirs = pb::JoinRefused {
-                text: "it holds another token".into(),
+                text: "the joining node has a different token".into(),
                 retry: false,
             };
             // The other side may have closed the connection already.
@@ -367,7 +366,7 @@ impl Joining {
             return Err(Trouble::Refused(text.into()));
         }
         let standing = pb::JoinStanding::decode(challenge.standing.clone())
-            .map_err(|e| passing(format!("what it says of itself cannot be read: {e}")))?;
+            .map_err(|e| passing(format!("cannot decode its join status: {e}")))?;
         Ok(Greeted {
             hello,
             challenge,
@@ -380,9 +379,9 @@ impl Joining {
     async fn ask(&self, place: &JoinAddress) -> Result<Joined, Trouble> {
         let greeted = self.greet(place).await?;
         if greeted.challenge.cluster_id.is_empty() {
-            let text = "it is in no cluster itself yet; one node founds it, with --bootstrap";
+            let text = "it is not in a cluster yet; start one node with --bootstrap to found the cluster";
             let answer = match greeted.standing.number {
-                // It reported no standing, so none is proven.
+                // The peer sent no authenticated join status.
                 0 => ProbeResult::Nothing,
                 _ => ProbeResult::Outside(greeted.standing),
             };
@@ -410,7 +409,7 @@ impl Joining {
             .filter(|known| **known != challenge.cluster_id)
         {
             return Err(Trouble::Refused(format!(
-                "it is a node of cluster {}, this one was in cluster {known}",
+                "it belongs to cluster {}, but this node belonged to cluster {known}",
                 challenge.cluster_id
             )));
         }
@@ -434,7 +433,7 @@ impl Joining {
         let answer = match next(&mut inbound).await? {
             Step::Answer(answer) => answer,
             Step::Hello(_) | Step::Challenge(_) | Step::Request(_) | Step::Refused(_) => {
-                return Err(passing("it does not answer as a member does"));
+                return Err(passing("it sent an unexpected message in the join protocol"));
             }
         };
         let transcript = Transcript {
@@ -442,12 +441,12 @@ impl Joining {
             ..transcript
         };
         if !proof::holds(&self.token, Role::Answer, transcript, &answer.proof) {
-            return Err(passing("its answer is not proven"));
+            return Err(passing("its response failed authentication"));
         }
-        let accepted =
-            pb::JoinAccepted::decode(answer.accepted.clone()).map_err(|e| passing(format!("its answer: {e}")))?;
+        let accepted = pb::JoinAccepted::decode(answer.accepted.clone())
+            .map_err(|e| passing(format!("cannot decode its response: {e}")))?;
         if accepted.cluster_id != challenge.cluster_id || accepted.node_id == 0 || accepted.meta_replica_id == 0 {
-            return Err(passing("its answer is not complete"));
+            return Err(passing("its response is incomplete"));
         }
         let meta = |id: u64| (id != 0).then(|| ReplicaId::new(id));
         Ok(Joined {
@@ -463,7 +462,7 @@ impl Joining {
     }
 }
 
-/// The text of a status, with its chain of sources.
+/// Formats a status together with its source errors.
 fn with_sources(status: &tonic::Status) -> String {
     use std::error::Error as _;
     match status.source() {
@@ -474,12 +473,12 @@ fn with_sources(status: &tonic::Status) -> String {
 
 async fn say(frames: &mpsc::Sender<pb::JoinFrame>, step: Step) -> Result<(), Trouble> {
     let sent = frames.send(pb::JoinFrame { step: Some(step) }).await;
-    sent.map_err(|_| passing("the connection ended"))
+    sent.map_err(|_| passing("the connection was closed"))
 }
 
 async fn next(inbound: &mut tonic::Streaming<pb::JoinFrame>) -> Result<Step, Trouble> {
     let frame = tokio::time::timeout(STEP_MAX, inbound.message()).await;
-    let frame = frame.map_err(|_| passing("it does not answer"))?;
+    let frame = frame.map_err(|_| passing("the request timed out"))?;
     match frame
         .map_err(|status| passing(status.message().to_owned()))?
         .and_then(|frame| frame.step)
@@ -487,7 +486,7 @@ async fn next(inbound: &mut tonic::Streaming<pb::JoinFrame>) -> Result<Step, Tro
         Some(Step::Refused(refused)) if refused.retry => Err(passing(refused.text)),
         Some(Step::Refused(refused)) => Err(Trouble::Refused(refused.text)),
         Some(step) => Ok(step),
-        None => Err(passing("the connection ended")),
+        None => Err(passing("the connection was closed")),
     }
 }
 
@@ -515,7 +514,7 @@ mod tests {
             of_one_name(all.collect()).len()
         };
         let silent = ProbeResult::Nothing;
-        // The second address may be that of another node, which is in a cluster.
+        // The second address may be another node that is already in a cluster.
         assert_eq!(
             left(&[("10.0.0.1", outside("pod-1:7412")), ("10.0.0.2", silent.clone())]),
             2

@@ -1,7 +1,11 @@
-//! Decides which node founds the cluster when all nodes are always started with the same flags. A node that may found
-//! one, and has the addresses of the others, founds it only if it is itself at one of these addresses, and the nodes at
-//! all of them have answered that they are in no cluster, after this node has announced that it is about to found one.
-//! Why that is enough: docs/decisions/0050.
+//! Chooses the node that founds the cluster when all nodes start with the same flags.
+//!
+//! A node with both `--bootstrap` and `--join` founds a cluster only if:
+//!
+//! - it is itself at one of the join addresses, and
+//! - after it announced its intent to found one, the node at every address responded that it is not in a cluster.
+//!
+//! `docs/internals/placement.md` explains why this cannot produce two clusters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,18 +15,18 @@ use tokio_util::sync::CancellationToken;
 use super::client::{JoinAddress, JoinError, Joined, Joining, ProbeResult, Round, Rounds};
 use crate::wire::internal as pb;
 
-/// A node that is in no cluster yet, as it presents itself to others.
+/// The status that a node presents to others before it has joined a cluster.
 #[derive(Debug)]
 pub struct Seeker {
-    /// Random, new at each start.
+    /// A random number chosen at each start. If several nodes intend to found the cluster, the lowest number wins.
     number: u64,
-    /// The address at which the others find this node.
+    /// This node's advertised peer address.
     address: String,
     founds: AtomicBool,
 }
 
 impl Seeker {
-    /// `address`: HOST:PORT at which the others find this node.
+    /// `address` is this node's advertised peer address, as `HOST:PORT`.
     pub fn new(address: &str) -> Arc<Self> {
         Arc::new(Self {
             number: rand::random_range(1..=u64::MAX),
@@ -31,7 +35,7 @@ impl Seeker {
         })
     }
 
-    /// Whether it announces that it is about to found a cluster.
+    /// Returns true if this node is announcing its intent to found a cluster.
     fn founds(&self) -> bool {
         self.founds.load(Ordering::SeqCst)
     }
@@ -46,24 +50,24 @@ impl Seeker {
     }
 }
 
-/// What a node that may found a cluster does after a round.
+/// The next step of a node that may found a cluster, decided after each round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
-    /// No node is in a cluster, and no other is about to found one.
+    /// Found the cluster. No node is in one, and no other node intends to found one.
     Found,
-    /// This node may be the founder: it announces that, and asks again.
+    /// Announce the intent to found the cluster, and run another round.
     Say,
-    /// Another node may be the founder, or there may be a cluster.
+    /// Wait, because another node may become the founder or a cluster may already exist.
     Wait,
 }
 
-/// Whether the node with this number is at one of the addresses.
+/// Returns true if the node with this number is at one of the join addresses.
 fn is_named(number: u64, answers: &[ProbeResult]) -> bool {
     let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Outside(other) if other.number == number);
     answers.iter().any(is_own)
 }
 
-/// `announced`: this node had announced that it is about to found a cluster before it asked the first address.
+/// Decides the next step. `announced` is true if this node announced its intent before the round began.
 fn judge(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
     if !is_named(number, answers) {
         return Verdict::Wait;
@@ -84,8 +88,8 @@ fn judge(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
 }
 
 impl Joining {
-    /// Joins the cluster of a node at any of the addresses. `None`: there is no cluster, and this node has to found it.
-    /// Waits as long as one address does not answer.
+    /// Joins a cluster through any of the addresses. Returns `None` if no cluster exists and this node must found it.
+    /// Waits for as long as any address is unresponsive.
     pub async fn run_or_found(&self, seeker: &Seeker, stop: &CancellationToken) -> Result<Option<Joined>, JoinError> {
         let mut rounds = Rounds::new(self, stop, true);
         let mut logged = String::new();
@@ -98,14 +102,14 @@ impl Joining {
             let answers: Vec<ProbeResult> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
             let verdict = judge(seeker.number, announced, &answers);
             match verdict {
-                // It keeps announcing that until it answers as a member.
+                // Keep announcing the intent until this node responds as a member.
                 Verdict::Found => return Ok(None),
                 Verdict::Say => seeker.founds.store(true, Ordering::SeqCst),
                 Verdict::Wait => {
                     seeker.founds.store(false, Ordering::SeqCst);
                     let text = awaited(is_named(seeker.number, &answers), &by_address);
                     if !text.is_empty() && text != logged {
-                        tracing::warn!("no cluster is founded yet: {text}");
+                        tracing::warn!("no cluster has been founded yet: {text}");
                     }
                     logged = text;
                 }
@@ -117,7 +121,7 @@ impl Joining {
     }
 }
 
-/// What a node that may found a cluster waits for; empty: there is a cluster, which has yet to admit it.
+/// Describes why this node is waiting. Returns an empty string if a cluster exists but has not admitted the node yet.
 fn awaited(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String {
     if answers.iter().any(|(_, answer)| *answer == ProbeResult::Member) {
         return String::new();
@@ -125,22 +129,22 @@ fn awaited(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String {
     let silent = answers.iter().filter(|(_, answer)| *answer == ProbeResult::Nothing);
     let silent: Vec<&JoinAddress> = silent.map(|(place, _)| place).collect();
     match (silent.is_empty(), is_named) {
-        (true, true) => "another node is about to, and this one joins it".into(),
+        (true, true) => "another node is about to found it, and this node will join".into(),
         (true, false) => {
-            "--join does not name this node, so that it joins one that is founded there; if it is to found one itself, \
-                          name it, too"
+            "--join does not list this node, so it waits for a listed node to found the cluster; to let this node \
+             found it, add its address to --join"
                 .into()
         }
         (false, _) => {
             let names: Vec<String> = silent.iter().map(ToString::to_string).collect();
             let mut text = format!(
-                "there may be one at {}, where nobody has said that there is none. If this is a new cluster, start the nodes there, \
-                 too, or start this one once without --join",
+                "no response from {}, where a cluster may already exist. If this is a new cluster, start those nodes \
+                 too, or start this node once without --join",
                 names.join(", ")
             );
             if let Some(place) = silent.iter().find(|place| place.at.is_some()) {
                 text += &format!(
-                    ". If {address} is one node that has several addresses, give it --advertise-peer {address}",
+                    ". If {address} is a single node with several addresses, start it with --advertise-peer {address}",
                     address = place.address
                 );
             }
@@ -179,16 +183,16 @@ mod tests {
         ] {
             let all = [answers.clone(), vec![itself.clone()]].concat();
             assert_eq!(judge(own, announced, &all), verdict, "{announced} {all:?}");
-            // The named nodes do not know of a node that is not named: they would found a second cluster.
+            // The listed nodes never contact an unlisted node, so they could found a second cluster.
             assert_eq!(
                 judge(own, announced, &answers),
                 Verdict::Wait,
-                "not named: {announced} {answers:?}"
+                "not listed: {announced} {answers:?}"
             );
         }
     }
 
-    /// A node in the middle of a round.
+    /// A simulated node, possibly in the middle of a round.
     struct Node {
         may_found: bool,
         number: u64,
@@ -213,7 +217,7 @@ mod tests {
         }
     }
 
-    /// Lets a node ask the next one of the first `named`, or judge the answers it has.
+    /// Advances one node: it contacts the next of the first `named` nodes, or decides once it has all responses.
     fn step(nodes: &mut [Node], named: usize, at: usize) {
         if nodes[at].down || nodes[at].cluster.is_some() {
             return;
@@ -243,14 +247,14 @@ mod tests {
         }
     }
 
-    /// Any nodes may have --bootstrap, requests may interleave in any order, and nodes may come late, pause, or restart
-    /// in between.
+    /// Any subset of nodes may have `--bootstrap`, requests may interleave in any order, and nodes may start late,
+    /// pause or restart.
     #[test]
     fn nodes_that_know_of_each_other_become_one_cluster() {
         for seed in 0..2_000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let count: usize = rng.random_range(2..=5);
-            // The others have the same flags, and no node asks them.
+            // The remaining nodes have the same flags but are not listed in `--join`.
             let named: usize = rng.random_range(1..=count);
             let mut nodes: Vec<Node> = (0..count)
                 .map(|at| {

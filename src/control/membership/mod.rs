@@ -1,7 +1,10 @@
-//! How a node joins a cluster: the node and a member prove to each other that they hold the cluster's token; the member
-//! has the node entered into the catalog and returns its identity. A node that looks for its cluster answers such
-//! requests of others as well: this is how the nodes find out that there is no cluster yet, and which of them founds
-//! it.
+//! The protocol for joining a cluster.
+//!
+//! The joining node and a member prove to each other that they hold the cluster token. The member then registers the
+//! node in the catalog and returns its identity.
+//!
+//! Nodes that are not in a cluster yet also respond to join requests. That lets them detect that no cluster exists and
+//! choose one node to found it.
 
 mod client;
 mod founding;
@@ -12,7 +15,7 @@ pub use client::{JoinError, JoinFacts, Joined, Joining};
 pub use founding::Seeker;
 pub use server::{JoinServer, NoPeer};
 
-/// The version of the joining protocol.
+/// Version of the join protocol.
 const PROTOCOL: u32 = 1;
-/// How long either side waits for the other's next step.
+/// Timeout for the other side's next message.
 const STEP_MAX: std::time::Duration = std::time::Duration::from_secs(15);

@@ -1,14 +1,14 @@
-//! Proofs that a side holds the token: an HMAC over all messages so far, prefixed with the role.
+//! Proves possession of the cluster token with an HMAC over the sender's role and the messages exchanged so far.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
 use crate::wire::internal as pb;
 
-/// Random bytes of either side.
+/// Length of each side's nonce.
 pub const NONCE_BYTES: usize = 32;
 
-/// The role of the proving side.
+/// The protocol step that a proof belongs to.
 #[derive(Debug, Clone, Copy)]
 pub enum Role {
     Challenge,
@@ -26,14 +26,14 @@ impl Role {
     }
 }
 
-/// The messages so far.
+/// The messages exchanged so far.
 #[derive(Debug, Clone, Copy)]
 pub struct Transcript<'a> {
     pub hello: &'a pb::JoinHello,
     pub challenge: &'a pb::JoinChallenge,
-    /// The request's node record, once there is one.
+    /// The encoded node record from the request. Empty before the request.
     pub node: &'a [u8],
-    /// The answer's content, once there is one.
+    /// The encoded body of the response. Empty before the response.
     pub accepted: &'a [u8],
 }
 
@@ -57,7 +57,7 @@ fn mac(token: &[u8], role: Role, transcript: Transcript<'_>) -> Option<Hmac<Sha2
     part(&transcript.challenge.nonce);
     part(transcript.node);
     part(transcript.accepted);
-    // Only sent to nodes that know this field.
+    // The field is sent only to nodes that support it, so older nodes compute the same MAC.
     if !transcript.challenge.standing.is_empty() {
         part(&transcript.challenge.standing);
     }

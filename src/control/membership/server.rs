@@ -1,5 +1,4 @@
-//! The member's side of joining; and the answers of a node that is in no cluster yet to nodes that take it for a
-//! member.
+//! The server side of the join protocol. Also rejects peer traffic that reaches a node before it has joined.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -17,14 +16,14 @@ use crate::machine::{MetaOutcome, MetaRefusal};
 use crate::wire::internal as pb;
 use pb::join_frame::Step;
 
-/// Nodes that join at a time.
+/// Maximum number of concurrent joins.
 const JOINS_MAX: usize = 32;
-/// A request is small.
+/// Maximum size of a join message.
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// How often a new id is chosen when another node took the one before.
+/// Maximum number of attempts to assign a node id when concurrent joins conflict.
 const ATTEMPTS_MAX: usize = 16;
 
-/// The joining service. Clones share their state.
+/// The gRPC service for joining. Clones share their state.
 #[derive(Clone)]
 pub struct JoinServer(Arc<Inner>);
 
@@ -35,17 +34,17 @@ struct Inner {
     places: Arc<Semaphore>,
 }
 
-/// The kind of node that answers.
+/// The membership state of the responding node.
 enum Side {
     Member {
         control: Weak<Control>,
         cluster_id: String,
     },
-    /// A node that is in no cluster yet: it admits nobody.
+    /// The node is not in a cluster yet and cannot admit others.
     Outside(Arc<Seeker>),
 }
 
-/// The state of an exchange.
+/// The message that an exchange expects next.
 enum At {
     Hello,
     Request(pb::JoinHello, Box<pb::JoinChallenge>),
@@ -67,13 +66,13 @@ fn refused(text: impl Into<String>, retry: bool) -> Step {
 }
 
 impl JoinServer {
-    /// The service of a member.
+    /// Creates the service for a cluster member.
     pub fn new(control: &Arc<Control>, cluster_id: String, cluster_name: String, token: Vec<u8>) -> Self {
         let control = Arc::downgrade(control);
         Self::of(Side::Member { control, cluster_id }, cluster_name, token)
     }
 
-    /// The service of a node that is in no cluster yet.
+    /// Creates the service for a node that is not in a cluster yet.
     pub fn outside(seeker: &Arc<Seeker>, cluster_name: String, token: Vec<u8>) -> Self {
         Self::of(Side::Outside(seeker.clone()), cluster_name, token)
     }
@@ -87,7 +86,7 @@ impl JoinServer {
         }))
     }
 
-    /// To be added to the routes of the peer listener.
+    /// Returns the service to add to the peer listener.
     pub fn service(&self) -> pb::joining_server::JoiningServer<JoinServer> {
         pb::joining_server::JoiningServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX)
     }
@@ -103,9 +102,10 @@ impl pb::joining_server::Joining for JoinServer {
             inner: self.0.clone(),
             inbound: request.into_inner(),
             at: At::Hello,
-            _place: place.map_err(|_| Status::resource_exhausted("as many nodes as allowed join now; try again"))?,
+            _place: place
+                .map_err(|_| Status::resource_exhausted("too many nodes are joining at the same time; try again"))?,
         };
-        // Each requested frame takes the exchange one step further.
+        // Each poll of the response stream advances the exchange by one step.
         let frames = stream::unfold(exchange, |mut exchange| async move {
             let step = exchange.step().await?;
             Some((Ok(pb::JoinFrame { step: Some(step) }), exchange))
@@ -128,13 +128,13 @@ impl Exchange {
             }
             (_, Step::Refused(theirs)) => {
                 let text: String = theirs.text.chars().take(500).collect();
-                tracing::warn!(text, "a node that wanted to join has left");
+                tracing::warn!(text, "a joining node aborted the handshake");
                 None
             }
             (
                 At::Hello | At::Request(..) | At::Over,
                 Step::Hello(_) | Step::Challenge(_) | Step::Request(_) | Step::Answer(_),
-            ) => Some(refused("that is not a step of joining", false)),
+            ) => Some(refused("unexpected message in the join protocol", false)),
         }
     }
 
@@ -143,8 +143,8 @@ impl Exchange {
         if hello.protocol != PROTOCOL || hello.nonce.len() != proof::NONCE_BYTES || hello.store_id.len() != 16 {
             return refused(
                 format!(
-                    "this node speaks version {PROTOCOL} of joining, the one that asks version {}: upgrade the older one \
-                     first",
+                    "the contacted node uses version {PROTOCOL} of the join protocol, and the joining node uses \
+                     version {}: upgrade the older node first",
                     hello.protocol
                 ),
                 false,
@@ -154,7 +154,7 @@ impl Exchange {
             let given: String = hello.cluster_name.chars().take(100).collect();
             return refused(
                 format!(
-                    "this is a node of cluster {:?}, not of {given:?}: correct --join or --cluster-name",
+                    "the contacted node belongs to cluster {:?}, not {given:?}: correct --join or --cluster-name",
                     inner.cluster_name
                 ),
                 false,
@@ -184,7 +184,7 @@ impl Exchange {
 }
 
 impl Side {
-    /// The cluster's id, if there is a cluster, and this node's standing.
+    /// Returns the cluster id (empty if there is none) and this node's join status.
     fn standing(&self) -> (String, pb::JoinStanding) {
         match self {
             Side::Member { control, cluster_id } => {
@@ -208,24 +208,25 @@ impl Inner {
             accepted: b"",
         };
         if !proof::holds(&self.token, Role::Request, transcript, &request.proof) {
-            tracing::warn!("a node that wanted to join holds another token");
+            tracing::warn!("rejected a joining node that has a different token");
             return refused(
-                "the tokens differ: all nodes of a cluster have the same; give this node the cluster's with --token-file",
+                "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token with \
+                 --token-file",
                 false,
             );
         }
         let Ok(node) = pb::JoinNode::decode(request.node.clone()) else {
-            return refused("what the node tells of itself cannot be read", false);
+            return refused("cannot decode the joining node's record", false);
         };
         if node.store_id != hex(&hello.store_id) {
-            return refused("the node tells two store ids", false);
+            return refused("the joining node sent two different store ids", false);
         }
         let control = match &self.side {
             Side::Member { control, .. } => control.upgrade(),
-            Side::Outside(_) => return refused("it is in no cluster itself yet", true),
+            Side::Outside(_) => return refused("it is not in a cluster yet", true),
         };
         let Some(control) = control else {
-            return refused("the node asked is stopping", true);
+            return refused("the contacted node is stopping", true);
         };
         let former = (node.former_node_id, node.former_store_id.clone());
         let admitted = async {
@@ -244,21 +245,22 @@ impl Inner {
                     accepted: accepted.into(),
                 })
             }
-            // The refusal is temporary: other nodes may come back.
+            // Retryable: the quorum may recover when offline nodes return.
             Err(AdminError::Refused(
                 refusal @ (MetaRefusal::WouldBreakQuorum { .. } | MetaRefusal::InFlight { .. }),
             )) => refused(
                 format!(
-                    "what its former self held cannot be given up while {refusal}; start the nodes that are missing, if any are. If that \
-                     data is the only copy, restore it from a backup, or give it up: mainstem node remove {} --force \
-                     --accept-loss",
+                    "the node's previous identity cannot be removed yet: {refusal}; start any offline nodes. If its \
+                     data was the only copy, restore it from a backup, or accept the loss with: mainstem node \
+                     remove {} --force --accept-loss",
                     former.0
                 ),
                 true,
             ),
-            // The node is admitted once the other one is renamed or removed.
+            // Retryable: the node is admitted once the other node is renamed or removed.
             Err(AdminError::Refused(refusal @ MetaRefusal::NodeNameTaken { .. })) => refused(refusal.to_string(), true),
-            // If it ended, it would be restarted until it looked like a much later start of the other one.
+            // Retryable, so that the process does not exit. Repeated restarts would raise its incarnation until it
+            // appeared to be a newer start of the other node.
             Err(AdminError::Refused(refusal @ MetaRefusal::StoreTaken { .. })) => refused(refusal.to_string(), true),
             Err(AdminError::Refused(refusal)) => refused(refusal.to_string(), false),
             Err(error) => refused(error.to_string(), true),
@@ -266,20 +268,20 @@ impl Inner {
     }
 }
 
-/// The answer of a node that is in no cluster yet to peers that take it for one of their members, because of its
-/// address.
+/// The peer service of a node that is not in a cluster yet. Rejects peers that expect a cluster member at this address.
 #[derive(Debug, Clone, Copy)]
 pub struct NoPeer;
 
 impl NoPeer {
-    /// To be added to the routes of the peer listener.
+    /// Returns the service to add to the peer listener.
     pub fn service() -> pb::peer_server::PeerServer<NoPeer> {
         pb::peer_server::PeerServer::new(NoPeer)
     }
 
     fn status() -> Status {
         Status::failed_precondition(
-            "the node there is in no cluster: its data directory is new, or was emptied; it asks to be let in",
+            "the node at this address is not in a cluster: its data directory is new or was emptied, and it is \
+             trying to join",
         )
     }
 }
@@ -306,8 +308,8 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 }
 
 impl Control {
-    /// Removes the former identity of a node whose data was found damaged: its replicas must not vote again, and others
-    /// take their place. As with any removal, no group may lose its quorum by it.
+    /// Removes the previous identity of a node whose data is corrupt, so that its replicas never vote again and are
+    /// replaced. Like any removal, this fails if a group would lose its quorum.
     async fn give_up(&self, node_id: u64, store_id: &str, successor: &str) -> Result<(), AdminError> {
         if node_id == 0 {
             return Ok(());
@@ -321,7 +323,9 @@ impl Control {
             return Ok(());
         };
         if successor == store_id {
-            return Err(AdminError::NotReady("a store cannot succeed itself".into()));
+            return Err(AdminError::NotReady(
+                "the new store id is the same as the previous one".into(),
+            ));
         }
         let links = self.peers.as_ref().map(|peers| peers.links()).unwrap_or_default();
         let down = links.iter().filter(|link| !link.up).map(|link| link.node.get());
@@ -330,9 +334,9 @@ impl Control {
             force: true,
             accept_loss: false,
             unreachable_nodes: down.collect(),
-            // Nobody has accepted the loss of a removed stream that can still be restored.
+            // No operator has accepted the loss of removed streams that can still be restored.
             keep_removed: true,
-            // The meta group's leader fills these in.
+            // The catalog leader fills in the remaining fields.
             ..pb::RemoveNode::default()
         };
         let op = pb::meta_command::Op::RemoveNode(remove);
@@ -345,18 +349,18 @@ impl Control {
         }
         tracing::warn!(
             node = former.name,
-            "a node has found its data damaged: what it held is rebuilt from the others, and it joins as a new node"
+            "a node with corrupt data is rejoining as a new node; its replicas will be rebuilt from the other nodes"
         );
         Ok(())
     }
 
-    /// Enters a node into the catalog: under the id that its store has already, or under a new one.
+    /// Registers a node in the catalog. A known store keeps its node id, and a new store is assigned one.
     async fn let_in(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
         let mut refusal = None;
         for _ in 0..ATTEMPTS_MAX {
             self.barrier().await?;
             let nodes = self.view.nodes();
-            // A founder's own id must not go to a node that joins before the founder's first entries are committed.
+            // Wait until the founder is registered, so that its id cannot be assigned to a joining node.
             if !nodes.iter().any(|node| node.node_id == self.facts.node.get()) {
                 return Err(AdminError::NotReady("the cluster is being founded".into()));
             }
@@ -378,7 +382,7 @@ impl Control {
             let MetaOutcome::Refused(refused) = outcome else {
                 return Err(odd_answer());
             };
-            // Another node was assigned the id in the meantime, or this one was entered through another member.
+            // Retry if another node took the id, or if this node was registered concurrently through another member.
             if !matches!(refused, MetaRefusal::OtherStore { .. } | MetaRefusal::StoreTaken { .. }) {
                 return Err(AdminError::Refused(refused));
             }
@@ -387,9 +391,11 @@ impl Control {
         Err(refusal.map_or_else(odd_answer, AdminError::Refused))
     }
 
-    /// Whether a known store asks from another machine, which was made from an image with a data directory. A node that asks
-    /// again under another name or address has never spoken to a peer. It has restarted, unless its store is yet to be created
-    /// by a rebuild.
+    /// Returns true if a known store id is presented by a different machine, which happens when a disk image that
+    /// includes the data directory is cloned.
+    ///
+    /// A node that legitimately retries under a new name or address has never contacted a peer. It also has a higher
+    /// incarnation, unless its store has yet to be created by a rebuild.
     fn is_other_machine(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
         let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
         if is_as_before || known.state() == pb::NodeState::Removed {

@@ -1,4 +1,4 @@
-//! Why an order was not carried out.
+//! Errors returned by operator commands.
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
@@ -7,28 +7,29 @@ use crate::model::GroupId;
 use crate::raft::ChangeError;
 use crate::raft::transport::CallError;
 
-/// Why an order was not carried out.
+/// The failure of an operator command.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum OrderError {
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
     Admin(#[from] AdminError),
-    #[error("there is no node {asked:?}; there are: {known}")]
+    #[error("there is no node {asked:?}; the nodes are: {known}")]
     NodeNotFound { asked: String, known: String },
-    #[error("there is no group {group}; `mainstem cluster report` shows those there are")]
+    #[error("there is no group {group}; `mainstem cluster report` lists the groups")]
     GroupNotFound { group: GroupId },
     #[error("stream {stream:?} has {shards} shards, numbered from 0; there is no shard {index}")]
     NoSuchShard { stream: String, shards: usize, index: u32 },
     #[error("{group} has no replica on {node}; `mainstem shard ls` shows where its replicas are")]
     NoReplicaThere { group: GroupId, node: String },
-    #[error("{group} has a replica on {node} already")]
+    #[error("{group} already has a replica on {node}")]
     ReplicaThere { group: GroupId, node: String },
     #[error(
-        "{group} holds {shards} shards, of several streams: all of them would move; allow that, or change the stream's own placement"
+        "{group} holds {shards} shards of several streams, and all of them would move; allow moving the whole group, \
+         or change the stream's placement instead"
     )]
     Shared { group: GroupId, shards: u32 },
-    #[error("{group} has no leader: {have} of {voters} voters answer, {need} are needed")]
+    #[error("{group} has no leader: {have} of {voters} voters are responding, {need} are needed")]
     Leaderless {
         group: GroupId,
         have: u32,
@@ -37,12 +38,12 @@ pub enum OrderError {
     },
     #[error("{message}")]
     HandOver { message: String, retry: RetryClass },
-    #[error("the leader's node does not answer: {message}")]
+    #[error("the leader's node is not responding: {message}")]
     NodeSilent { message: String, retry: RetryClass },
 }
 
 impl OrderError {
-    /// The stable identifier for `google.rpc.ErrorInfo`.
+    /// Returns the stable identifier for `google.rpc.ErrorInfo`.
     pub fn reason(&self) -> Reason {
         match self {
             OrderError::Invalid(_) => reason::BAD_REQUEST,
@@ -59,7 +60,7 @@ impl OrderError {
         }
     }
 
-    /// Whether the order may have been carried out, and whether a retry is safe.
+    /// Returns whether the command may have taken effect and whether a retry is safe.
     pub fn retry_class(&self) -> RetryClass {
         if let OrderError::Admin(e) = self {
             return e.retry_class();

@@ -1,13 +1,5 @@
-//! The operators' interface to the cluster, at any node: reports, events, and a few orders.
-//!
-//! | file | what |
-//! |------|------|
-//! | `mod.rs` | the state behind it; finding nodes, groups and shards |
-//! | `status.rs` | the cluster, its nodes, problems, events |
-//! | `report.rs` | groups and shards, in pages |
-//! | `remotes.rs` | links to other clusters |
-//! | `orders.rs` | hand over, move, drain, remove; the planner's next actions |
-//! | `error.rs` | why an order failed |
+//! The operator API of the cluster: reports, events, links, and commands such as drain and remove. Any node can serve
+//! it.
 
 mod error;
 mod orders;
@@ -37,21 +29,21 @@ pub use orders::Target;
 pub use remotes::Links;
 pub use report::ReportQuery;
 
-/// How long a report waits for the nodes unless the call sets a timeout.
+/// Default time that a report waits for node responses.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
-/// The longest timeout of a call.
+/// Maximum timeout that a request may set.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// How long the figures of a stream wait for the nodes that have its shards.
+/// Time that stream statistics wait for the nodes that host the stream's shards.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// Serves operator requests on this node.
 pub struct Operations {
     control: Arc<Control>,
     reporter: Arc<Reporter>,
     gatherer: Arc<Gatherer>,
 }
 
-/// The names of the nodes.
+/// Maps node ids to display names.
 struct Names(HashMap<NodeId, String>);
 
 impl Names {
@@ -61,7 +53,8 @@ impl Names {
 }
 
 impl Operations {
-    /// With peers, also serves their calls, and checks regularly whether they answer.
+    /// Creates the operator API. In a cluster, also serves report requests from peers and starts probing their
+    /// liveness.
     pub fn start(
         control: Arc<Control>,
         groups: Arc<Groups>,
@@ -85,9 +78,9 @@ impl Operations {
         let gatherer = Arc::new(Gatherer::new(reporter.clone()));
         if let Some(peers) = reporter.groups.peers() {
             peers.serve_calls(METHODS, Arc::new(ReportService(reporter.clone())));
-            tasks.spawn_vital("look for nodes", gatherer.clone().look(tasks.token()));
+            tasks.spawn_vital("node probe", gatherer.clone().look(tasks.token()));
             let log_leaders = news::log_leaders(reporter.groups.clone(), reporter.view.clone(), tasks.token());
-            tasks.spawn("news", log_leaders);
+            tasks.spawn("leader log", log_leaders);
         }
         Arc::new(Self {
             control,
@@ -96,12 +89,11 @@ impl Operations {
         })
     }
 
-    /// The control plane of the node.
     pub fn control(&self) -> &Arc<Control> {
         &self.control
     }
 
-    /// The replicas on the node.
+    /// Returns the Raft groups that run on this node.
     pub fn groups(&self) -> &Arc<Groups> {
         &self.reporter.groups
     }
@@ -110,7 +102,7 @@ impl Operations {
         &self.reporter.view
     }
 
-    /// This node.
+    /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.reporter.node
     }
@@ -125,7 +117,7 @@ impl Operations {
         meta_record(&cluster, &self.view().nodes())
     }
 
-    /// The record of a group. The catalog has none of the meta group, so that one is composed.
+    /// Returns a group's record. The catalog stores no record of its own group, so that one is synthesised.
     fn group_record(&self, group: GroupId) -> Result<Arc<pb::GroupRecord>, OrderError> {
         if group == GroupId::META {
             return Ok(Arc::new(self.meta_record()));
@@ -135,7 +127,7 @@ impl Operations {
             .ok_or(OrderError::GroupNotFound { group })
     }
 
-    /// Finds a node by its name, or else by its id. Removed nodes may have had the same name.
+    /// Finds a node by name, or by id if no name matches. Removed nodes may share a name with a current node.
     fn find_node(&self, name: &str) -> Result<pb::NodeRecord, OrderError> {
         let nodes = self.view().nodes();
         let present = |node: &&pb::NodeRecord| node.state() != pb::NodeState::Removed;
@@ -172,7 +164,8 @@ impl Operations {
         })
     }
 
-    /// The state of these shards and their groups: from their leaders, or else from the nodes that answer soon.
+    /// Collects the state of these shards and their groups. Returns as soon as every group's leader has responded, or
+    /// with the available responses after a short timeout.
     pub async fn gather_shards(&self, places: &[ShardPlace]) -> Gathered {
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let nodes: BTreeSet<NodeId> = groups
@@ -201,7 +194,7 @@ impl Operations {
             .await
     }
 
-    /// The state of a group from the gathered reports; `None`: the catalog does not know the group.
+    /// Builds a group's report from collected node reports. Returns `None` if the group is not in the catalog.
     pub fn group_report(&self, picture: &Picture<'_>, group: GroupId) -> Option<v1::GroupReport> {
         let record = self.view().group_record(group)?;
         let names = self.names();

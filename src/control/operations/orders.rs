@@ -1,4 +1,4 @@
-//! Operators' orders to the cluster.
+//! Operator commands: leadership transfer, replica moves, node drain and removal, and cluster settings.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
 use pb::meta_command::Op;
 
-/// How long a hand-over may take.
+/// Timeout for a leadership transfer.
 const HAND_OVER: Duration = Duration::from_secs(10);
-/// How often the leader is looked up again after it has changed.
+/// Maximum number of attempts at a transfer when the leader changes concurrently.
 const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(100);
 
 const _: () = assert!(HAND_OVER.as_micros() <= HAND_OVER_MAX.as_micros());
 
-/// What an order is about: a shard or a group.
+/// The shard or Raft group that a command applies to.
 #[derive(Debug, Clone)]
 pub enum Target {
     Shard(v1::ShardAddress),
@@ -41,7 +41,7 @@ impl Operations {
         }
     }
 
-    /// The node that leads a group.
+    /// Returns the node that leads the group.
     async fn find_leader(&self, record: &pb::GroupRecord) -> Result<NodeId, OrderError> {
         let group = GroupId::new(record.group_id);
         if self.groups().get(group).is_some_and(|g| g.status().is_leader) {
@@ -68,7 +68,7 @@ impl Operations {
         })
     }
 
-    /// Has the leader of a group hand over.
+    /// Transfers leadership of a group to the node `to`, or to any suitable voter if `to` is empty.
     pub async fn step_down(&self, target: &Target, to: &str) -> Result<v1::StepDownResponse, OrderError> {
         let group = self.group_of(target).await?;
         let to = match to {
@@ -77,7 +77,7 @@ impl Operations {
         };
         if let Some(to) = to.as_ref().filter(|to| to.state() == pb::NodeState::Draining) {
             return Err(OrderError::Invalid(format!(
-                "node {} is drained: it leads nothing; `mainstem node undrain {0}` lets it lead again",
+                "node {} is drained and cannot lead; run `mainstem node undrain {0}` first",
                 to.name
             )));
         }
@@ -95,7 +95,7 @@ impl Operations {
                     response.took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
                     return Ok(response);
                 }
-                // That node does not lead any more, or no node does yet.
+                // The leader has changed, or none is elected yet.
                 Err(e) if e.retry_class() == RetryClass::DidNotHappen && tries < TRIES => {
                     tokio::time::sleep(PAUSE).await;
                 }
@@ -127,7 +127,7 @@ impl Operations {
                     .call(leader, PeerMethod::GroupAdmin, payload, HAND_OVER + TIMEOUT)
                     .await?;
                 pb::GroupAdminAnswer::decode(answer).map_err(|e| OrderError::HandOver {
-                    message: format!("the leader's answer is malformed: {e}"),
+                    message: format!("cannot decode the leader's response: {e}"),
                     retry: RetryClass::MayHaveHappened,
                 })?
             }
@@ -148,7 +148,8 @@ impl Operations {
         })
     }
 
-    /// Replaces one replica of a group by one on another node. Returns when the change is planned.
+    /// Replaces one replica of a group with a replica on another node. Returns as soon as the change is recorded in the
+    /// catalog.
     pub async fn move_replica(
         &self,
         target: &Target,
@@ -160,14 +161,14 @@ impl Operations {
         let group = self.group_of(target).await?;
         if group == GroupId::META {
             return Err(OrderError::Invalid(
-                "every node has a replica of the meta group: it cannot be moved; `mainstem shard leader step-down \
-                 --group 1` lets another node lead it"
+                "the catalog has a replica on every node and cannot be moved; to change its leader, run `mainstem \
+                 shard leader step-down --group 1`"
                     .into(),
             ));
         }
         let (from, to) = (self.find_node(from)?, self.find_node(to)?);
         let record = self.group_record(group)?;
-        // The request may be sent again, because its answer was lost.
+        // The client may be retrying after a lost response.
         if let Some(MetaOutcome::GroupChanged(planned)) = self.control.earlier_outcome(&request_id)?
             && planned.group_id == record.group_id
             && planned.replicas.iter().any(|r| r.node_id == to.node_id)
@@ -180,7 +181,7 @@ impl Operations {
         }
         if to.state() != pb::NodeState::Active {
             return Err(OrderError::Invalid(format!(
-                "node {} is not active: it takes no replicas",
+                "node {} is not active and cannot receive replicas",
                 to.name
             )));
         }
@@ -216,7 +217,7 @@ impl Operations {
         let report = Picture::of(&gathered).group(record, &|n| names.of(n), &|_| None);
         v1::MoveReplicaResponse {
             group_id: record.group_id,
-            // What the change waits for is not known before it has started.
+            // The change has not started, so it is not waiting for anything yet.
             change: report.change.map(|change| v1::ReplicaChangeReport {
                 waiting_for: String::new(),
                 ..change
@@ -233,28 +234,29 @@ impl Operations {
         let mut nodes = self.nodes_of(&gathered, true);
         let at = nodes.iter().position(|node| node.node_id == record.node_id);
         let mut node = at.map(|at| nodes.swap_remove(at)).unwrap_or_default();
-        // This node's view may lag a little behind the commit.
+        // Use the record from the outcome, because the view may lag behind the commit.
         node.node_id = record.node_id;
         node.name = record.name.clone();
         node.set_state(node_state(&record));
         Ok(node)
     }
 
-    /// Drains the node: it gives away its replicas, or only its leaderships, and gets nothing new.
+    /// Drains a node: moves its replicas, or only its leadership, to other nodes. The node receives no new replicas or
+    /// leadership.
     pub async fn drain_node(&self, node: &str, leaders_only: bool, request_id: String) -> Result<v1::Node, OrderError> {
         let node_id = self.find_node(node)?.node_id;
         let drain = pb::DrainNode { node_id, leaders_only };
         self.change_node(request_id, Op::DrainNode(drain)).await
     }
 
-    /// Ends the draining: the node gets leaderships and replicas again.
+    /// Ends a drain, so that the node can receive replicas and leadership again.
     pub async fn undrain_node(&self, node: &str, request_id: String) -> Result<v1::Node, OrderError> {
         let node_id = self.find_node(node)?.node_id;
         self.change_node(request_id, Op::UndrainNode(pb::UndrainNode { node_id }))
             .await
     }
 
-    /// Removes a node for good.
+    /// Permanently removes a node from the cluster.
     pub async fn remove_node(
         &self,
         node: &str,
@@ -262,10 +264,10 @@ impl Operations {
         accept_loss: bool,
         request_id: String,
     ) -> Result<v1::Node, OrderError> {
-        // Another node may have the name by now.
+        // A stale view could resolve the name to a node that has since been replaced.
         self.control.catch_up().await?;
         let node_id = match self.control.earlier_outcome(&request_id)? {
-            // The request is sent again, because its answer was lost.
+            // The client is retrying after a lost response.
             Some(MetaOutcome::NodeChanged(removed)) if removed.name == node => removed.node_id,
             Some(_) | None => self.find_node(node)?.node_id,
         };
@@ -280,13 +282,13 @@ impl Operations {
             accept_loss,
             unreachable_nodes: gathered.silent.keys().map(|node| node.get()).collect(),
             keep_removed: true,
-            // The meta group's leader fills these in.
+            // The catalog leader fills in the remaining fields.
             ..pb::RemoveNode::default()
         };
         self.change_node(request_id, Op::RemoveNode(remove)).await
     }
 
-    /// Changes the cluster's settings. Absent fields stay as they are.
+    /// Updates the cluster settings. Unset fields keep their values.
     pub async fn update_settings(
         &self,
         update: pb::UpdateSettings,
@@ -300,11 +302,11 @@ impl Operations {
             return Err(refused(outcome));
         };
         let settings = settings_report(Settings::of(&cluster));
-        tracing::info!(?settings, "the cluster's settings are as asked");
+        tracing::info!(?settings, "updated the cluster settings");
         Ok(settings)
     }
 
-    /// What the planner would do now, according to the reports that this node gets.
+    /// Returns the actions that the planner would take now, based on fresh node reports.
     pub async fn plan(&self) -> v1::PlanResponse {
         let gathered = self.gatherer.all(&pb::NodeReportCall::default(), TIMEOUT).await;
         let now = self.reporter.clock.monotonic_us();
@@ -338,12 +340,12 @@ fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, Or
         })
 }
 
-/// The error for an outcome that does not match the command.
+/// Converts a rejected or unexpected outcome into an error.
 pub(super) fn refused(outcome: MetaOutcome) -> OrderError {
     if let MetaOutcome::Refused(refusal) = outcome {
         return OrderError::Admin(AdminError::Refused(refusal));
     }
     OrderError::Admin(AdminError::NotReady(
-        "the meta group answered a command with something else".into(),
+        "the catalog returned an unexpected response to a command".into(),
     ))
 }

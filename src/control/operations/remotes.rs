@@ -1,4 +1,4 @@
-//! Links to other clusters: changes by operators, and the status that the nodes report.
+//! Operator commands and status reports for links to other clusters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,24 +13,24 @@ use crate::model::Sequence;
 use crate::wire::internal::meta_command::Op;
 use crate::wire::{internal as pb, v1};
 
-/// Reports the status of a node's links.
+/// The control plane's interface to the gateway, which owns this node's links.
 pub trait Links: Send + Sync + 'static {
-    /// The status of each link with its remote's name, and the callers that were rejected.
+    /// Returns the status of each link by remote name, and the recently rejected callers.
     fn status(&self) -> (Vec<(String, v1::GatewayLink)>, Vec<v1::RefusedCaller>);
 
-    /// The mirrored shards that are led on this node.
+    /// Returns the mirrored shards that this node leads.
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
 
-    /// The sources that this node gathers.
+    /// Returns the stream sources that this node consumes.
     fn gathered(&self) -> Vec<v1::GatheredSource>;
 
-    /// The cluster that has taken a stream over, if this node has heard of that and the catalog has not.
+    /// Returns the cluster that has become the stream's writer, if this node has learned that before the catalog has.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
 
-    /// The linked clusters that have a stream of this name.
+    /// Returns the linked clusters that have a stream with this name.
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String>;
 
-    /// A stream as another cluster describes it.
+    /// Fetches a stream's description from another cluster.
     fn describe<'a>(
         &'a self,
         cluster: &'a str,
@@ -38,17 +38,19 @@ pub trait Links: Send + Sync + 'static {
         name: &'a str,
     ) -> BoxFuture<'a, Result<v1::Stream, String>>;
 
-    /// Whether another cluster lets this one mirror its stream.
+    /// Checks that another cluster allows this cluster to mirror its stream.
     fn may_mirror<'a>(&'a self, cluster: &'a str, stream_id: &'a str) -> BoxFuture<'a, Result<(), String>>;
 
-    /// The reason to refuse a promotion, if this cluster would not retain the messages of every consumer in `origin`.
+    /// Returns a reason to reject a promotion if this cluster would not retain the messages that the consumers in
+    /// `origin` need.
     fn retention_conflict<'a>(
         &'a self,
         stream: &'a StreamView,
         origin: &'a str,
     ) -> BoxFuture<'a, Result<Option<String>, String>>;
 
-    /// For each shard of a stream: its tail here, and the sequence up to which it is equal to the copy in another cluster.
+    /// Compares a stream with its copy in another cluster. For each shard, returns the local tail and the sequence up
+    /// to which both copies are equal.
     fn compare<'a>(
         &'a self,
         stream: &'a StreamView,
@@ -56,21 +58,22 @@ pub trait Links: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Vec<(Sequence, Sequence)>, String>>;
 }
 
-/// What the nodes copy from elsewhere.
+/// Status of all mirrors and sources in the cluster.
 #[derive(Debug, Default)]
 pub struct Copied {
     pub mirrored: Vec<pb::MirroredShard>,
     pub gathered: Vec<v1::GatheredSource>,
-    /// Names of the nodes that did not answer.
+    /// Names of the nodes that did not respond.
     pub silent: Vec<String>,
 }
 
 impl Control {
-    /// Changes the links in the catalog. Fails unless every node supports links: a node that supports only cluster
-    /// version 1 would stop at such a command.
+    /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
+    /// the command.
     async fn change_remotes(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OrderError> {
         if self.view().feature_level() < 2 {
-            let what = "links to other clusters need every node to run this version: `mainstem cluster info` names those that do not";
+            let what = "links to other clusters require every node to be upgraded to this version; `mainstem cluster \
+                info` lists the nodes that are not";
             return Err(AdminError::NotReady(what.into()).into());
         }
         let outcome = self.propose_meta(request_id, op).await?;
@@ -80,7 +83,7 @@ impl Control {
         Err(refused(outcome))
     }
 
-    /// Adds a link that this node's configuration names, unless that was done before.
+    /// Adds a link from this node's configuration, unless it has been added before.
     pub async fn add_configured_remote(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OrderError> {
         let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
         if let Some(cluster) = self.view().cluster().filter(done) {
@@ -94,19 +97,19 @@ impl Control {
         self.change_remotes(String::new(), Op::SetRemote(set)).await
     }
 
-    /// Records the id of the cluster that first answered under a remote's name.
+    /// Pins a remote to the id of the first cluster that responded under its name.
     pub async fn pin_remote(&self, pin: pb::PinRemote) -> Result<(), OrderError> {
         self.change_remotes(String::new(), Op::PinRemote(pin)).await.map(drop)
     }
 }
 
 impl Operations {
-    /// Sets the source for the status of this node's links.
+    /// Registers the gateway that reports the status of this node's links.
     pub fn show_links(&self, links: Arc<dyn Links>) {
         let _ = self.reporter.links.set(links);
     }
 
-    /// Links the cluster to another one, or changes the link.
+    /// Creates or updates a link to another cluster.
     pub async fn set_remote(
         &self,
         remote: v1::Remote,
@@ -142,19 +145,19 @@ impl Operations {
         self.reporter.links.get()?.taken_over_by(stream)
     }
 
-    /// The linked clusters that have a stream of this name.
+    /// See [`Links::clusters_with`].
     pub fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
         self.links()
             .map(|links| links.clusters_with(namespace, name))
             .unwrap_or_default()
     }
 
-    /// A stream as another cluster describes it.
+    /// See [`Links::describe`].
     pub async fn describe_in(&self, cluster: &str, namespace: &str, name: &str) -> Result<v1::Stream, String> {
         self.links()?.describe(cluster, namespace, name).await
     }
 
-    /// Whether another cluster lets this one mirror its stream.
+    /// See [`Links::may_mirror`].
     pub async fn may_mirror(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
         self.links()?.may_mirror(cluster, stream_id).await
     }
@@ -164,7 +167,7 @@ impl Operations {
         self.links()?.retention_conflict(stream, origin).await
     }
 
-    /// For each shard of a stream: its tail here, and the sequence up to which it is equal to the copy in another cluster.
+    /// See [`Links::compare`].
     pub async fn compare_copies(
         &self,
         stream: &StreamView,
@@ -173,7 +176,7 @@ impl Operations {
         self.links()?.compare(stream, cluster).await
     }
 
-    /// What is copied from elsewhere, as reported by the nodes that answer.
+    /// Collects the status of mirrors and sources from the nodes that respond.
     pub async fn copied(&self) -> Copied {
         let call = pb::NodeReportCall {
             no_groups: true,
@@ -193,7 +196,7 @@ impl Operations {
         copied
     }
 
-    /// Every link, as reported by each node that answers.
+    /// Lists all links, with their status on each node that responds.
     pub async fn remotes(&self) -> v1::ListRemotesResponse {
         let call = pb::NodeReportCall {
             no_groups: true,

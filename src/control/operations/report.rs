@@ -1,4 +1,4 @@
-//! Paged reports of groups and shards.
+//! Paginated reports of Raft groups and shards.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -12,30 +12,30 @@ use crate::control::view::{ShardPlace, StreamView};
 use crate::model::GroupId;
 use crate::wire::{internal as pb, v1};
 
-/// The shards that a report covers.
+/// Selects the shards that a report covers.
 #[derive(Debug, Clone, Default)]
 pub struct ReportQuery {
     /// Namespace and name.
     pub stream: Option<(String, String)>,
-    /// By index; empty: all.
+    /// Shard indexes. Empty selects all shards.
     pub shards: Vec<u32>,
     pub page_size: usize,
-    /// Where the last page ended.
+    /// Page token from the previous page.
     pub after: String,
-    /// Only the shards of the page and their groups: no totals, no problems.
+    /// Report only the page's shards and their groups, without totals or problems.
     pub page_only: bool,
     pub timeout: Duration,
 }
 
-/// A shard in the order of reports.
+/// A shard together with its stream.
 struct Listed<'a> {
     stream: &'a StreamView,
     place: ShardPlace,
 }
 
 impl Listed<'_> {
-    /// The key after which the next page starts: namespace, name, id and index, which is also the order. Names contain
-    /// no blanks.
+    /// Returns the page token and sort key: namespace, name, stream id and shard index. Spaces are safe separators,
+    /// because names cannot contain them.
     fn key(&self) -> String {
         let spec = &self.stream.spec;
         format!(
@@ -45,13 +45,13 @@ impl Listed<'_> {
     }
 }
 
-/// Namespace and name of the stream in such a key.
+/// Extracts the namespace and stream name from a page token.
 fn stream_of(key: &str) -> (&str, &str) {
     let mut parts = key.split(' ');
     (parts.next().unwrap_or_default(), parts.next().unwrap_or_default())
 }
 
-/// The shards of a page, and where the next one begins.
+/// The shards of one page, and the token for the next page.
 struct Page<'a> {
     shards: &'a [Listed<'a>],
     next: String,
@@ -77,7 +77,7 @@ impl<'a> Page<'a> {
         self.shards.iter().map(|l| l.place.group.get()).collect()
     }
 
-    /// The call for the nodes' reports.
+    /// Builds the request for the node reports that this page needs.
     fn call(&self) -> pb::NodeReportCall {
         pb::NodeReportCall {
             shards: !self.shards.is_empty(),
@@ -89,8 +89,8 @@ impl<'a> Page<'a> {
 }
 
 impl Operations {
-    /// The state of groups and shards. The totals cover the whole cluster, so each page with totals looks at every
-    /// group once; single shards are requested for the page only.
+    /// Reports the state of groups and shards. Totals cover the whole cluster, so a page with totals queries every
+    /// group. Per-shard details are requested only for the page.
     pub async fn report(&self, query: &ReportQuery) -> Result<v1::GetReportResponse, OrderError> {
         let mut streams = match &query.stream {
             Some((namespace, name)) => vec![self.find_stream(namespace, name).await?],
@@ -125,7 +125,7 @@ impl Operations {
         let names = self.names();
         let all = self.reports(&picture, &names);
         let by_group: HashMap<u64, &v1::GroupReport> = all.iter().map(|g| (g.group_id, g)).collect();
-        // For a single stream, only the groups that hold it matter.
+        // A report for one stream includes only the groups that hold its shards.
         let of_stream: Option<HashSet<u64>> = query
             .stream
             .is_some()
@@ -163,7 +163,8 @@ impl Operations {
         })
     }
 
-    /// The shards of a page and their groups. The cost depends on the page alone, however many others there are.
+    /// Reports only the shards of a page and their groups. The cost depends on the page size, not on the size of the
+    /// cluster.
     async fn page_alone(&self, page: &Page<'_>, moving: &HashSet<u64>, timeout: Duration) -> v1::GetReportResponse {
         let on_page = page.groups();
         let call = pb::NodeReportCall {
@@ -197,8 +198,8 @@ impl Operations {
     }
 }
 
-/// The shards of these streams, which are in the order of reports; if `shards` is not empty, only those with these
-/// indexes.
+/// Lists the shards of `streams`, which must be in report order. If `shards` is not empty, only those indexes are
+/// included.
 fn listed<'a>(streams: &'a [Arc<StreamView>], shards: &[u32]) -> Vec<Listed<'a>> {
     let wanted = |place: &&ShardPlace| shards.is_empty() || shards.contains(&place.index);
     let of_stream = |stream: &'a Arc<StreamView>| {
@@ -256,7 +257,7 @@ fn summary(
     gathered: &Gathered,
 ) -> v1::ReportSummary {
     let count = |is: &dyn Fn(&v1::GroupReport) -> bool| groups.iter().filter(|g| is(g)).count() as u64;
-    // Includes the shards of groups that are not known.
+    // Shards of unknown groups are counted too.
     let count_shards = |is: &dyn Fn(&v1::GroupReport) -> bool| {
         let group_of = |l: &Listed<'_>| by_group.get(&l.place.group.get()).copied();
         shards.iter().filter(|l| group_of(l).is_none_or(is)).count() as u64

@@ -1,4 +1,4 @@
-//! The cluster, its nodes, their problems, and events.
+//! Reports on the cluster, its nodes, its problems and its events.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::machine::placement::Settings;
 use crate::model::{GroupId, NodeId, StreamId};
 use crate::wire::{internal as pb, v1};
 
-/// The state of a node in the public API.
+/// Converts a node's state to the public API's enum.
 pub(super) fn node_state(node: &pb::NodeRecord) -> v1::NodeState {
     match node.state() {
         pb::NodeState::Active => v1::NodeState::Active,
@@ -62,7 +62,7 @@ impl Operations {
         picture.group(&self.meta_record(), &|node| names.of(node), &heard)
     }
 
-    /// The cluster's identity, and the leader of its catalog.
+    /// Returns the cluster's identity, version, settings and catalog status.
     pub async fn cluster(&self) -> v1::GetClusterResponse {
         let call = pb::NodeReportCall {
             groups: vec![GroupId::META.get()],
@@ -100,7 +100,7 @@ impl Operations {
         }
     }
 
-    /// Every node.
+    /// Returns the status of every node.
     pub async fn nodes(&self, include_removed: bool, timeout: Duration) -> Vec<v1::Node> {
         let gathered = self.gather_all(timeout).await;
         self.nodes_of(&gathered, include_removed)
@@ -206,7 +206,7 @@ impl Operations {
         problems(gathered, groups, &shards, &maintained, &|n| names.of(n))
     }
 
-    /// Shards on their way from group to group, of this stream or of all.
+    /// Reports the shard moves in progress, optionally for one stream only.
     pub(super) fn moves(&self, only: Option<StreamId>) -> Vec<v1::ShardMoveReport> {
         let report = |m: &ShardOnItsWay| {
             let id = StreamId::parse(&m.stream).filter(|id| only.is_none_or(|only| only == *id))?;
@@ -232,7 +232,7 @@ impl Operations {
         self.view().moves().iter().filter_map(report).collect()
     }
 
-    /// The events since `watcher` last looked.
+    /// Returns the events since the previous call with this `watcher`.
     pub async fn events(&self, watcher: &mut Watcher, timeout: Duration) -> Vec<v1::ClusterEvent> {
         let gathered = self.gather_all(timeout).await;
         let picture = Picture::of(&gathered);
@@ -250,7 +250,7 @@ impl Operations {
     }
 }
 
-/// The shards of each of these groups, by names for display.
+/// Returns the display names of the shards in each of these groups.
 fn shard_names(streams: &[Arc<StreamView>], groups: &HashSet<u64>) -> BTreeMap<u64, Vec<String>> {
     let mut names: BTreeMap<u64, Vec<String>> = BTreeMap::new();
     for stream in streams.iter().filter(|s| is_live(s)) {

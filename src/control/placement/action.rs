@@ -1,24 +1,24 @@
-//! The actions of the planner.
+//! The actions that the planner produces.
 
 use std::fmt;
 
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, meta_command::Op};
 
-/// A step with its reason; or with the reason why it cannot be done yet.
+/// A planned step, the reason for it, and whether it is blocked.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Action {
     pub step: Step,
     /// The reason, for display.
     pub why: String,
-    /// What must happen first; `None`: the step can be done now.
+    /// Why the step cannot run yet, or `None` if it can.
     pub blocked: Option<String>,
 }
 
-/// What to do.
+/// An operation on the cluster.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Start to change a group's replicas: learners on `add`, then one joint change.
+    /// Starts a membership change: adds learners on the nodes in `add`, then makes one joint change.
     ChangeReplicas {
         group: GroupId,
         epoch: u64,
@@ -27,21 +27,22 @@ pub enum Step {
         reason: ChangeReason,
         why: String,
     },
-    /// Give the change of this epoch up. If the joint change may be under way, the group's leader must show that it is not.
+    /// Aborts the change with this epoch. If the joint change may have started, the group's leader must first prove
+    /// that it has not.
     AbortChange { group: GroupId, epoch: u64, why: String },
-    /// Have the leader hand over.
+    /// Transfers leadership of the group.
     TransferLeader {
         group: GroupId,
         from: ReplicaId,
         to: ReplicaId,
     },
-    /// Start to move a shard to a new group on the same nodes.
+    /// Starts moving a shard to a new group on the same nodes.
     SplitShard {
         stream: StreamId,
         shard: ShardId,
         from: GroupId,
     },
-    /// Propose `SealShard` in `from`, and report it.
+    /// Proposes `SealShard` in group `from` and reports the result.
     SealShard {
         stream: StreamId,
         shard: ShardId,
@@ -49,14 +50,14 @@ pub enum Step {
         from: GroupId,
         to: GroupId,
     },
-    /// Propose `UnsealShard` in `group`, and report it: the move was given up.
+    /// Proposes `UnsealShard` in `group` after an aborted move and reports the result.
     UnsealShard {
         stream: StreamId,
         shard: ShardId,
         move_id: u64,
         group: GroupId,
     },
-    /// Propose `AdoptShard` in `to`, and report it.
+    /// Proposes `AdoptShard` in group `to` and reports the result.
     AdoptShard {
         stream: StreamId,
         shard: ShardId,
@@ -65,23 +66,25 @@ pub enum Step {
         to: GroupId,
         seal: pb::Seal,
     },
-    /// The logs of both groups are purged far enough: the move is over.
+    /// Completes a move once both groups have purged their logs past the seal and the adoption.
     FinishMove {
         stream: StreamId,
         shard: ShardId,
         move_id: u64,
     },
-    /// Make these replicas of the meta group its voters, and no others.
+    /// Sets the voters of the catalog group.
     SetMetaVoters { epoch: u64, voters: Vec<ReplicaId> },
-    /// Assign another replica of the meta group to the node: the current one is damaged.
+    /// Assigns a new catalog replica to a node whose current one is damaged.
     ReplaceMetaReplica { node: NodeId, replica: ReplicaId },
-    /// Nothing can be done: always blocked. With `no_node`, this stays so until a node is added: none of the present
-    /// nodes can take the replica, even after everything under way is finished.
+    /// Reports a problem that no step can fix now. Always blocked.
+    ///
+    /// If `no_node` is set, the problem persists until a node is added: no existing node can take the replica, even
+    /// after all running changes complete.
     Hold { group: GroupId, no_node: bool },
 }
 
 impl Step {
-    /// The group concerned, if there is one.
+    /// Returns the group that the step affects, if any.
     pub fn group(&self) -> Option<GroupId> {
         match self {
             Step::ChangeReplicas { group, .. }
@@ -96,7 +99,7 @@ impl Step {
         }
     }
 
-    /// The command to propose to the meta group; `None`: a data group's leader does the step.
+    /// Returns the catalog command for this step, or `None` if the step is not executed through the catalog.
     pub fn command(&self) -> Option<Op> {
         match self {
             Step::ChangeReplicas {
@@ -153,7 +156,7 @@ fn list<T: fmt::Display>(items: &[T]) -> String {
 }
 
 impl Step {
-    /// The step as text for display, with the names of nodes.
+    /// Formats the step for display, using `name` to resolve node names.
     pub fn describe(&self, name: &dyn Fn(NodeId) -> String) -> String {
         match self {
             Step::ChangeReplicas { group, add, remove, .. } => {
@@ -163,16 +166,16 @@ impl Step {
                 let parts: Vec<String> = added.into_iter().chain(removed).collect();
                 format!("{group}: {}", parts.join(", "))
             }
-            Step::AbortChange { group, .. } => format!("{group}: abort the change under way"),
+            Step::AbortChange { group, .. } => format!("{group}: abort the change in progress"),
             Step::TransferLeader { group, from, to } => format!("{group}: hand leadership from {from} to {to}"),
             Step::SplitShard { shard, from, .. } => format!("{shard}: split out of {from}"),
             Step::SealShard { shard, from, .. } => format!("{shard}: seal in {from}"),
             Step::UnsealShard { shard, group, .. } => format!("{shard}: unseal in {group}"),
             Step::AdoptShard { shard, to, .. } => format!("{shard}: adopt in {to}"),
-            Step::FinishMove { shard, .. } => format!("{shard}: the move is over"),
-            Step::SetMetaVoters { voters, .. } => format!("meta group: let {} vote", list(voters)),
-            Step::ReplaceMetaReplica { node, replica } => format!("meta group: replace {replica} on {}", name(*node)),
-            Step::Hold { group, .. } => format!("{group}: nothing can be done"),
+            Step::FinishMove { shard, .. } => format!("{shard}: finish the move"),
+            Step::SetMetaVoters { voters, .. } => format!("catalog: set the voters to {}", list(voters)),
+            Step::ReplaceMetaReplica { node, replica } => format!("catalog: replace {replica} on {}", name(*node)),
+            Step::Hold { group, .. } => format!("{group}: no action is possible"),
         }
     }
 }

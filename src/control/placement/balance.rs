@@ -1,6 +1,7 @@
-//! Balances zones and load: only when nothing else is under way, and only where it helps for good. Each move reduces a
-//! sum of squares, of a group's replicas by zone or of the replicas by node, so the balancing ends and never reverses a
-//! move.
+//! Balances replicas across zones and nodes when no other replica change is in progress.
+//!
+//! Each move reduces the sum of squares of either a group's replicas per zone or the replicas per node. Balancing
+//! therefore terminates and never reverses a move.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,11 @@ use crate::machine::placement::{GroupShape, ReplicaShape};
 use crate::model::NodeId;
 use crate::wire::internal::v1::ChangeReason;
 
-/// Two nodes may differ by this many replicas before one is moved …
+/// Largest difference in replica count between two nodes that is always tolerated.
 const UNEVEN_MIN: u32 = 2;
-/// … or by this part of their mean, if that is more.
+/// The tolerance grows to the mean replica count divided by this value.
 const UNEVEN_PART: u32 = 10;
-/// Pairs of nodes that are considered for one move, the most uneven first.
+/// Maximum number of node pairs considered for one move. The most imbalanced pairs come first.
 const PAIRS_MAX: usize = 64;
 
 impl Planner<'_> {
@@ -28,8 +29,9 @@ impl Planner<'_> {
         while self.level() {}
     }
 
-    /// A group with a replica in maintenance stays as it is: that replica comes back unchanged. The only copy of a
-    /// shard stays where it is: balance alone does not justify moving it to another disk.
+    /// Returns true if the group may be moved for balance. Excludes groups with a replica in maintenance, which is
+    /// expected to return unchanged. Also excludes groups with a single copy of their data, because balance alone does
+    /// not justify moving it.
     fn may_balance(&self, group: &GroupShape) -> bool {
         let is_only_copy = group.shards > 0 && group.voters().count() < 2;
         !is_only_copy && !self.is_taken(group.id) && !group.voters().any(|replica| self.in_maintenance(replica.node))
@@ -39,7 +41,7 @@ impl Planner<'_> {
         self.nodes.get(&node).map_or("", |node| node.zone.as_str())
     }
 
-    /// The voters of a group by zone, without one of them.
+    /// Counts a group's voters per zone, excluding one replica.
     fn zones_without(&self, group: &GroupShape, without: &ReplicaShape) -> BTreeMap<&str, u32> {
         let mut zones = BTreeMap::new();
         for replica in group.voters().filter(|replica| replica.id != without.id) {
@@ -48,7 +50,7 @@ impl Planner<'_> {
         zones
     }
 
-    /// Separates replicas that share a zone while another zone has none.
+    /// Moves replicas that share a zone to a zone with fewer replicas of the group.
     fn spread(&mut self) {
         let view = self.view;
         for group in view.groups.values() {
@@ -64,7 +66,7 @@ impl Planner<'_> {
                     continue;
                 }
                 let mut exclude = self.excluded(group);
-                exclude.insert(replica.node, "it gives its replica away".into());
+                exclude.insert(replica.node, "the replica is moving away from it".into());
                 let request = Request {
                     replicas: 1,
                     holding: group.voters().filter(|r| r.id != replica.id).map(|r| r.node).collect(),
@@ -102,7 +104,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Moves one replica from a node with many to one with few. False: there is none to move.
+    /// Moves one replica from a heavily loaded node to a lightly loaded one. Returns false if no move is possible.
     fn level(&mut self) -> bool {
         let full = self.full();
         let mut nodes: Vec<(u32, NodeId)> = self
@@ -133,7 +135,7 @@ impl Planner<'_> {
         for (_, from, to, most, least) in pairs {
             let here = on.get(&from).map_or(&[][..], Vec::as_slice);
             let fits = |group: &&&GroupShape| self.may_move(group, from, to);
-            // A replica that does not lead there can move without a hand-over.
+            // Prefer followers, which can move without a leadership transfer.
             let leads = |group: &GroupShape| {
                 let leader = self.reports.groups.get(&group.id).map(|report| report.leader);
                 group
@@ -164,7 +166,7 @@ impl Planner<'_> {
         false
     }
 
-    /// Whether a group's replica may move from one node to another without making the spread over zones worse.
+    /// Returns true if the group's replica can move between the two nodes without worsening the zone spread.
     fn may_move(&self, group: &GroupShape, from: NodeId, to: NodeId) -> bool {
         let Some(replica) = group.voters().find(|replica| replica.node == from) else {
             return false;

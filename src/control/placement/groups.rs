@@ -1,4 +1,5 @@
-//! The needs of each group: replace lost replicas, add or remove some, drain nodes, keep to the placement.
+//! Plans replica changes for data groups: replacing lost replicas, scaling, draining nodes, and enforcing placement
+//! constraints.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +8,24 @@ use crate::machine::placement::{GroupShape, ReplicaShape};
 use crate::model::{NodeId, ReplicaId};
 use crate::wire::internal::v1::{ChangeReason, NodeState};
 
-/// What is to become of a voter.
+/// The reason, if any, why a voter must be replaced. Ordered by urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fate {
     Stays,
-    /// On a node that the placement does not allow.
+    /// Its node does not satisfy the placement constraints.
     Misplaced,
-    /// Behind, on a node without enough free space for the snapshot that it needs.
+    /// It is lagging, and its node does not have enough free space for the snapshot that it needs.
     OutOfSpace,
-    /// On a node that is drained.
+    /// Its node is being drained.
     Drained,
-    /// On a node that is gone, or damaged itself.
+    /// It is damaged, or its node is gone.
     Lost,
 }
 
-/// The state of a group.
+/// The health of a group's voters.
 pub(super) struct Standing<'a> {
     pub group: &'a GroupShape,
-    /// Voters in the order in which they were created.
+    /// Voters in creation order.
     pub voters: Vec<(&'a ReplicaShape, Fate)>,
     pub live: usize,
     pub leader: Option<ReplicaId>,
@@ -40,13 +41,13 @@ impl Standing<'_> {
         with.map(|(replica, _)| replica.id).collect()
     }
 
-    /// Why nothing can be changed now.
+    /// Returns the reason why the group's membership cannot change now, if any.
     pub fn obstacle(&self) -> Option<String> {
         let needed = self.voters.len() / 2 + 1;
         if !self.group.formed {
-            Some("the group is not formed yet".into())
+            Some("the group has not formed yet".into())
         } else if self.live < needed {
-            Some(format!("no quorum: {} live voters of the {needed} needed", self.live))
+            Some(format!("no quorum: {} voters are live, {needed} are needed", self.live))
         } else if self.leader.is_none() {
             Some("the group has no leader".into())
         } else {
@@ -83,8 +84,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a voter cannot catch up, because its node has rejected a snapshot for lack of space. The replicas of a node in
-    /// maintenance are never rebuilt elsewhere.
+    /// Returns true if a voter cannot catch up because its node rejected a snapshot for lack of space. Never true for a
+    /// node in maintenance, whose replicas are not rebuilt elsewhere.
     fn is_out_of_space(&self, group: &GroupShape, replica: &ReplicaShape) -> bool {
         let node = self.reports.nodes.get(&replica.node);
         let leader = self.reports.groups.get(&group.id);
@@ -99,7 +100,7 @@ impl Planner<'_> {
             self.check_change(group);
             self.report_held_back(group);
         }
-        // Lost replicas first, over all groups: each node can take only a few replicas at a time.
+        // Repair all groups before any other pass, because each node has only a few move slots.
         let passes: [fn(&mut Self, &Standing<'_>) -> bool; 3] = [Self::heal, Self::scale, Self::relocate];
         for pass in passes {
             for group in view.groups.values() {
@@ -119,7 +120,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Gives up a change whose new replicas can never become complete.
+    /// Aborts a change whose new replicas can never catch up.
     fn check_change(&mut self, group: &GroupShape) {
         let Some(change) = &group.change else { return };
         let hopeless = change.add.iter().filter_map(|id| group.replica(*id)).find(|replica| {
@@ -130,10 +131,10 @@ impl Planner<'_> {
         let Some(replica) = hopeless else { return };
         let why = format!("{} cannot take {} any more", self.name(replica.node), replica.id);
         if change.ready {
-            // All learners had caught up, so the leader is making the change: wait for the result.
+            // All learners have caught up, so the leader may be executing the change. Wait for the result.
             let group = group.id;
             let step = Step::Hold { group, no_node: false };
-            self.blocked(step, why, "the joint change may be under way".into());
+            self.blocked(step, why, "the joint change may be in progress".into());
             return;
         }
         let step = Step::AbortChange {
@@ -144,15 +145,16 @@ impl Planner<'_> {
         self.act(step, why);
     }
 
-    /// Reports the replacement that would be made if the node were not in maintenance.
+    /// Reports a replacement that is withheld because the offline node is in maintenance.
     fn report_held_back(&mut self, group: &GroupShape) {
         let is_away = |node: NodeId| self.gone.contains(&node) && self.in_maintenance(node);
         let Some(replica) = group.voters().find(|replica| is_away(replica.node)) else {
             return;
         };
         let node = self.name(replica.node);
-        let why = format!("{} on {node} is away", replica.id);
-        let blocked = format!("{node} is in maintenance: its replicas are rebuilt elsewhere only when it is undrained");
+        let why = format!("{} on {node} is offline", replica.id);
+        let blocked =
+            format!("{node} is in maintenance: its replicas are rebuilt elsewhere only after it is undrained");
         let step = Step::Hold {
             group: group.id,
             no_node: false,
@@ -160,7 +162,7 @@ impl Planner<'_> {
         self.blocked(step, why, blocked);
     }
 
-    /// Replaces lost replicas. True: the group needs nothing else now.
+    /// Replaces lost replicas. Returns true if the group was handled, so that later passes skip it.
     fn heal(&mut self, standing: &Standing<'_>) -> bool {
         if standing.count(Fate::Lost) == 0 {
             return false;
@@ -181,7 +183,7 @@ impl Planner<'_> {
         let why = format!("{} lost: {}", lost.len(), names.join(", "));
         let needed = wanted.saturating_sub(remain);
         let full = self.excluded(group);
-        // The successor of a damaged replica goes to the same node, which keeps the spread.
+        // Replace a damaged replica on the same node, which preserves the zone spread.
         let mut add: Vec<NodeId> = lost
             .iter()
             .map(|replica| replica.node)
@@ -203,26 +205,26 @@ impl Planner<'_> {
             },
         );
         add.extend(&choice.nodes);
-        // Never reduce the voters before there are new ones: a lost replica without a successor stays, as a dead voter.
+        // Never shrink the voter set during repair. A lost replica remains a voter until it has a replacement.
         let removable = match needed {
             0 => lost.len(),
             _ => add.len() + standing.voters.len().saturating_sub(wanted),
         };
-        // If a successor comes to the same node, its predecessor must go.
+        // A replica that is replaced on the same node must be among those removed.
         lost.sort_by_key(|replica| !add.contains(&replica.node));
         let remove: Vec<ReplicaId> = lost.iter().take(removable).map(|replica| replica.id).collect();
-        // A successor can come to the same node only after the lost replica's data is removed there.
+        // Replacing a replica on the same node deletes its data first, so a majority must be caught up without it.
         let (complete, voters) = (self.complete(standing), standing.voters.len());
         let makes_room = lost.iter().any(|replica| add.contains(&replica.node));
         if makes_room && complete * 2 <= voters && standing.obstacle().is_none() {
-            let blocked = format!("{complete} of {voters} voters have everything without it: what it has left stays");
+            let blocked = format!("only {complete} of {voters} voters are caught up without it, so its data is kept");
             self.hold(standing, why, blocked);
             return true;
         }
         self.change(standing, add, remove, ChangeReason::Heal, why, Some(choice))
     }
 
-    /// The number of voters that are not lost and are up to date, according to their leader.
+    /// Returns the number of voters that are not lost and that the leader reports as caught up.
     fn complete(&self, standing: &Standing<'_>) -> usize {
         let report = self.reports.groups.get(&standing.group.id);
         let has = |id: &ReplicaId| report.is_some_and(|report| report.current.contains(id));
@@ -230,7 +232,7 @@ impl Planner<'_> {
         stay.filter(|(replica, _)| has(&replica.id)).count()
     }
 
-    /// Adds or removes replicas. True: the group needs nothing else now.
+    /// Adds or removes replicas to reach the requested count. Returns true if the group was handled.
     fn scale(&mut self, standing: &Standing<'_>) -> bool {
         let (now, wanted) = (standing.voters.len(), standing.group.wanted as usize);
         if now == 0 || wanted == 0 || now == wanted {
@@ -255,15 +257,15 @@ impl Planner<'_> {
         self.change(standing, Vec::new(), remove, ChangeReason::Scale, why, None)
     }
 
-    /// Whether a voter can be reached and is up to date, according to its leader. The leader is the first to notice a
-    /// voter that has just failed.
+    /// Returns true if a voter is reachable and its leader reports it as caught up. The leader detects a failed voter
+    /// before the node's liveness expires.
     fn is_sound(&self, standing: &Standing<'_>, replica: &ReplicaShape) -> bool {
         let report = self.reports.groups.get(&standing.group.id);
         self.is_live(replica.node) && report.is_none_or(|report| report.current.contains(&replica.id))
     }
 
-    /// The voters that can best be spared: those that have to go anyway, are behind, share a zone, or are on a busy
-    /// node.
+    /// Chooses `count` voters to remove. Prefers those that must be replaced anyway, then those that are lagging, share
+    /// a zone, or are on a heavily loaded node.
     fn surplus(&self, standing: &Standing<'_>, count: usize) -> Vec<ReplicaId> {
         let mut left: Vec<(&ReplicaShape, Fate)> = standing.voters.clone();
         let mut remove = Vec::new();
@@ -273,7 +275,7 @@ impl Planner<'_> {
                 let zone = self.nodes.get(&replica.node).map_or("", |node| node.zone.as_str());
                 *in_zone.entry(zone).or_default() += 1;
             }
-            // If the remaining voters would have no quorum without an unsound one, choose another one to go.
+            // Remove a healthy voter only if the remaining healthy voters still form a quorum.
             let sound = left.iter().filter(|(replica, _)| self.is_sound(standing, replica));
             let spares_sound = sound.count() > left.len().saturating_sub(1) / 2 + 1;
             let worst = left.iter().enumerate().max_by_key(|(_, (replica, fate))| {
@@ -284,7 +286,8 @@ impl Planner<'_> {
                     *fate,
                     !self.is_live(replica.node),
                     !self.is_sound(standing, replica),
-                    // It could not lead: the planner would hand the leadership to it and away from it for ever.
+                    // A replica in maintenance cannot lead. Keeping it could make the planner transfer leadership back
+                    // and forth indefinitely.
                     self.in_maintenance(replica.node),
                     in_zone.get(zone).copied(),
                     node.map(|node| node.replicas),
@@ -298,8 +301,8 @@ impl Planner<'_> {
         remove
     }
 
-    /// Moves replicas away from nodes that are drained, have no space for a snapshot, or are not allowed by the placement. True:
-    /// the group needs nothing else now.
+    /// Moves replicas off nodes that are drained, have no space for a snapshot, or violate the placement constraints.
+    /// Returns true if the group was handled.
     fn relocate(&mut self, standing: &Standing<'_>) -> bool {
         let (fate, reason, cause) = if standing.count(Fate::Drained) > 0 {
             (Fate::Drained, ChangeReason::Drain, "is drained")
@@ -319,14 +322,14 @@ impl Planner<'_> {
             .collect();
         let why = format!("{} {cause}", names.join(", "));
         let full = self.full();
-        // The node that gives a replica away also needs a free slot.
+        // The source node also needs a free move slot.
         let free = standing
             .voters
             .iter()
             .filter(|(replica, found)| *found == fate && !full.contains_key(&replica.node))
             .count();
         if free == 0 {
-            let blocked = "as many replicas are on their way from it as may be".to_string();
+            let blocked = "the node has reached its limit of concurrent replica moves".to_string();
             self.hold(standing, why, blocked);
             return true;
         }
@@ -346,7 +349,7 @@ impl Planner<'_> {
         let mut exclude = self.excluded(standing.group);
         for id in &leaving {
             if let Some(replica) = standing.group.replica(*id) {
-                exclude.insert(replica.node, "it gives its replica away".into());
+                exclude.insert(replica.node, "the replica is moving away from it".into());
             }
         }
         let choice = place(
@@ -368,15 +371,18 @@ impl Planner<'_> {
         self.blocked(Step::Hold { group, no_node: false }, why, blocked);
     }
 
-    /// Whether the choice would be the same if nothing were under way.
+    /// Returns true if the placement would fail in the same way after all running changes complete.
     fn is_final(&self, group: &GroupShape, choice: &Choice) -> bool {
         let for_now = self.taken(group);
         let mut verdicts = choice.verdicts.iter();
         !verdicts.any(|v| matches!(v.kind, VerdictKind::Excluded { .. }) && for_now.contains_key(&v.node))
     }
 
-    /// Decides a change, if it can be made now. A leader is not removed: it hands over first, or its successor comes
-    /// first; but if it is the only voter, the change itself hands over. Always true: the group needs nothing else now.
+    /// Plans a membership change, or reports why it is blocked. Always returns true, meaning that the group was
+    /// handled.
+    ///
+    /// A leader is not removed directly. Either it transfers leadership first, or its replacement is added first. If it
+    /// is the only voter, the joint change itself moves leadership.
     pub(super) fn change(
         &mut self,
         standing: &Standing<'_>,
@@ -391,8 +397,8 @@ impl Planner<'_> {
             return true;
         }
         if let Some(leader) = standing.leader.filter(|leader| remove.contains(leader)) {
-            // For balance alone no leader is moved, because the balance of leaders would undo that. Its successor comes
-            // first, and the surplus replica goes afterwards.
+            // Do not transfer leadership for replica balancing, because leader balancing would revert it. Add the new
+            // replica now, and remove the surplus one later.
             let successor = match reason == ChangeReason::Balance {
                 true => None,
                 false => self.any_successor(standing.group, leader, &remove),
@@ -406,8 +412,8 @@ impl Planner<'_> {
                     self.has_moves = true;
                     return true;
                 }
-                // It is the only voter: the joint change makes its successor the leader at once. If both were voters
-                // for a while, the failure of either would stop the group.
+                // Replace the only voter in one joint change. With two voters in between, the failure of either would
+                // stop the group.
                 None if standing.voters.len() == 1 && !add.is_empty() => {}
                 None => remove.retain(|id| *id != leader),
             }
@@ -424,7 +430,7 @@ impl Planner<'_> {
             self.blocked(Step::Hold { group, no_node }, why, blocked);
             return true;
         }
-        // Without the removed voters, the live ones must still be a majority.
+        // The live voters must still form a majority after the change.
         let removed_live = remove
             .iter()
             .filter_map(|id| standing.group.replica(*id))

@@ -1,5 +1,8 @@
-//! Leaders: they leave drained nodes and nodes with a full disk at once. Otherwise they are balanced so that the nodes'
-//! counts differ by at most one, as far as the voters allow, but not while a replica is away or catches up.
+//! Plans leadership transfers.
+//!
+//! Leadership moves off drained nodes and nodes with a full disk immediately. Otherwise it is balanced so that leader
+//! counts differ by at most one, as far as replica placement allows. A group is not balanced while one of its voters is
+//! offline or catching up.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -7,16 +10,16 @@ use super::{Planner, Step};
 use crate::machine::placement::{GroupShape, ReplicaShape};
 use crate::model::{GroupId, NodeId, ReplicaId};
 
-/// The most hand-overs for balance in one plan.
+/// Maximum number of balancing transfers in one plan.
 const TRANSFERS_MAX: usize = 16;
 
-/// A group, its leader, and its possible next leader.
+/// A possible transfer: the group, its current leader, and the target replica.
 type HandOver = (GroupId, ReplicaId, ReplicaId);
-/// The possible hand-overs from one node to another.
+/// Possible transfers, indexed by source node and target node.
 type Edges = BTreeMap<NodeId, BTreeMap<NodeId, Vec<HandOver>>>;
 
 impl Planner<'_> {
-    /// The voter that should lead instead: live, up to date, on an active node, the one with the fewest leaders.
+    /// Chooses the next leader: a live, caught-up voter on the active node that leads the fewest groups.
     pub(super) fn successor(&self, group: &GroupShape, leader: ReplicaId, except: &[ReplicaId]) -> Option<ReplicaId> {
         self.candidates(group, leader)
             .filter(|(id, node)| !except.contains(id) && self.may_lead(*node))
@@ -24,9 +27,10 @@ impl Planner<'_> {
             .map(|(id, _)| id)
     }
 
-    /// As [`Self::successor`], but on a drained node if there is no other, for a leader that must go. This does not
-    /// apply to an active node: the leadership would be handed back at once, for ever; there the successor has to come
-    /// first.
+    /// Like [`Self::successor`], but for a leader that is being removed. Falls back to a voter on a drained node.
+    ///
+    /// There is no fallback if the leader's node is active, because leadership would be transferred straight back in an
+    /// endless loop. In that case the replacement replica must be added first.
     pub(super) fn any_successor(
         &self,
         group: &GroupShape,
@@ -41,7 +45,7 @@ impl Planner<'_> {
         successor.or_else(|| Some(candidates.next()?.0))
     }
 
-    /// Whether a node may get new leaderships.
+    /// Returns true if the node may receive leadership.
     pub(super) fn may_lead(&self, node: NodeId) -> bool {
         let stopping = self.reports.nodes.get(&node).is_some_and(|report| report.stopping);
         self.is_active(node) && !stopping && !self.reports.is_full(node)
@@ -56,7 +60,7 @@ impl Planner<'_> {
             .map(|replica| (replica.id, replica.node))
     }
 
-    /// Accounts for a hand-over.
+    /// Updates the per-node leader counts for a planned transfer.
     pub(super) fn move_leader(&mut self, group: &GroupShape, from: ReplicaId, to: ReplicaId) {
         let node_of = |id: ReplicaId| group.replica(id).map(|replica| replica.node);
         if let Some(node) = node_of(from).and_then(|id| self.nodes.get_mut(&id)) {
@@ -67,9 +71,9 @@ impl Planner<'_> {
         }
     }
 
-    /// The leader has to hand over, and no voter can take over.
+    /// Reports that leadership must move but no voter can take it.
     pub(super) fn no_candidate(&mut self, group: GroupId, why: String) {
-        let blocked = "no other voter can lead: each is away, behind, or on a drained node".to_string();
+        let blocked = "no other voter can lead: all are offline, lagging, or on drained nodes".to_string();
         self.blocked(Step::Hold { group, no_node: false }, why, blocked);
     }
 
@@ -84,8 +88,8 @@ impl Planner<'_> {
         self.balance_leaders();
     }
 
-    /// Moves leaders away from drained nodes, before the replicas are moved and whatever else happens to the group; and
-    /// from full nodes, which refuse publishes to the groups they lead.
+    /// Moves leadership off drained nodes, ahead of any other change to the group. Also moves it off full nodes, which
+    /// reject publishes to the groups that they lead.
     fn lead_away(&mut self) {
         let view = self.view;
         for group in view.groups.values() {
@@ -103,7 +107,7 @@ impl Planner<'_> {
             }
             let why = self.why_it_leaves(node);
             let Some(to) = self.successor(group, from, &[]) else {
-                // If the replica has to leave as well, the reason why it cannot is reported there.
+                // If the replica must also move, `relocate` reports why that is blocked.
                 if self.in_maintenance(node) && group.voters().count() > 1 {
                     self.no_candidate(group.id, why);
                 }
@@ -111,7 +115,7 @@ impl Planner<'_> {
             };
             self.move_leader(group, from, to);
             let group = group.id;
-            // A change that is only being planned waits for the next round.
+            // Postpone the group's other planned changes to the next round.
             self.actions
                 .retain(|action| action.step.group() != Some(group) || action.blocked.is_some());
             self.act(Step::TransferLeader { group, from, to }, why);
@@ -119,13 +123,13 @@ impl Planner<'_> {
         }
     }
 
-    /// A node that leads two groups more than another gives one away, if need be through nodes between them. Each such
-    /// path reduces the sum of squares, so the balancing ends.
+    /// Moves leadership from a node to one that leads at least two fewer groups, through intermediate nodes if
+    /// necessary. Each such path reduces the sum of squares of the leader counts, so balancing terminates.
     fn balance_leaders(&mut self) {
         let view = self.view;
         let mut edges = Edges::new();
-        // A replica that is away or catches up may lead again soon, and needs the current leader for that. One that
-        // does not come back is not waited for.
+        // Skip groups with an offline or lagging voter. It may become a candidate soon, and it needs the current leader
+        // to catch up. Lost voters are not waited for.
         let is_whole = |group: &GroupShape| {
             let current = self.reports.groups.get(&group.id).map(|report| &report.current);
             let is_there = |id: &ReplicaId| current.is_some_and(|ids| ids.contains(id));
@@ -134,7 +138,7 @@ impl Planner<'_> {
                 |voter: &ReplicaShape| self.gone.contains(&voter.node) || self.reports.is_damaged(voter.node, voter.id);
             voters.all(|voter| is_there(&voter.id) || is_lost(voter))
         };
-        // A hand-over that was ordered recently is not undone.
+        // Do not revert a recently requested transfer.
         let ordered = |group: &GroupShape| {
             let mut reports = self.reports.nodes.values();
             reports.any(|report| report.handed_over.contains(&group.id))
@@ -176,7 +180,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Hand-overs that move one leadership from a node to one with at least two fewer, possibly through others.
+    /// Finds a chain of transfers from a node to one that leads at least two fewer groups, using breadth-first search.
     fn leader_path(&self, edges: &Edges, moved: &BTreeSet<GroupId>) -> Option<Vec<HandOver>> {
         let leaders = |id: &NodeId| self.nodes.get(id).map_or(0, |node| node.leaders);
         let mut starts: Vec<NodeId> = edges.keys().copied().collect();

@@ -1,5 +1,7 @@
-//! The meta group's voters: up to five, an odd number, spread over the zones; dead ones are replaced. The number is
-//! never reduced because a node is gone: a dead voter stays until another node can take its place.
+//! Plans the voters of the catalog group.
+//!
+//! The catalog has an odd number of voters, up to `meta_voters_max` (five by default), spread across zones. Losing a
+//! node never reduces that number: a dead voter remains until another node can replace it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,12 +32,16 @@ impl Planner<'_> {
             let others = replicas
                 .iter()
                 .filter(|(_, id)| **id != replica && meta.voters.contains(id));
-            // The replica's acknowledged entries go away with it.
+            // Entries acknowledged by this replica are lost with it, so a majority of the others must be caught up.
             let complete = |id: &ReplicaId| self.reports.meta.current.contains(id);
             let live = others.filter(|(node, id)| self.is_live(**node) && complete(id)).count();
             let step = Step::ReplaceMetaReplica { node, replica };
             match meta.voters.contains(&replica) && live < left / 2 + 1 {
-                true => self.blocked(step, why, format!("{live} of the {left} other voters have everything")),
+                true => self.blocked(
+                    step,
+                    why,
+                    format!("only {live} of the {left} other voters are caught up"),
+                ),
                 false => self.act(step, why),
             }
             return;
@@ -55,12 +61,13 @@ impl Planner<'_> {
             live.count()
         };
         let committed = &self.reports.meta.voters;
-        // The leader makes no change after which too few voters would answer: then the current voters are kept.
+        // The leader never executes a change that would leave too few live voters. In that case, revert the request to
+        // the committed voters.
         let is_hopeless = live(&meta.voters) * 2 <= meta.voters.len() && live(committed) * 2 > committed.len();
         let (wanted, why) = match is_hopeless && committed != &meta.voters {
             true => (
                 committed.iter().filter(|id| node_of(id).is_some()).copied().collect(),
-                "too few of those that should vote answer".to_string(),
+                "too few of the new voters are responding".to_string(),
             ),
             false => self.meta_voters(&replicas),
         };
@@ -68,7 +75,7 @@ impl Planner<'_> {
             return;
         }
         let blocked = if committed != &meta.voters && !is_hopeless && !self.meta_stuck(committed, &node_of) {
-            Some("the last change of the meta group's voters is under way".to_string())
+            Some("the previous change of the catalog's voters is still in progress".to_string())
         } else if live(&wanted) < wanted.len() / 2 + 1 {
             Some(format!("{} of {} voters would be live", live(&wanted), wanted.len()))
         } else {
@@ -80,7 +87,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a future voter is gone, so that the change under way can never finish.
+    /// Returns true if the pending change can never finish because a new voter is gone.
     fn meta_stuck(&self, committed: &BTreeSet<ReplicaId>, node_of: &dyn Fn(&ReplicaId) -> Option<NodeId>) -> bool {
         self.view
             .meta
@@ -111,19 +118,20 @@ impl Planner<'_> {
         true
     }
 
-    /// The voters that the meta group should have, and the reason for a change.
+    /// Returns the voters that the catalog should have, and the reason for any change.
     fn meta_voters(&self, replicas: &BTreeMap<NodeId, ReplicaId>) -> (BTreeSet<ReplicaId>, String) {
         let now = &self.view.meta.voters;
         let max = self.view.settings.meta_voters_max as usize;
         let of = |node: &NodeId| replicas.get(node).copied().unwrap_or_default();
-        // The voters that may stay, those that vote until they are replaced, and the candidates.
+        // Classify the nodes: `good` voters stay, `bad` voters remain until replaced, and `spare` counts the
+        // candidates.
         let voters: Vec<NodeId> = replicas
             .keys()
             .copied()
             .filter(|node| now.contains(&of(node)))
             .collect();
-        // A node in maintenance keeps its vote until it is away for as long as any other node may be: replacing a vote
-        // copies no data.
+        // A node in maintenance loses its vote after `replace_after` like any other node, because replacing a catalog
+        // voter copies no data.
         let stays = |node: NodeId| self.state(node) == NodeState::Active || self.in_maintenance(node);
         let (mut good, mut bad): (Vec<NodeId>, Vec<NodeId>) = voters
             .iter()
@@ -134,14 +142,14 @@ impl Planner<'_> {
             .count();
         let most = (good.len() + spare).min(max);
         let odd = if most % 2 == 0 { most.saturating_sub(1) } else { most };
-        // Of two voters, a drained one gives up its vote while it can: without it there would be no quorum to remove
-        // it.
+        // With two voters, a drained node must be demoted while it is still live. Once it is offline, there is no
+        // quorum to remove it.
         let leaves = |node: &NodeId| self.is_live(*node) && self.state(*node) == NodeState::Draining;
         let gives_up = voters.len() == 2 && good.len() == 1 && bad.iter().all(leaves);
         let votes = voters.len() - usize::from(gives_up);
         let size = odd.max(votes.min(max)).max(1);
         if good.len() > size {
-            // Fewer voters are allowed than there were: the leader stays, and the rest is chosen for the spread.
+            // The limit was lowered. Keep the leader, and choose the rest for zone spread.
             let leader = self.reports.meta.leader;
             good = self.spread_meta(&good, size, |node| Some(of(&node)) == leader);
             bad.clear();
@@ -151,10 +159,10 @@ impl Planner<'_> {
         let chosen = self.choose_meta(&good, &voters, replicas, size - good.len());
         let mut set = good.clone();
         set.extend(&chosen);
-        // Prefer nodes that can be reached.
+        // Prefer reachable nodes.
         bad.sort_by_key(|node| (!self.is_live(*node), self.gone.contains(node), *node));
         set.extend(bad.iter().take(size - set.len()));
-        let mut why = format!("{} of the {size} voters there should be", good.len());
+        let mut why = format!("only {} of {size} voters are healthy", good.len());
         if set.iter().all(|node| now.contains(&of(node)))
             && chosen.is_empty()
             && bad.is_empty()
@@ -163,7 +171,7 @@ impl Planner<'_> {
             set.retain(|node| *node != from);
             set.push(to);
             why = format!(
-                "zone {:?} has several voters, {:?} fewer",
+                "zone {:?} has more voters than zone {:?}",
                 self.meta_zone(from),
                 self.meta_zone(to)
             );
@@ -175,7 +183,7 @@ impl Planner<'_> {
         self.nodes.get(&node).map_or("", |node| node.zone.as_str())
     }
 
-    /// Nodes for new voters. The amount of data they hold does not matter: it changes all the time.
+    /// Chooses nodes for new voters. Ignores their load, which changes constantly and would make the choice unstable.
     fn choose_meta(
         &self,
         holding: &[NodeId],
@@ -193,13 +201,15 @@ impl Planner<'_> {
             replicas: count as u32,
             holding: holding.to_vec(),
             placement: None,
-            exclude: others.map(|node| (*node, "it votes".to_string())).collect(),
+            exclude: others
+                .map(|node| (*node, "it is already a voter".to_string()))
+                .collect(),
             ..Request::default()
         };
         place(&nodes, &request).nodes
     }
 
-    /// Chooses `count` of these nodes, over as many zones as there are.
+    /// Chooses `count` of these nodes, spread over as many zones as possible.
     fn spread_meta(&self, nodes: &[NodeId], count: usize, first: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let mut left: Vec<NodeId> = nodes.to_vec();
         let mut zones: BTreeMap<&str, u32> = BTreeMap::new();
@@ -221,7 +231,8 @@ impl Planner<'_> {
         chosen
     }
 
-    /// A voter that shares its zone, and a node in a zone with at least two fewer voters. Never the leader.
+    /// Finds a voter, other than the leader, that can be swapped with a node in a zone that has at least two fewer
+    /// voters.
     fn better_spread(&self, set: &[NodeId], replicas: &BTreeMap<NodeId, ReplicaId>) -> Option<(NodeId, NodeId)> {
         let leader = self.reports.meta.leader;
         for node in set.iter().filter(|node| replicas.get(node).copied() != leader) {

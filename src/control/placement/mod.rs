@@ -1,9 +1,12 @@
-//! Placement: one plan for all changes, so that healing, scaling, draining, balancing and the moves of shards never
-//! conflict. [`plan`] is pure: from the catalog's shape, the reports of nodes and leaders, and the time it computes
-//! actions with their reasons. Applied repeatedly, it reaches a stable state.
+//! The placement planner.
 //!
-//! Order of precedence: the meta group, shards that are being moved, lost replicas, replica counts, drained nodes, the
-//! placement that streams ask for, shards to be split out, leaders, spread, load. A group does one thing at a time.
+//! One planner decides all changes, so that repair, scaling, draining, balancing and shard moves never conflict.
+//! [`plan`] is a pure function from the catalog, the reports of nodes and leaders, and the current time to a list of
+//! actions with their reasons. Executing its actions repeatedly converges to a stable state.
+//!
+//! In order of priority, it handles: the catalog's own group, shard moves in progress, lost replicas, replica counts,
+//! drained nodes, placement constraints, shards that must leave a pooled group, leaders, zone spread, and load. A group
+//! has at most one change at a time.
 
 mod action;
 mod balance;
@@ -23,8 +26,10 @@ use crate::wire::internal::v1::NodeState;
 pub use action::{Action, Step};
 pub use report::{GroupReport, LIVE_FOR_US, MetaReport, NodeReport, Reports};
 
-/// The current actions, in order of precedence. A blocked action gives the reason; the others can all be done at once.
-/// Planning again while they are being done is harmless: each carries the epoch that it was planned from.
+/// Returns the next actions in order of priority.
+///
+/// Blocked actions carry the reason. All other actions can run concurrently. It is safe to plan again while they run,
+/// because each action carries the epoch that it was planned from.
 pub fn plan(view: &ClusterShape, reports: &Reports, now: TimeUs) -> Vec<Action> {
     let mut planner = Planner::new(view, reports, now);
     planner.plan_meta();
@@ -36,21 +41,22 @@ pub fn plan(view: &ClusterShape, reports: &Reports, now: TimeUs) -> Vec<Action> 
     planner.actions
 }
 
-/// The cluster, with the reports and the decisions so far.
+/// Working state of one planning run.
 struct Planner<'a> {
     view: &'a ClusterShape,
     reports: &'a Reports,
-    /// With liveness, and with what will be on each node when everything under way or decided is done.
+    /// The nodes with their liveness, and with the load they will have once all running and planned changes complete.
     nodes: Nodes,
-    /// Nodes that are gone for good, as far as is known; those in maintenance may come back (see `is_lost`).
+    /// Nodes that were removed or have been offline for longer than `replace_after`. Includes nodes in maintenance; see
+    /// `is_lost`.
     gone: BTreeSet<NodeId>,
-    /// Replicas that come to or leave each node.
+    /// Number of replicas that are moving to or from each node.
     moving: BTreeMap<NodeId, u32>,
-    /// Groups with a change under way or decided.
+    /// Groups with a running or planned change.
     busy: BTreeSet<GroupId>,
-    /// Groups that need something that is not available now. Their leaders may still change.
+    /// Groups whose change is blocked. Their leadership can still be transferred.
     held: BTreeSet<GroupId>,
-    /// Some replica is being moved, or has to be.
+    /// True if any replica is moving or needs to move.
     has_moves: bool,
     actions: Vec<Action>,
 }
@@ -66,8 +72,8 @@ impl<'a> Planner<'a> {
             node.bytes = report.map_or(0, |report| report.bytes);
             node.live = node.state != NodeState::Removed && reports.is_live(node.id, now);
             let silent_us = now.get().saturating_sub(reports.heard_of(node.id).get());
-            // A live node is not gone, however short `replace_after` is: its replicas would be rebuilt on the same
-            // node.
+            // A live node is never considered gone, however short `replace_after` is. Its replicas would be rebuilt on
+            // the same node.
             if node.state == NodeState::Removed || (!node.live && silent_us > view.settings.replace_after_us) {
                 gone.insert(node.id);
             }
@@ -89,7 +95,7 @@ impl<'a> Planner<'a> {
             }
             if let Some(change) = &group.change {
                 busy.insert(group.id);
-                // A change in a group without a leader makes no progress, and occupies no slot.
+                // A change in a leaderless group makes no progress, so it does not occupy a move slot.
                 let goes_on = reports.groups.contains_key(&group.id);
                 for id in change.add.iter().chain(&change.remove).filter(|_| goes_on) {
                     if let Some(replica) = group.replica(*id) {
@@ -102,7 +108,7 @@ impl<'a> Planner<'a> {
             busy.extend([moving.from, moving.to]);
         }
         Self {
-            // Nor does it hold up the others.
+            // A leaderless group does not block balancing either.
             has_moves: busy.iter().any(|group| reports.groups.contains_key(group)),
             view,
             reports,
@@ -115,7 +121,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether the group's replicas are already dealt with in this plan.
+    /// Returns true if this plan has already handled the group's replicas.
     fn is_taken(&self, group: GroupId) -> bool {
         self.busy.contains(&group) || self.held.contains(&group)
     }
@@ -134,29 +140,29 @@ impl<'a> Planner<'a> {
         self.nodes.get(&node).map_or(NodeState::Removed, |node| node.state)
     }
 
-    /// Whether only leaders are drained from a node.
+    /// Returns true if the node is drained of leadership only and keeps its replicas.
     fn in_maintenance(&self, node: NodeId) -> bool {
         let is = |node: &NodeShape| node.state == NodeState::Draining && node.leaders_only;
         self.nodes.get(&node).is_some_and(is)
     }
 
-    /// Whether a node's replicas have to be rebuilt elsewhere. A node in maintenance is waited for, however long it
-    /// takes: its operator wants no copies of its data.
+    /// Returns true if the node's replicas must be rebuilt elsewhere. Never true for a node in maintenance, because the
+    /// operator has asked that its data not be copied.
     fn is_lost(&self, node: NodeId) -> bool {
         self.gone.contains(&node) && !self.in_maintenance(node)
     }
 
-    /// Why leaders leave a node: it is drained, or else its disk is full.
+    /// Describes why leadership must leave a node: it is drained, in maintenance, or low on disk space.
     fn why_it_leaves(&self, node: NodeId) -> String {
         let name = self.name(node);
         match (self.is_active(node), self.in_maintenance(node)) {
-            (true, _) => format!("{name} has little space left"),
+            (true, _) => format!("{name} is low on disk space"),
             (false, true) => format!("{name} is in maintenance"),
             (false, false) => format!("{name} is drained"),
         }
     }
 
-    /// "name (#3)".
+    /// Formats a node as "name (#3)".
     fn name(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
             Some(shape) => format!("{} ({node})", shape.name),
@@ -180,30 +186,40 @@ impl<'a> Planner<'a> {
         });
     }
 
-    /// Nodes that cannot take a replica of the group now, whatever the reason for it.
+    /// Returns the nodes that cannot receive a replica of the group now, each with the reason.
     fn excluded(&self, group: &GroupShape) -> BTreeMap<NodeId, String> {
         let mut excluded = self.taken(group);
         let nodes = self.nodes.keys();
         let small = nodes.filter(|id| self.reports.lacks_room(**id, group.id));
-        excluded.extend(small.map(|id| (*id, "it has no space for what the group holds".to_string())));
+        excluded.extend(small.map(|id| {
+            (
+                *id,
+                "it does not have enough free space for the group's data".to_string(),
+            )
+        }));
         excluded
     }
 
-    /// Nodes that cannot take a replica of the group until something else is finished.
+    /// Returns the nodes that cannot receive a replica of the group until another operation finishes.
     fn taken(&self, group: &GroupShape) -> BTreeMap<NodeId, String> {
         let leaving = group.leaving.iter();
         let mut excluded = self.full();
-        excluded.extend(leaving.map(|id| (*id, "its former replica of the group is not yet set aside".to_string())));
+        excluded.extend(leaving.map(|id| {
+            (
+                *id,
+                "its previous replica of the group has not been deleted yet".to_string(),
+            )
+        }));
         excluded
     }
 
-    /// Nodes that have as many replicas under way as they may.
+    /// Returns the nodes that have reached `moves_per_node_max`.
     fn full(&self) -> BTreeMap<NodeId, String> {
         let max = self.view.settings.moves_per_node_max;
         self.moving
             .iter()
             .filter(|(_, count)| **count >= max)
-            .map(|(id, count)| (*id, format!("{count} replicas are on their way to or from it")))
+            .map(|(id, count)| (*id, format!("{count} replicas are already moving to or from it")))
             .collect()
     }
 }

@@ -1,12 +1,12 @@
-//! Moves of shards between groups: the next step of each move under way, and the shards that must be split out of a
-//! pooled group because their stream needs other replicas.
+//! Plans shard moves: the next step of each move in progress, and new moves for shards whose stream needs a different
+//! replica count or placement than their pooled group.
 
 use super::{Planner, Step};
 use crate::machine::placement::{GroupShape, MoveShape, ReplicaShape};
 use crate::model::{GroupId, LogIndex};
 use crate::wire::internal::v1::{ChangeReason, MoveStep, NodeState};
 
-/// The most moves at a time: each keeps two groups from changing.
+/// Maximum number of concurrent shard moves. Each one blocks membership changes in two groups.
 const MOVES_MAX: usize = 8;
 
 impl Planner<'_> {
@@ -14,8 +14,8 @@ impl Planner<'_> {
         let view = self.view;
         for moving in &view.moves {
             let why = match moving.record.reason() == ChangeReason::Scale {
-                true => "its stream wants other replicas than its group has".to_string(),
-                false => format!("on its way from {} to {}", moving.from, moving.to),
+                true => "its stream needs a different replica count or placement than its group has".to_string(),
+                false => format!("moving from {} to {}", moving.from, moving.to),
             };
             let (step, blocked) = self.next_step(moving);
             match blocked {
@@ -61,9 +61,9 @@ impl Planner<'_> {
                     from,
                     to,
                 };
-                // The shard accepts nothing between the seal and the adoption, so the target group must be ready.
+                // The shard rejects writes between seal and adoption, so the target group must be ready first.
                 let formed = self.view.groups.get(&to).is_some_and(|group| group.formed);
-                let blocked = (!formed).then(|| format!("{to} is not formed yet"));
+                let blocked = (!formed).then(|| format!("{to} has not formed yet"));
                 let blocked = blocked.or_else(|| self.no_leader(to)).or_else(|| self.no_leader(from));
                 let blocked = blocked.or_else(|| self.one_away(self.view.groups.get(&from)?));
                 (step, blocked)
@@ -71,8 +71,8 @@ impl Planner<'_> {
         }
     }
 
-    /// A replica that cannot confirm now that it has applied the seal. All must, except those on nodes that never come
-    /// back.
+    /// Describes a replica that could not confirm a seal now, if there is one. Every replica must confirm, except those
+    /// on removed nodes.
     fn one_away(&self, group: &GroupShape) -> Option<String> {
         let report = self.reports.groups.get(&group.id);
         let away = |replica: &&ReplicaShape| {
@@ -82,8 +82,8 @@ impl Planner<'_> {
         };
         let away = group.replicas.iter().find(away)?;
         Some(format!(
-            "a shard leaves {} while every replica of it is there, and that on {} is not, or is behind: start \
-             the node, or remove it if it never comes back",
+            "a shard can leave {} only while all its replicas are available, and the replica on {} is offline or \
+             lagging: start the node, or remove it if it is permanently lost",
             group.id,
             self.name(away.node)
         ))
@@ -94,19 +94,19 @@ impl Planner<'_> {
         (!led).then(|| format!("{group} has no leader"))
     }
 
-    /// A live replica of the group whose log still contains the seal or the adoption.
+    /// Describes a live replica whose log still contains the seal or the adoption, if there is one.
     fn reaches_back(&self, group: GroupId) -> Option<String> {
         let group = self.view.groups.get(&group)?;
         let floor = LogIndex::new(group.log_floor);
         let late = group.replicas.iter().find(|replica| {
             let report = self.reports.nodes.get(&replica.node);
             let purged = report.and_then(|report| report.purged.get(&group.id));
-            // A damaged replica never purges its log: it is replaced when the move is over.
+            // A damaged replica never purges its log. It is replaced after the move.
             let goes_on = self.is_live(replica.node) && !self.reports.is_damaged(replica.node, replica.id);
             goes_on && purged.is_none_or(|purged| *purged < floor)
         })?;
         Some(format!(
-            "the log of {} on {} is to be purged up to {floor}",
+            "waiting for the log of {} on {} to be purged up to {floor}",
             group.id,
             self.name(late.node)
         ))
@@ -137,9 +137,9 @@ impl Planner<'_> {
                     matches!(action.step, Step::ChangeReplicas { .. }) && action.step.group() == Some(group.id)
                 });
             let blocked = if changing {
-                Some(format!("{} has a change of its replicas under way", group.id))
+                Some(format!("a replica change is in progress in {}", group.id))
             } else if under_way >= MOVES_MAX {
-                Some(format!("{under_way} shards are on their way already"))
+                Some(format!("{under_way} shard moves are already in progress"))
             } else {
                 self.standing(group).obstacle().or_else(|| self.one_away(group))
             };

@@ -1,86 +1,87 @@
-//! The latest reports of nodes and leaders, as the meta group's leader gathered them. Nothing here is replicated.
+//! The planner's inputs: the latest reports from nodes and group leaders. They are local to the catalog leader and are
+//! not replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, TimeUs};
 
-/// A node that answered within this time counts as reachable, in microseconds.
+/// A node is live if it has responded within this many microseconds.
 pub const LIVE_FOR_US: u64 = 3_000_000;
 
-/// The reports. Times are by the gatherer's own (monotonic) clock, the one that `plan` is given.
+/// All reports. Times use the collecting node's monotonic clock, which is also passed to `plan`.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Reports {
-    /// When the gathering began: a node that has never answered may have been up until then.
+    /// When collection started. A node that has never responded is assumed to have been live until then.
     pub since: TimeUs,
     pub nodes: BTreeMap<NodeId, NodeReport>,
-    /// From the groups' leaders. A group without a report has no leader, or its leader cannot be reached.
+    /// Reports from group leaders. A group is absent if it has no leader or its leader is unreachable.
     pub groups: BTreeMap<GroupId, GroupReport>,
     pub meta: MetaReport,
 }
 
-/// The report of a node.
+/// A node's report.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeReport {
     pub last_seen: TimeUs,
-    /// The size of its replicas' data.
+    /// Total size of the node's replicas.
     pub bytes: u64,
-    /// It is being stopped, and must not get new leaderships.
+    /// The node is shutting down and must not receive leadership.
     pub stopping: bool,
-    /// Groups that it was recently ordered to hand over.
+    /// Groups whose leadership the node recently transferred on request.
     pub handed_over: BTreeSet<GroupId>,
-    /// Replicas on it whose logs are damaged: they never run again.
+    /// Replicas with damaged logs, which can never run again.
     pub damaged: BTreeSet<ReplicaId>,
-    /// Groups whose state it has no room for.
+    /// Groups whose snapshot does not fit on the node's disk.
     pub without_room: BTreeSet<GroupId>,
-    /// It has so little space left that it accepts no new data.
+    /// The node is too low on disk space to accept new data.
     pub full: bool,
-    /// Up to where the logs of its replicas are purged.
+    /// The index up to which each local replica has purged its log.
     pub purged: BTreeMap<GroupId, LogIndex>,
 }
 
-/// The report of a group's leader.
+/// A group leader's report.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct GroupReport {
     pub leader: ReplicaId,
-    /// Replicas that are up to date, or nearly; includes the leader.
+    /// Replicas that are caught up or nearly so, including the leader.
     pub current: BTreeSet<ReplicaId>,
 }
 
-/// The report of the meta group's leader.
+/// The catalog leader's report on its own group.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MetaReport {
     pub leader: Option<ReplicaId>,
-    /// Voters by the committed membership.
+    /// Voters in the committed membership.
     pub voters: BTreeSet<ReplicaId>,
-    /// Replicas that are up to date, or nearly.
+    /// Replicas that are caught up or nearly so.
     pub current: BTreeSet<ReplicaId>,
 }
 
 impl Reports {
-    /// When a node last answered, as far as is known.
+    /// Returns when the node last responded, or the start of collection if it never has.
     pub fn heard_of(&self, node: NodeId) -> TimeUs {
         let seen = self.nodes.get(&node).map_or(TimeUs::new(0), |report| report.last_seen);
         seen.max(self.since)
     }
 
-    /// Whether a node can be reached.
+    /// Returns true if the node has responded within `LIVENESS_TIMEOUT_US`.
     pub fn is_live(&self, node: NodeId, now: TimeUs) -> bool {
         let report = self.nodes.get(&node);
         report.is_some_and(|report| now.get().saturating_sub(report.last_seen.get()) <= LIVE_FOR_US)
     }
 
-    /// Whether a node has no room for what a group holds.
+    /// Returns true if the node does not have enough free space for the group's data.
     pub fn lacks_room(&self, node: NodeId, group: GroupId) -> bool {
         let report = self.nodes.get(&node);
         report.is_some_and(|report| report.full || report.without_room.contains(&group))
     }
 
-    /// Whether a node has so little space left that it accepts no new data.
+    /// Returns true if the node is too low on disk space to accept new data.
     pub fn is_full(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|report| report.full)
     }
 
-    /// Whether a replica is known to be damaged.
+    /// Returns true if the node has reported the replica as damaged.
     pub fn is_damaged(&self, node: NodeId, replica: ReplicaId) -> bool {
         let report = self.nodes.get(&node);
         report.is_some_and(|report| report.damaged.contains(&replica))

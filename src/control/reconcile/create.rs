@@ -11,12 +11,14 @@ use crate::model::{GroupId, Term};
 use crate::raft::{Group, ProposeError};
 use crate::wire::{internal as pb, v1};
 
-/// For each group: the last term in which the view was brought up to date. An earlier leader may have removed a shard by a later view,
-/// and a removal leaves no trace.
+/// Tracks the last Raft term of each group in which this node refreshed its view with a barrier.
+///
+/// A previous leader with a newer view may have deleted a shard, which leaves no tombstone. A new leader must refresh
+/// its view before it creates shards, or it could recreate that shard.
 #[derive(Default)]
 pub(super) struct Terms {
     terms: BTreeMap<GroupId, Term>,
-    /// The catalog has not answered in this round.
+    /// A barrier has failed in this round, so no more are attempted.
     is_catalog_away: bool,
 }
 
@@ -28,7 +30,7 @@ impl Terms {
         }
     }
 
-    /// Whether the view is no older than that of any earlier leader of the group.
+    /// Returns true if the view is at least as recent as that of any previous leader of the group.
     async fn is_view_current(&mut self, control: &Control, group: &Group) -> bool {
         let term = group.status().term;
         if control.peers.is_none() || self.terms.get(&group.id) == Some(&term) {
@@ -43,7 +45,7 @@ impl Terms {
     }
 }
 
-/// Creates those shards of a stream whose groups are led here.
+/// Creates the stream's shards in the groups that this node leads.
 pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut Terms) -> Result<Done, ProposeError> {
     let mut all_here = true;
     let mut done = Done::Enough;
@@ -57,8 +59,7 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             continue;
         }
         let Some(group) = control.groups.get(place.group) else {
-            // The group starts in this round or the next, here or on other nodes; the groups of the other shards may be
-            // here.
+            // The group runs on other nodes or has not started yet. Continue with the other shards.
             all_here = false;
             continue;
         };
@@ -75,7 +76,7 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             all_here = false;
             continue;
         }
-        // It may have been removed since this round began, and a mirror with its id been created.
+        // The stream may have been removed during this round, and replaced by a mirror with the same id.
         let now = control.view.stream_of(place.shard).filter(|now| now.id == stream.id);
         if now.is_none_or(|now| now.state != v1::StreamState::Creating) {
             return Ok(done);
@@ -90,7 +91,7 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             )
             .await;
         match created {
-            // A leader accepts nothing either before a quorum has answered its first entry.
+            // A new leader rejects proposals until a quorum has acknowledged its first entry.
             Err(ProposeError::NotLeader { .. }) if leads_since_now(&group) => {
                 all_here = false;
                 done = Done::NotYet;
@@ -98,14 +99,14 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             created => drop(created?),
         }
     }
-    // Otherwise the meta group's leader collects the state of all shards.
+    // If other nodes lead some of the shards, the catalog leader activates the stream instead.
     if all_here {
         control.activate(stream).await;
     }
     Ok(done)
 }
 
-/// Whether the replica here has just become the leader of its group.
+/// Returns true if the local replica has just become the leader of its group.
 fn leads_since_now(group: &Group) -> bool {
     let led = group.watch_leader().borrow().at.elapsed();
     group.leads() && led < AT_LEAST_EVERY

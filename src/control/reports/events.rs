@@ -1,4 +1,4 @@
-//! The events between two looks at the cluster.
+//! Derives cluster events by comparing consecutive snapshots of the cluster's status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::model::{GroupId, NodeId, Term};
 use crate::wire::v1::{self, cluster_event::Kind};
 
-/// A look at the cluster.
+/// The cluster's status at one point in time.
 #[derive(Debug, Clone, Default)]
 pub(in crate::control) struct Look {
     pub time_us: u64,
@@ -16,7 +16,7 @@ pub(in crate::control) struct Look {
     pub problems: Vec<v1::Problem>,
 }
 
-/// Remembers the last look.
+/// Remembers the previous snapshot for one event subscriber.
 #[derive(Debug, Default)]
 pub struct Watcher {
     last: Option<Last>,
@@ -32,7 +32,7 @@ struct Last {
 }
 
 impl Watcher {
-    /// What is new since the last look; nothing at the first.
+    /// Returns the events since the previous snapshot. The first call returns none.
     pub(in crate::control) fn see(&mut self, look: &Look) -> Vec<v1::ClusterEvent> {
         let now = Last {
             settings: look.settings,
@@ -82,7 +82,7 @@ impl Watcher {
             for (key, problem) in &last.problems {
                 if !now.problems.contains_key(key) {
                     report(
-                        format!("solved: {}", problem.text),
+                        format!("resolved: {}", problem.text),
                         Kind::Solved(v1::ProblemSolved {
                             problem: Some(problem.clone()),
                         }),
@@ -95,7 +95,7 @@ impl Watcher {
     }
 }
 
-/// The same problem keeps its key while its figures change.
+/// Returns a key that identifies a problem even when the numbers in its text change.
 fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
     // A node can have several alarms.
     let text = match problem.kind() {
@@ -110,7 +110,7 @@ fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
     (problem.kind, problem.node_id, problem.group_id, text)
 }
 
-/// "the cluster's settings have changed: replace_after is 10m, was 5m".
+/// Describes a settings change, for example "replace_after is 10m, was 5m".
 fn changed(was: &v1::ClusterSettings, is: &v1::ClusterSettings) -> String {
     let mut parts = Vec::new();
     if was.replace_after_us != is.replace_after_us {
@@ -137,8 +137,8 @@ fn nodes(last: &Last, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) 
         if node.live && (!was_live || was != node.incarnation) {
             let text = match known {
                 None => format!("node {name} ({id}) has joined"),
-                Some(_) if was != node.incarnation => format!("node {name} ({id}) has started again"),
-                Some(_) => format!("node {name} ({id}) is there again"),
+                Some(_) if was != node.incarnation => format!("node {name} ({id}) has restarted"),
+                Some(_) => format!("node {name} ({id}) is reachable again"),
             };
             report(
                 text,
@@ -151,7 +151,7 @@ fn nodes(last: &Last, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) 
         }
         if !node.live && was_live {
             report(
-                format!("node {name} ({id}) does not answer: {}", node.silence),
+                format!("node {name} ({id}) is not responding: {}", node.silence),
                 Kind::NodeDown(v1::NodeDown {
                     node_id: node.node_id,
                     name: name.clone(),
@@ -161,7 +161,7 @@ fn nodes(last: &Last, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) 
         }
         if node.state != was_state {
             let state = match node.state() {
-                v1::NodeState::Unspecified => "in a state that this version does not know",
+                v1::NodeState::Unspecified => "in a state that this version does not recognise",
                 v1::NodeState::Active => "active",
                 v1::NodeState::Draining => "being drained",
                 v1::NodeState::Maintenance => "in maintenance",
@@ -192,11 +192,11 @@ fn groups(
     };
     for group in groups {
         let id = if group.group_id == GroupId::META.get() {
-            "the meta group".to_owned()
+            "the catalog".to_owned()
         } else {
             GroupId::new(group.group_id).to_string()
         };
-        // A new group's first leader is no change.
+        // Do not report a new group's first leader.
         let before = last.leaders.get(&group.group_id).copied();
         if let Some((term, leader)) = before
             && (leader, term) != (group.leader_node, group.term)
@@ -220,7 +220,7 @@ fn groups(
         let had = last.changes.get(&group.group_id);
         if had.is_some() && begun != had {
             report(
-                format!("{id}: the change of its replicas is over"),
+                format!("{id}: the replica change has ended"),
                 Kind::ChangeEnded(v1::ChangeEnded {
                     group_id: group.group_id,
                 }),
@@ -229,7 +229,7 @@ fn groups(
         if begun.is_some() && begun != had {
             let why = group.change.as_ref().map(|c| c.why.clone()).unwrap_or_default();
             report(
-                format!("{id}: a change of its replicas has begun: {why}"),
+                format!("{id}: a replica change has started: {why}"),
                 Kind::ChangeStarted(v1::ChangeStarted {
                     group_id: group.group_id,
                     change: group.change.clone(),
@@ -273,11 +273,14 @@ mod tests {
         assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
         assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
         let events = watcher.see(&look(false, None, 3));
-        assert_eq!(texts(&events), ["node b (#2) does not answer: ", "g7 has no leader"]);
-        // Terms pass while no leader is elected.
+        assert_eq!(texts(&events), ["node b (#2) is not responding: ", "g7 has no leader"]);
+        // A higher term without a leader is not an event.
         assert!(watcher.see(&look(false, None, 4)).is_empty());
         let events = watcher.see(&look(true, Some(2), 5));
-        assert_eq!(texts(&events), ["node b (#2) is there again", "g7 is led by b (t5)"]);
+        assert_eq!(
+            texts(&events),
+            ["node b (#2) is reachable again", "g7 is led by b (t5)"]
+        );
         let mut set = look(true, Some(2), 5);
         set.settings.moves_per_node_max = 3;
         set.nodes[0].set_state(v1::NodeState::Maintenance);

@@ -1,4 +1,4 @@
-//! Gathers the reports of all nodes: requested at once, used as far as they arrive in time.
+//! Requests reports from all nodes concurrently and collects those that arrive in time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::raft::transport::PeerMethod;
 use crate::wire::internal as pb;
 use pb::NodeState;
 
-/// How often a node checks whether the others answer, to know since when one does not.
+/// Interval at which a node probes its peers, to record when each one last responded.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// The answers of the nodes.
+/// The result of requesting reports from a set of nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Gathered {
-    /// When the gathering was complete, by this node's clock.
+    /// When collection finished, by this node's clock.
     pub time_us: u64,
-    /// The node that gathered them.
+    /// The node that collected the reports.
     pub by: NodeId,
     pub reports: BTreeMap<NodeId, pb::NodeReport>,
-    /// Nodes that did not answer, and why.
+    /// Nodes that did not respond, with the error.
     pub silent: BTreeMap<NodeId, String>,
-    /// Nodes that were not asked.
+    /// True if some nodes were not queried or not waited for.
     pub partial: bool,
 }
 
-/// Requests the nodes' reports, and records when each node last answered.
+/// Collects node reports and records when each node last responded.
 pub struct Gatherer {
     reporter: Arc<Reporter>,
     heard: Mutex<HashMap<NodeId, u64>>,
@@ -49,12 +49,12 @@ impl Gatherer {
         }
     }
 
-    /// When a node last answered this one, in microseconds since the Unix epoch.
+    /// Returns when a node last responded, in microseconds since the Unix epoch.
     pub fn heard_us(&self, node: NodeId) -> Option<u64> {
         self.heard.lock().get(&node).copied()
     }
 
-    /// Every node that was not removed.
+    /// Returns all nodes that have not been removed.
     fn present(&self) -> Vec<NodeId> {
         let nodes = self.reporter.view.nodes();
         nodes
@@ -64,12 +64,12 @@ impl Gatherer {
             .collect()
     }
 
-    /// Asks every node, and waits for all that answer within `timeout`.
+    /// Collects the reports of all nodes that respond within `timeout`.
     pub async fn all(&self, call: &pb::NodeReportCall, timeout: Duration) -> Gathered {
         self.ask(self.present(), call, timeout, |_| false).await
     }
 
-    /// Asks these nodes, until `enough` accepts what has arrived, or all have answered, or `timeout` is over.
+    /// Collects reports from `nodes` until `enough` returns true, all have responded, or `timeout` expires.
     pub async fn ask(
         &self,
         nodes: Vec<NodeId>,
@@ -114,31 +114,31 @@ impl Gatherer {
 
     async fn one(&self, node: NodeId, payload: bytes::Bytes, timeout: Duration) -> Result<pb::NodeReport, String> {
         let Some(peers) = self.reporter.groups.peers() else {
-            return Err("this node has no peer listener, so it knows no other node".into());
+            return Err("this node has no peer listener and cannot contact other nodes".into());
         };
         let answer = peers
             .call(node, PeerMethod::NodeReport, payload, timeout)
             .await
             .map_err(|e| match e.message.strip_prefix(&format!("node {node} is down: ")) {
-                // The error does not need to name the node: the report is filed under it.
+                // Drop the node id, because the error is stored under that node.
                 Some(reason) => reason.to_owned(),
                 None => e.message,
             })?;
-        let report = pb::NodeReport::decode(answer).map_err(|e| format!("its report is malformed: {e}"))?;
+        let report = pb::NodeReport::decode(answer).map_err(|e| format!("cannot decode its report: {e}"))?;
         if report.node_id != node.get() {
-            return Err(format!("it says that it is #{}", report.node_id));
+            return Err(format!("it identifies itself as #{}", report.node_id));
         }
         Ok(report)
     }
 
-    /// Checks regularly whether the other nodes answer, until cancelled.
+    /// Probes the other nodes periodically until cancelled.
     pub async fn look(self: Arc<Self>, token: CancellationToken) {
         let call = pb::NodeReportCall {
             no_groups: true,
             ..pb::NodeReportCall::default()
         };
         loop {
-            // Less often in a large cluster, where every node asks every other one.
+            // Probe less often in large clusters, because every node probes every other node.
             let pause = LOOK_EVERY.max(Duration::from_millis(50) * self.present().len() as u32);
             tokio::select! {
                 () = token.cancelled() => return,
@@ -151,7 +151,7 @@ impl Gatherer {
         }
     }
 
-    /// The reports as the planner wants them, up to `now_us` of the monotonic clock.
+    /// Converts reports to the planner's input. `now_us` is the current monotonic time.
     pub fn for_planner(&self, gathered: &Gathered, now_us: u64) -> crate::control::placement::Reports {
         use crate::control::placement::{GroupReport, MetaReport, NodeReport, Reports};
         use crate::model::{GroupId, LogIndex, ReplicaId, TimeUs};
@@ -177,8 +177,8 @@ impl Gatherer {
             );
         }
         for node in gathered.silent.keys() {
-            // A node that has never answered has been silent at least since this node started to ask. A node that did
-            // not answer this time counts as silent, however recently it answered before.
+            // A node that has never responded counts as offline since collection started. A node that failed to respond
+            // this time counts as offline, however recent its previous response was.
             let ago = self.heard_us(*node).map(|heard| wall.saturating_sub(heard));
             if let Some(ago) = ago {
                 let silent_us = ago.max(crate::control::placement::LIVE_FOR_US + 1);

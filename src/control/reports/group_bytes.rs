@@ -1,5 +1,5 @@
-//! The size of each group's data on this node. Counting it means looking at every shard, so a report of many pages
-//! counts it once.
+//! Computes the size of each group's data on this node. That requires a scan of all shards, so the result is cached for
+//! the later pages of a report.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 
 use crate::raft::ShardDirectory;
 
-/// How long a page may reuse the count of an earlier one.
+/// Maximum age of a cached result.
 const LATELY: Duration = Duration::from_secs(10);
 
-/// Bytes by group.
+/// Size in bytes by group id.
 type Bytes = Arc<HashMap<u64, u64>>;
 
-/// The last count.
+/// Cache of the most recent result.
 #[derive(Default)]
 pub struct GroupBytes {
     counted: Mutex<Option<(Instant, Bytes)>>,
 }
 
 impl GroupBytes {
-    /// The current sizes; with `lately`, a recent count will do.
+    /// Returns the size of each group. If `allow_cached` is true, a recent result may be returned.
     pub(super) fn count(&self, directory: &ShardDirectory, lately: bool) -> Bytes {
         if let Some((at, bytes)) = &*self.counted.lock()
             && lately

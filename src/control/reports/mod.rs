@@ -1,15 +1,4 @@
-//! The nodes' reports on themselves and their replicas, and the state of the cluster derived from them.
-//!
-//! | file | what |
-//! |------|------|
-//! | `mod.rs` | a node's own report |
-//! | `group_bytes.rs` | how much each group holds here |
-//! | `service.rs` | serves the report to peers, and their orders to the groups here |
-//! | `gather.rs` | the reports of all nodes that answer |
-//! | `picture.rs` | the state of groups and shards, from the catalog and those reports |
-//! | `problems.rs` | the problems |
-//! | `replication.rs` | the problems of mirrors and sources |
-//! | `events.rs` | the difference between two pictures |
+//! Node reports, and the cluster state, problems and events that are derived from them.
 
 pub(super) mod events;
 mod gather;
@@ -37,14 +26,14 @@ pub use gather::{Gathered, Gatherer, LOOK_EVERY};
 pub use group_bytes::GroupBytes;
 pub use picture::{Picture, meta_record};
 
-/// A follower that has answered its leader within this time counts for the quorum.
+/// A follower counts towards the quorum if it has responded to its leader within this time.
 pub const ACK_FRESH: Duration = Duration::from_secs(3);
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Composes this node's report.
+/// Builds this node's report.
 pub struct Reporter {
     pub(super) node: NodeId,
     pub(super) incarnation: u64,
@@ -54,12 +43,12 @@ pub struct Reporter {
     pub(super) alarms: Alarms,
     pub(super) clock: Clock,
     pub(super) group_bytes: GroupBytes,
-    /// Set where there are any.
+    /// Set once the gateway has started.
     pub(super) links: OnceLock<Arc<dyn Links>>,
 }
 
 impl Reporter {
-    /// The current report.
+    /// Builds the parts of the report that `call` requests.
     pub fn report(&self, call: &pb::NodeReportCall) -> pb::NodeReport {
         let space = self.store.space();
         let mut report = pb::NodeReport {
@@ -92,8 +81,8 @@ impl Reporter {
         let wanted: HashSet<u64> = call.groups.iter().copied().collect();
         let is_wanted = |group: u64| wanted.is_empty() || wanted.contains(&group);
         let mut shards: HashMap<u64, Vec<pb::ShardState>> = HashMap::new();
-        // Creating a stream asks for that one alone: listing all shards would make each creation cost more than the
-        // last.
+        // Look up the requested shards directly. Stream creation requests only its own, and a full listing would make
+        // it slower as the cluster grows.
         let directory = self.groups.directory();
         let handles = match call.shard_ids.is_empty() {
             true => directory.all(),
@@ -140,8 +129,8 @@ impl Reporter {
                     to_replica: transfer.to.get(),
                     sent_bytes: transfer.bytes,
                     running_us: micros(transfer.running_for),
-                    // The total is an estimate until the receiver has compared its data with the snapshot: mostly the
-                    // batches are sent.
+                    // The exact total is unknown until the receiver has compared its data with the snapshot. Estimate
+                    // it from the shard sizes, because message batches make up most of a snapshot.
                     total_bytes: match transfer.total_bytes {
                         0 => self.bytes_of(transfer.group),
                         known => known,
@@ -201,7 +190,7 @@ fn state_of(group: &Group) -> pb::GroupState {
     }
 }
 
-/// The wall clock, for display only.
+/// Returns the wall-clock time, for display only.
 fn wall_us() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, micros)
 }

@@ -1,4 +1,4 @@
-//! Compares what the catalog asks for with what the nodes report. Pure.
+//! Combines catalog records with node reports into reports on groups and replicas. Performs no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,32 +7,32 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal::{self as pb, ReplicaRole};
 use crate::wire::v1;
 
-/// For leaders of a version that does not report who is current: a replica that lacks at most so many entries counts as
-/// current.
+/// Maximum lag, in entries, of a caught-up replica. Used only for leaders of older versions, which do not report which
+/// replicas are caught up.
 const UNREPORTED_LAG_MAX: u64 = 256;
-/// How long a transfer must have run before its rate means something.
+/// Minimum duration of a snapshot transfer before its rate is reported.
 const RATE_AFTER_US: u64 = 200_000;
 
-/// The reports, by group.
+/// Node reports, indexed by Raft group.
 pub struct Picture<'a> {
     gathered: &'a Gathered,
-    /// The replicas of each group that answered, and their nodes.
+    /// The replicas of each group that responded, with their nodes.
     groups: HashMap<GroupId, Vec<(NodeId, &'a pb::GroupState)>>,
-    /// Shards as reported by the leader of their group, or else by the replica that is furthest; the key includes the
-    /// group because a shard may be on its way between two.
+    /// Each shard as reported by its group's leader, or by the most advanced replica if there is no leader. The key
+    /// includes the group, because a moving shard can be in two groups.
     shards: HashMap<(GroupId, u64), &'a pb::ShardState>,
-    /// Snapshots under way, by the replica that receives them.
+    /// Snapshot transfers in progress, by receiving replica.
     transfers: HashMap<u64, &'a pb::TransferState>,
 }
 
-/// The record of the catalog's own group, in the form of the others.
+/// Synthesises a `GroupRecord` for the catalog's own group.
 pub fn meta_record(cluster: &pb::ClusterRecord, nodes: &[pb::NodeRecord]) -> pb::GroupRecord {
     let meta = cluster.meta.clone().unwrap_or_default();
     let known = !meta.voters.is_empty();
     let replicas: Vec<_> = nodes
         .iter()
         .filter(|node| node.state() != pb::NodeState::Removed)
-        // A cluster from before there could be several nodes has one replica of it, the first.
+        // Clusters created before multi-node support record no voters and have only replica 1.
         .map(|node| (node, if known { node.meta_replica_id } else { 1 }))
         .filter(|(_, replica)| *replica != 0)
         .map(|(node, replica)| pb::ReplicaRecord {
@@ -90,36 +90,38 @@ impl<'a> Picture<'a> {
         picture
     }
 
-    /// The replicas of a group that answered.
+    /// Returns the group's replicas that responded.
     fn states(&self, group: GroupId) -> &[(NodeId, &'a pb::GroupState)] {
         self.groups.get(&group).map_or(&[], Vec::as_slice)
     }
 
-    /// The leader of a group. If two replicas claim to lead, the one with the later vote does: the other was cut off,
-    /// or paused. Votes of one term are ordered by the replica that stood for election.
+    /// Returns the leader of a group.
+    ///
+    /// If two replicas claim leadership, the one with the higher vote wins. The other is partitioned or paused. Votes
+    /// are ordered by term, then by replica id.
     pub fn leader(&self, group: GroupId) -> Option<(NodeId, &'a pb::GroupState)> {
         let leading = self.states(group).iter().filter(|(_, state)| state.is_leader);
         leading.max_by_key(|(_, state)| (state.term, state.replica_id)).copied()
     }
 
-    /// Every group that has a leader, with the leader's report.
+    /// Returns the leader's report for every group that has a leader.
     pub fn leaders(&self) -> BTreeMap<GroupId, &'a pb::GroupState> {
         let led = self.groups.keys();
         led.filter_map(|id| Some((*id, self.leader(*id)?.1))).collect()
     }
 
-    /// A shard as reported by the leader of its group, or else by the replica that is furthest.
+    /// Returns a shard as reported by its group's leader, or by the most advanced replica if there is no leader.
     pub fn shard(&self, group: GroupId, shard: u64) -> Option<&'a pb::ShardState> {
         self.shards.get(&(group, shard)).copied()
     }
 
-    /// The time of an event that a node reports as so long ago, by that node's own clock.
+    /// Converts an age reported by a node into a timestamp on that node's clock.
     fn at(&self, node: NodeId, ago_us: u64) -> Option<u64> {
         let report = self.gathered.reports.get(&node)?;
         Some(report.time_us.saturating_sub(ago_us))
     }
 
-    /// The state of a group. `name` and `heard` return a node's name and when it last answered.
+    /// Builds a group's report. `name` returns a node's name, and `last_response` returns when the node last responded.
     pub fn group(
         &self,
         record: &pb::GroupRecord,
@@ -172,7 +174,7 @@ impl<'a> Picture<'a> {
         report
     }
 
-    /// Whether a voter counts for the current quorum.
+    /// Returns true if the voter currently counts towards the quorum.
     fn counts(&self, replica: &v1::ReplicaReport, led: bool) -> bool {
         match replica.state() {
             v1::ReplicaState::Current | v1::ReplicaState::Waiting => true,
@@ -218,7 +220,7 @@ impl<'a> Picture<'a> {
         };
         if let Some(transfer) = self.transfers.get(&replica.replica_id) {
             report.snapshot_bytes = Some(transfer.sent_bytes);
-            // The total is an estimate: more than that may be sent, and then the sent bytes are the total.
+            // The total is an estimate, so never report it as less than the bytes already sent.
             report.snapshot_total_bytes = Some(transfer.total_bytes)
                 .filter(|total| *total > 0)
                 .map(|total| total.max(transfer.sent_bytes));
@@ -226,7 +228,7 @@ impl<'a> Picture<'a> {
         }
         let fresh = |ago: Option<u64>| ago.is_some_and(|ago| ago <= micros(ACK_FRESH));
         let state = match self.gathered.reports.get(&node) {
-            // The node was not asked, but its leader knows the state.
+            // The node was not queried, so use the leader's view of the replica.
             None if self.gathered.partial && !self.gathered.silent.contains_key(&node) => match follower {
                 Some((_, f)) if fresh(f.ack_ago_us) => follows(leader, f),
                 Some(_) => v1::ReplicaState::Offline,
@@ -272,7 +274,7 @@ impl<'a> Picture<'a> {
             waits.push("the group has no leader".to_owned());
         } else if report.quorum_have < report.quorum_need {
             waits.push(format!(
-                "{} of {} voters answer, {} are needed",
+                "{} of {} voters are responding, {} are needed",
                 report.quorum_have, report.voters, report.quorum_need
             ));
         }
@@ -281,14 +283,14 @@ impl<'a> Picture<'a> {
             match (replica.state(), replica.lag_entries) {
                 (v1::ReplicaState::Current, _) => {}
                 (v1::ReplicaState::Lagging | v1::ReplicaState::Waiting, _) if replica.snapshot_bytes.is_some() => {
-                    waits.push(format!("{at} is getting a snapshot"));
+                    waits.push(format!("{at} is receiving a snapshot"));
                 }
                 (v1::ReplicaState::Lagging, Some(lag)) => waits.push(format!("{at} is {lag} entries behind")),
                 (v1::ReplicaState::Lagging | v1::ReplicaState::Waiting | v1::ReplicaState::Unspecified, _) => {
-                    waits.push(format!("{at} has not answered the leader yet"));
+                    waits.push(format!("{at} has not responded to the leader yet"));
                 }
                 (v1::ReplicaState::Offline, _) => waits.push(format!(
-                    "{at}: node {} does not answer",
+                    "{at}: node {} is not responding",
                     name(NodeId::new(replica.node_id))
                 )),
                 (v1::ReplicaState::Damaged, _) => waits.push(format!("{at} is damaged")),
@@ -309,13 +311,13 @@ impl<'a> Picture<'a> {
     }
 }
 
-/// Bytes per second; `None` during the first moments.
+/// Returns bytes per second, or `None` if the transfer has only just started.
 fn rate(bytes: u64, running_us: u64) -> Option<u64> {
     let rate = u128::from(bytes) * 1_000_000 / u128::from(running_us.max(1));
     (running_us >= RATE_AFTER_US).then(|| u64::try_from(rate).unwrap_or(u64::MAX))
 }
 
-/// What a replica has yet to receive; `None`: not known.
+/// Returns the bytes that a replica has yet to receive, if known.
 fn bytes_left(replica: &v1::ReplicaReport) -> Option<u64> {
     match replica.snapshot_bytes {
         Some(sent) => Some(replica.snapshot_total_bytes?.saturating_sub(sent)),
@@ -323,7 +325,7 @@ fn bytes_left(replica: &v1::ReplicaReport) -> Option<u64> {
     }
 }
 
-/// Whether a replica is up to date, according to its leader.
+/// Returns true if the leader reports the follower as caught up.
 pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) -> bool {
     let answers = follower.ack_ago_us.is_some_and(|ago| ago <= micros(ACK_FRESH));
     match leader.current.is_empty() {
@@ -332,7 +334,7 @@ pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) 
     }
 }
 
-/// The state of a replica that answers its leader.
+/// Returns the state of a follower that is responding to its leader.
 fn follows(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerState) -> v1::ReplicaState {
     match leader.is_some_and(|(_, leader)| is_current(leader, follower)) {
         true => v1::ReplicaState::Current,
@@ -340,7 +342,7 @@ fn follows(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerSta
     }
 }
 
-/// The size of a group's shards.
+/// Returns the total size of a group's shards.
 fn bytes_of(state: &pb::GroupState) -> u64 {
     let of_shards = || state.shards.iter().map(|s| s.bytes).sum();
     state.bytes.unwrap_or_else(of_shards)
@@ -363,7 +365,7 @@ mod tests {
     use super::*;
     use v1::ReplicaState as State;
 
-    /// Three voters on n1, n2, n3; n1 leads.
+    /// Three voters on nodes 1, 2 and 3.
     fn group() -> pb::GroupRecord {
         let replica = |id: u64| pb::ReplicaRecord {
             replica_id: 10 + id,
@@ -469,7 +471,7 @@ mod tests {
             states(&report),
             [(1, State::Current), (2, State::Lagging), (3, State::Offline)]
         );
-        // A replica that lags still answers, so it counts for the quorum.
+        // A lagging replica that still responds counts towards the quorum.
         assert_eq!((report.quorum_have, report.quorum_need), (2, 2));
         assert_eq!(report.replicas[2].offline_since_us, Some(42));
         let lag = &report.replicas[1];
@@ -492,7 +494,7 @@ mod tests {
         assert!(report.leaderless && report.leader_node.is_none());
     }
 
-    /// A former leader that was cut off does not know that another one leads.
+    /// A partitioned leader does not know that it has been replaced.
     #[test]
     fn the_later_term_counts() {
         let all = gathered(
@@ -540,7 +542,7 @@ mod tests {
         let followers = [(11, 0, Some(0)), (12, 5, long_ago), (13, 5, long_ago)];
         let all = gathered(vec![(1, Some(state(11, 3, true, &followers)))], &[2, 3]);
         let change = report_of(&record, &all).change.unwrap();
-        assert_eq!(change.waiting_for, "1 of 3 voters answer, 2 are needed");
+        assert_eq!(change.waiting_for, "1 of 3 voters are responding, 2 are needed");
     }
 
     #[test]
@@ -578,7 +580,7 @@ mod tests {
         assert_eq!(change.waiting_for, "r14 on #4 is 5000 entries behind");
         assert_eq!((change.add_nodes, change.remove_nodes), (vec![4], vec![3]));
         assert_eq!((change.bytes_left, change.bytes_per_second), (Some(500_000), None));
-        // A snapshot under way is given as the reason.
+        // A running snapshot transfer replaces the lag as the reason.
         let mut all = all;
         let transfer = pb::TransferState {
             group_id: 7,
@@ -590,7 +592,7 @@ mod tests {
         all.reports.get_mut(&NodeId::new(1)).unwrap().transfers = vec![transfer];
         let report = report_of(&record, &all);
         let change = report.change.unwrap();
-        assert_eq!(change.waiting_for, "r14 on #4 is getting a snapshot");
+        assert_eq!(change.waiting_for, "r14 on #4 is receiving a snapshot");
         assert_eq!(
             (change.bytes_left, change.bytes_per_second),
             (Some(70 << 20), Some(15 << 20))

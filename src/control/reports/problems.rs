@@ -1,4 +1,4 @@
-//! The problems of the cluster, each with advice.
+//! Derives the cluster's problems from node and group reports, each with a recommended next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,17 +7,18 @@ use crate::base::some_of;
 use crate::model::{GroupId, NodeId};
 use crate::wire::v1::{self, ProblemKind, ReplicaState};
 
-/// The most problems that are reported.
+/// Maximum number of problems in a report.
 pub(in crate::control) const PROBLEMS_MAX: usize = 200;
-/// The most shards of a group that are named.
+/// Maximum number of shards or groups listed in one problem.
 const NAMED_MAX: usize = 3;
 
-/// Whether a group has a problem.
+/// Returns true if a group is leaderless, under-replicated or without a quorum.
 pub(in crate::control) fn is_wrong(group: &v1::GroupReport) -> bool {
     group.leaderless || group.under_replicated || group.quorum_have < group.quorum_need
 }
 
-/// `shards` names the shards of each group that is wrong, "ORDERS/0"; `maintained` are the nodes in maintenance.
+/// Returns the cluster's problems. `shards` holds the shard names (such as "ORDERS/0") of each unhealthy group.
+/// `in_maintenance` holds the nodes in maintenance.
 pub(in crate::control) fn problems(
     gathered: &Gathered,
     groups: &[&v1::GroupReport],
@@ -39,12 +40,12 @@ pub(in crate::control) fn problems(
         let name = name(*node);
         let (text, next) = match maintained.contains(node) {
             true => (
-                format!("node {name} is in maintenance, and does not answer: {reason}"),
-                "start it again; until `mainstem node undrain` its replicas are not rebuilt elsewhere",
+                format!("node {name} is in maintenance and is not responding: {reason}"),
+                "restart the node; its replicas are not rebuilt elsewhere until you run `mainstem node undrain`",
             ),
             false => (
-                format!("node {name} does not answer: {reason}"),
-                "look at its log, and start it; if it never comes back, `mainstem node remove` takes it out",
+                format!("node {name} is not responding: {reason}"),
+                "check its log and restart it; if it is permanently lost, run `mainstem node remove`",
             ),
         };
         say(ProblemKind::NodeSilent, Some(*node), None, text, next);
@@ -61,7 +62,7 @@ pub(in crate::control) fn problems(
                 Some(*node),
                 None,
                 format!("node {}: {alarm}", name(*node)),
-                "its log and its /v1/status tell the reason",
+                "check the node's log and its /v1/status endpoint for the cause",
             );
         }
     }
@@ -70,14 +71,14 @@ pub(in crate::control) fn problems(
         let id = Some(group.group_id);
         let is_meta = group.group_id == GroupId::META.get();
         if group.shards == 0 && !is_meta {
-            // A group that is being formed has no leader yet.
+            // A group that is still forming is expected to have no leader.
             if group.formed {
                 spare.see(group);
             }
             continue;
         }
         let what = describe(group, shards.get(&group.group_id), is_meta);
-        let where_ = format!("{} of {} voters answer", group.quorum_have, group.voters);
+        let where_ = format!("{} of {} voters are responding", group.quorum_have, group.voters);
         if group.leaderless {
             say(
                 ProblemKind::Leaderless,
@@ -87,7 +88,7 @@ pub(in crate::control) fn problems(
                 if group.quorum_have < group.quorum_need {
                     bring_back(gathered, group)
                 } else {
-                    "it elects one within a second; if it does not, look at the logs of its nodes"
+                    "a leader should be elected within a second; if not, check the logs of the group's nodes"
                 },
             );
         } else if group.quorum_have < group.quorum_need {
@@ -108,12 +109,18 @@ pub(in crate::control) fn problems(
                 r.state() == ReplicaState::Offline && maintained.contains(&NodeId::new(r.node_id))
             };
             let next = match &group.change {
-                Some(change) if change.waiting_for.is_empty() => "a change is under way: wait",
-                Some(_) => "a change is under way; `mainstem cluster report` shows what it waits for",
-                None if group.replicas.iter().any(is_waited_for) => {
-                    "one is on a node in maintenance: start that again; until it is undrained none is rebuilt elsewhere"
+                Some(change) if change.waiting_for.is_empty() => {
+                    "a replica change is in progress; wait for it to finish"
                 }
-                None => "bring its nodes back; what is gone for longer than `replace_after` is rebuilt elsewhere",
+                Some(_) => "a replica change is in progress; `mainstem cluster report` shows what it is waiting for",
+                None if group.replicas.iter().any(is_waited_for) => {
+                    "a replica is on a node in maintenance: restart that node; the replica is not rebuilt elsewhere \
+                     until the node is undrained"
+                }
+                None => {
+                    "restart the offline nodes; replicas that are offline for longer than `replace_after` are \
+                    rebuilt elsewhere"
+                }
             };
             say(
                 ProblemKind::UnderReplicated,
@@ -131,21 +138,21 @@ pub(in crate::control) fn problems(
     found
 }
 
-/// The advice for a group without a quorum.
+/// Returns the next step for a group without a quorum.
 fn bring_back(gathered: &Gathered, group: &v1::GroupReport) -> &'static str {
     let is_known = |node| gathered.reports.contains_key(&node) || gathered.silent.contains_key(&node);
     let voters = group.replicas.iter().filter(|r| r.voter);
     let left = voters.filter(|r| is_known(NodeId::new(r.node_id))).count();
     match left < group.quorum_need as usize {
         true => {
-            "most of its replicas were on nodes that were removed: copy what is left with `mainstem sub STREAM --consistency \
-             local`, and create the stream again; the guide has the commands, under \"A quorum is lost\""
+            "most of its replicas were on nodes that have been removed: export the surviving messages with `mainstem \
+             sub STREAM --consistency local`, then recreate the stream; see docs/operate/recovery.md"
         }
-        false => "bring back the nodes that hold its other replicas",
+        false => "restart the nodes that host its other replicas",
     }
 }
 
-/// Groups without shards: no client waits for them, but the next stream may be put there.
+/// Unhealthy groups that have no shards. No client depends on them, but new streams may be placed in them.
 #[derive(Default)]
 struct Spare {
     unled: Vec<GroupId>,
@@ -162,7 +169,7 @@ impl Spare {
         }
     }
 
-    /// One problem for all of them, since there may be many: what it is, and what to do.
+    /// Returns one problem per kind rather than per group, because there may be many groups.
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
         let mut found = Vec::new();
         if !self.unled.is_empty() {
@@ -170,7 +177,7 @@ impl Spare {
             found.push((
                 ProblemKind::NoQuorum,
                 format!("{count} groups without shards have no leader or no quorum: {groups}"),
-                "bring back the nodes that hold their other replicas",
+                "restart the nodes that host their other replicas",
             ));
         }
         if !self.thin.is_empty() {
@@ -178,7 +185,8 @@ impl Spare {
             found.push((
                 ProblemKind::UnderReplicated,
                 format!("{count} groups without shards are under-replicated: {groups}"),
-                "bring their nodes back; what is gone for longer than `replace_after` is rebuilt elsewhere",
+                "restart the offline nodes; replicas that are offline for longer than `replace_after` are rebuilt \
+                 elsewhere",
             ));
         }
         found
@@ -187,7 +195,7 @@ impl Spare {
 
 fn describe(group: &v1::GroupReport, shards: Option<&Vec<String>>, is_meta: bool) -> String {
     if is_meta {
-        return "the meta group".to_owned();
+        return "the catalog".to_owned();
     }
     let id = GroupId::new(group.group_id);
     match shards {

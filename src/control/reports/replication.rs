@@ -1,4 +1,4 @@
-//! Problems of replication between streams: copies that were taken over, and mirrors and sources that cannot advance.
+//! Derives problems of replication between streams: fenced streams, and stalled mirrors and sources.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 use crate::wire::v1;
 
-/// The replication problems of these streams: one for each copy, and one for each source.
+/// Returns at most one problem per fenced stream or stalled mirror, and one per stalled source.
 pub(in crate::control) fn problems(gathered: &Gathered, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
@@ -29,7 +29,7 @@ pub(in crate::control) fn problems(gathered: &Gathered, streams: &[Arc<StreamVie
         let see_status = || format!("`mainstem mirror status {name}` and `mainstem gateway ls` show the details");
         if let Some(writer) = stream.taken_over_by() {
             problems.push(problem(
-                format!("stream {name} was taken over by cluster {writer}: the copy here is out of date"),
+                format!("stream {name} has failed over to cluster {writer}: the local copy is out of date"),
                 format!("run `mainstem mirror rejoin {name}` to follow {writer}, or `mainstem mirror failback {name}`"),
             ));
         } else if let Some(copy) = stream.copy.as_ref().filter(|copy| copy.role() == CopyRole::Mirror)
@@ -48,7 +48,8 @@ pub(in crate::control) fn problems(gathered: &Gathered, streams: &[Arc<StreamVie
     problems
 }
 
-/// An alarm without a node. `ProblemKind` is an exhaustive enum in the released Rust client, so it cannot get a new variant.
+/// Builds a problem of kind `Alarm` without a node. `ProblemKind` is exhaustive in the released Rust client, so it
+/// cannot gain a variant.
 fn problem(text: String, next: String) -> v1::Problem {
     v1::Problem {
         kind: v1::ProblemKind::Alarm.into(),

@@ -1,4 +1,4 @@
-//! Serves calls of peers: reports of this node, and hand-overs by leaders here.
+//! Serves peer requests for this node's report and for leadership transfers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::raft::transport::{CallFailure, PeerMethod, PeerService};
 use crate::raft::{ChangeError, Groups};
 use crate::wire::internal as pb;
 
-/// The longest hand-over, whatever the call asks for.
+/// Upper limit for the timeout of a requested leadership transfer.
 pub(in crate::control) const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 
-/// The methods that are served here.
+/// The peer methods that `ReportService` handles.
 pub(in crate::control) const METHODS: [PeerMethod; 2] = [PeerMethod::NodeReport, PeerMethod::GroupAdmin];
 
 pub(in crate::control) struct ReportService(pub Arc<Reporter>);
@@ -31,7 +31,7 @@ fn failure(retry: RetryClass, message: impl ToString) -> CallFailure {
 }
 
 fn malformed(error: &prost::DecodeError) -> CallFailure {
-    failure(RetryClass::CannotWork, format!("the call is malformed: {error}"))
+    failure(RetryClass::CannotWork, format!("cannot decode the request: {error}"))
 }
 
 impl PeerService for ReportService {
@@ -48,14 +48,14 @@ impl PeerService for ReportService {
                 return Ok(reporter.report(&call).encode_to_vec().into());
             }
             if method != PeerMethod::GroupAdmin {
-                return Err(failure(RetryClass::CannotWork, "it is not served here"));
+                return Err(failure(RetryClass::CannotWork, "the method belongs to another service"));
             }
             let call = pb::GroupAdminCall::decode(payload).map_err(|e| malformed(&e))?;
             let id = GroupId::new(call.group_id);
             let Some(pb::group_admin_call::Op::TransferLeader(transfer)) = call.op else {
                 return Err(failure(
                     RetryClass::CannotWork,
-                    "this node's version does not know what is asked of the group",
+                    "this node's version does not support the requested group operation",
                 ));
             };
             hand_over(&reporter.groups, id, &transfer)
@@ -67,7 +67,7 @@ impl PeerService for ReportService {
     }
 }
 
-/// Has the leader of a group, which must be here, hand over.
+/// Transfers leadership of a group. Fails unless this node is the leader.
 pub(in crate::control) async fn hand_over(
     groups: &Groups,
     id: GroupId,

@@ -1,4 +1,4 @@
-//! Streams that depend on others: copies of other clusters' streams, and those that have sources.
+//! View lookups for mirrors and for streams that have sources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,20 +7,21 @@ use super::{StreamView, View};
 use crate::model::{ShardId, StreamId};
 
 impl View {
-    /// The stream that a shard belongs to.
+    /// Returns the stream that owns a shard.
     pub fn stream_of(&self, shard: ShardId) -> Option<Arc<StreamView>> {
         let inner = self.inner.read();
         let (stream, _) = inner.owners.get(&shard)?;
         inner.streams.get(stream).cloned()
     }
 
-    /// The stream whose first shard this is.
+    /// Returns the stream if `shard` is its first shard.
     pub fn stream_of_first_shard(&self, shard: ShardId) -> Option<Arc<StreamView>> {
         let stream = self.stream_of(shard)?;
         (stream.shards.first()?.shard == shard).then_some(stream)
     }
 
-    /// The stream as soon as it meets a condition, or as it is after the timeout. `None`: it is not in the catalog.
+    /// Waits until the stream satisfies `is_met` or the timeout expires, then returns its current state. Returns `None`
+    /// if the stream is not in the catalog.
     pub async fn stream_when(
         &self,
         id: StreamId,
@@ -36,12 +37,12 @@ impl View {
         self.stream_by_id(id)
     }
 
-    /// Streams that other clusters write, have written, or may write.
+    /// Returns the streams that have a copy state: mirrors, and streams that have been part of a region failover.
     pub fn copies(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| stream.copy.is_some())
     }
 
-    /// Streams that have sources.
+    /// Returns the streams that have sources.
     pub fn gathering(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| !stream.spec.sources.is_empty())
     }

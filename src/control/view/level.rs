@@ -1,4 +1,4 @@
-//! The feature level at which a node writes entries.
+//! The feature level at which this node writes log entries.
 
 use std::sync::atomic::Ordering;
 
@@ -6,7 +6,7 @@ use super::View;
 use crate::machine::{FEATURE_LEVEL, feature_level_of};
 
 impl View {
-    /// The newest feature level that may be written now.
+    /// Returns the highest feature level that this node may write.
     pub fn feature_level(&self) -> u32 {
         let version = self
             .inner
@@ -17,8 +17,10 @@ impl View {
         feature_level_of(version).max(self.level_elsewhere.load(Ordering::Acquire))
     }
 
-    /// Notes a level that is in force by another node's copy of the catalog; it never falls. This copy may be behind, and an entry of a
-    /// lower level would be applied without what that node has accepted: a condition, or the one message that a purge is meant for.
+    /// Records a feature level that is active according to another node's catalog. The level never decreases.
+    ///
+    /// The local catalog may be behind. An entry written at a lower level would be applied without fields that the
+    /// other node has accepted, such as a publish condition or the sequence of a single-message purge.
     pub fn learn_level(&self, level: u32) {
         self.level_elsewhere
             .fetch_max(level.min(FEATURE_LEVEL), Ordering::AcqRel);

@@ -1,4 +1,4 @@
-//! A stream's record in the catalog, in the form that requests use.
+//! The parsed form of a stream's catalog record, used to serve requests.
 
 use tokio_util::sync::CancellationToken;
 
@@ -9,52 +9,53 @@ use crate::model::transform::Transform;
 use crate::model::{Epoch, GroupId, Revision, ShardId, StreamId, TimeUs};
 use crate::wire::{internal as pb, v1};
 
-/// Where a shard of a stream lives.
+/// The location of one of a stream's shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardPlace {
-    /// Index in the stream, from 0.
+    /// Zero-based index within the stream.
     pub index: u32,
     pub shard: ShardId,
     pub group: GroupId,
-    /// The newest revision of the stream's settings that the shard is known to have applied.
+    /// The latest revision of the stream's settings that the shard is known to have applied.
     pub updated: Revision,
 }
 
-/// A stream, compiled for use.
+/// A stream with its subjects, partitioning and transform parsed.
 #[derive(Debug)]
 pub struct StreamView {
     pub id: StreamId,
     pub epoch: Epoch,
     pub revision: Revision,
-    /// Other streams wait until every shard has applied this revision; 0: none waits.
+    /// The revision that every shard must apply before other streams can take over the name or subjects that this
+    /// stream released. 0 if there is none.
     pub publish_revision: Revision,
-    /// The last revision that every shard must report when it has applied it.
+    /// The latest revision whose application every shard must report to the catalog.
     pub awaited: Revision,
     pub state: v1::StreamState,
     /// When the grace period of a removed stream ends.
     pub removed_until: TimeUs,
     /// The length of the grace period, in microseconds.
     pub grace_us: u64,
-    /// Removed for good: its shards are being dropped.
+    /// The grace period has ended. The stream cannot be restored, and its shards are being deleted.
     pub doomed: bool,
     pub created: TimeUs,
     pub spec: v1::StreamSpec,
     pub partitioning: Partitioning,
     pub subjects: FilterSet,
-    /// `None`: messages are stored under their own subjects.
+    /// `None` if messages are stored under their published subjects.
     pub transform: Option<Transform>,
     pub map: ShardMap,
-    /// By index.
+    /// Ordered by index.
     pub shards: Vec<ShardPlace>,
-    /// What this cluster's copy is; `None`: no other cluster has ever written the stream.
+    /// This cluster's role in mirroring and region failover. `None` if no other cluster has ever written the stream.
     pub copy: Option<pb::StreamCopy>,
-    /// The revision that every shard must have applied to act as `copy` says.
+    /// The revision at which `copy` last changed. A shard enforces the role once it has applied this revision.
     pub copy_revision: Revision,
-    /// After a rescue, until the stream is edited: the revision that `spec` is of. Otherwise 0.
+    /// After a rescue, the revision of `spec`, until the stream is edited. Otherwise 0.
     pub rescued_revision: u64,
-    /// Cancelled when the stream is removed; long-running readers wait for it.
+    /// Cancelled when the stream is removed, which ends long-running reads.
     pub removal: CancellationToken,
-    /// Cancelled when another cluster takes the stream over, which makes this copy out of date.
+    /// Cancelled when another cluster becomes the writer and this copy is fenced.
     pub takeover: CancellationToken,
 }
 
@@ -115,35 +116,37 @@ impl StreamView {
         })
     }
 
-    /// The cluster that writes the stream, if it is not this one.
+    /// Returns the copy state if this cluster does not accept publishes to the stream. It names the other cluster.
     pub fn written_elsewhere(&self) -> Option<&pb::StreamCopy> {
         self.copy.as_ref().filter(|copy| !takes_messages(Some(copy)))
     }
 
-    /// The cluster that has taken the stream over, if this copy has not rejoined it yet. Such a copy receives no messages.
+    /// Returns the new writer if this copy is fenced and has not rejoined yet. A fenced copy receives no messages.
     pub fn taken_over_by(&self) -> Option<&str> {
         let copy = self.copy.as_ref().filter(|copy| copy.role() == pb::CopyRole::Fenced)?;
         Some(&copy.cluster)
     }
 
-    /// Why a mirror takes neither messages nor settings from its origin. A rescue may have forgotten that it became a stream of its
-    /// own, whose messages it would delete then.
+    /// Returns the reason why a mirror is paused after a rescue, if it is.
+    ///
+    /// The rescue may have rolled back a detach or a promotion. Following the origin again would then delete the
+    /// stream's own messages, so the mirror accepts neither messages nor settings until an operator confirms it.
     pub fn unconfirmed_mirror(&self) -> Option<String> {
         let (name, replicas) = (&self.spec.name, self.spec.replicas);
         (self.rescued_revision != 0).then(|| {
             format!(
-                "after a rescue a mirror waits: if it was detached or promoted before, do that again (promote with force); otherwise \
-                 let it go on with `mainstem stream edit {name} --replicas {replicas}`"
+                "the mirror is paused after a rescue: if it had been detached or promoted, repeat that (promote with \
+                 force); otherwise resume it with `mainstem stream edit {name} --replicas {replicas}`"
             )
         })
     }
 
-    /// Whether every shard is known to act as `copy` says.
+    /// Returns true if every shard is known to enforce the role in `copy`.
     pub fn is_copy_settled(&self) -> bool {
         self.shards.iter().all(|place| place.updated >= self.copy_revision)
     }
 
-    /// Namespace and name.
+    /// Returns the namespace and name.
     pub fn key(&self) -> (String, String) {
         (self.spec.namespace.clone(), self.spec.name.clone())
     }
