@@ -1,4 +1,5 @@
-//! Checks calls from other clusters: each cluster may do here only what the operator of this one has allowed.
+//! Authorises and serves calls from other clusters. Each cluster has only the rights that this cluster's operator has
+//! granted it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,16 +19,15 @@ use crate::wire::internal::gateway_server;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
 
-/// Prefix of the URI by which a certificate names a cluster.
+/// Prefix of the certificate URI that identifies a cluster.
 pub const CLUSTER_URI: &str = "mainstem://";
 const HELLO: &str = "/mainstem.internal.v1.Gateway/Hello";
 
-/// The cluster that makes a call, as admitted.
+/// Request extension with the name of the authorised calling cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Caller(pub String);
 
-/// The clusters that a caller's certificate names. `None`: the caller has no certificate, because this listener does
-/// not require one.
+/// The cluster names in a caller's certificate. `None` if the listener does not require client certificates.
 #[derive(Debug, Clone)]
 struct Named(Option<Vec<String>>);
 
@@ -40,12 +40,12 @@ impl Named {
         Self(Some(clusters.map(str::to_owned).collect()))
     }
 
-    /// Checks that the caller may use this cluster's name.
+    /// Checks that the caller is entitled to identify itself as `cluster`.
     fn is(&self, cluster: &str) -> Result<(), String> {
         match &self.0 {
             Some(names) if !names.iter().any(|name| name == cluster) => Err(format!(
-                "the caller is of cluster {cluster:?}, as it says, and its certificate names {}: it needs the URI \
-                 {CLUSTER_URI}{cluster}",
+                "the caller claims to be cluster {cluster:?}, but its certificate names {}: the certificate needs \
+                 the URI {CLUSTER_URI}{cluster}",
                 match names.as_slice() {
                     [] => "no cluster".to_owned(),
                     names => names.join(", "),
@@ -56,7 +56,7 @@ impl Named {
     }
 }
 
-/// The right that a call requires.
+/// Returns the right that a gRPC method requires.
 fn needed(path: &str) -> RemoteRight {
     let mut parts = path.trim_start_matches('/').split('/');
     let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
@@ -81,7 +81,7 @@ fn name_of(right: RemoteRight) -> &'static str {
     }
 }
 
-/// Rejects calls that the caller's cluster has no right to make.
+/// Middleware that rejects calls for which the calling cluster does not have the right.
 pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> HttpResponse {
     let named = Named::of(request.extensions().get::<Principal>());
     if request.uri().path() == HELLO {
@@ -92,7 +92,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     let caller = caller.map(|caller| String::from_utf8_lossy(caller.as_bytes()).into_owned());
     let refusal = {
         let (gateway, caller) = (gateway.clone(), caller.clone());
-        // A pause ends, and clients wait for that as for a link that is down.
+        // A paused link is temporary, so report it as unreachable, which clients retry.
         move |why: String| {
             let is_paused = |remote: &v1::Remote| remote.paused && Some(&remote.name) == caller.as_ref();
             match gateway.cluster().remotes.iter().any(is_paused) {
@@ -102,7 +102,7 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
         }
     };
     let admitted = match caller {
-        None => Err("this port is for other clusters; clients use the one of `--listen`".to_owned()),
+        None => Err("this port is for other clusters; clients must use the `--listen` address".to_owned()),
         Some(caller) => named
             .is(&caller)
             .and_then(|()| gateway.admit(&caller, needed(request.uri().path()))),
@@ -113,40 +113,40 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     };
     let uses_messages = matches!(needed(request.uri().path()), RemoteRight::Publish | RemoteRight::Read);
     if uses_messages && !gateway.has_asked.load(Ordering::Acquire) {
-        let why = "this node has just started, and asks whether its streams were taken over";
+        let why = "this node has just started and is checking whether its streams have failed over";
         return Refusal::new(reason::NOT_READY, why).into_status().into_http();
     }
     if let Some(caller) = request.headers().get(PASSED_ON_HEADER) {
         let caller = Caller(String::from_utf8_lossy(caller.as_bytes()).into_owned());
         request.extensions_mut().insert(caller);
     }
-    // A call is forwarded only once: without this header, this cluster handles it itself.
+    // Remove the routing header, so that a request is never forwarded twice.
     request.headers_mut().remove(CLUSTER_HEADER);
     let end = async move {
         guest.cancelled().await;
-        refusal("the other cluster has paused or removed the link, or allows less by now".to_owned())
+        refusal("the other cluster has paused or removed the link, or has revoked a right".to_owned())
     };
     next.run(request).await.map(|body| ResponseBody::until(end, (), body))
 }
 
 impl Gateway {
-    /// Checks that the operator of this cluster has given another one this right. Returns a token that is cancelled when
-    /// the calls from that cluster must end.
+    /// Checks that `caller` has been granted `right`. Returns a token that is cancelled when its calls must end.
     fn admit(&self, caller: &str, right: RemoteRight) -> Result<CancellationToken, String> {
-        // Locked before the rights are read: if they are withdrawn after the check, the token still ends the call.
+        // Lock before reading the rights, so that a revocation after the check still cancels the token.
         let mut guests = self.guests.lock();
         let own = self.cluster();
         let rights = &self.linked(&own, caller)?.rights;
-        // Who mirrors a stream reads it.
+        // The mirror right implies the read right.
         let is_implied = right == RemoteRight::Read && rights.contains(&RemoteRight::Mirror.into());
         match rights.contains(&right.into()) || is_implied {
             true => Ok(guests.entry(caller.to_owned()).or_default().clone()),
             false => {
-                // The list replaces the one that is there.
+                // `--allow` replaces all rights, so the suggested command must include the existing ones.
                 let all = rights.iter().filter_map(|right| RemoteRight::try_from(*right).ok());
                 let all: Vec<String> = all.chain([right]).map(RemoteRight::word).collect();
                 Err(format!(
-                    "cluster {:?} does not allow {caller:?} to {}: `mainstem gateway add {caller} --allow {}` does that there",
+                    "cluster {:?} does not allow {caller:?} to {}: run `mainstem gateway add {caller} --allow {}` in \
+                     that cluster",
                     self.cluster_name,
                     name_of(right),
                     all.join(",")
@@ -155,19 +155,19 @@ impl Gateway {
         }
     }
 
-    /// Whether the operator of this cluster has given another one this right.
+    /// Returns true if `cluster` has been granted `right`.
     pub(super) fn allows(&self, cluster: &str, right: RemoteRight) -> bool {
         let own = self.cluster();
         self.linked(&own, cluster)
             .is_ok_and(|remote| remote.rights.contains(&right.into()))
     }
 
-    /// The link to the caller's cluster, unless it is paused.
+    /// Returns the catalog's entry for the calling cluster. Fails if there is none or the link is paused.
     fn linked<'a>(&self, own: &'a pb::ClusterRecord, caller: &str) -> Result<&'a v1::Remote, String> {
         let name = &self.cluster_name;
         let Some(remote) = own.remotes.iter().find(|remote| remote.name == caller) else {
             return Err(format!(
-                "cluster {name:?} has no link to {caller:?}: `mainstem gateway add {caller}` makes one there"
+                "cluster {name:?} has no link to {caller:?}: run `mainstem gateway add {caller}` in that cluster"
             ));
         };
         match remote.paused {
@@ -212,37 +212,38 @@ impl Gateway {
     fn refuses(&self, own: &pb::ClusterRecord, hello: &pb::GatewayHello, named: &Named) -> Result<(), String> {
         let (name, caller) = (&self.cluster_name, &hello.cluster_name);
         if own.cluster_id.is_empty() {
-            return Err(format!("this node of {name:?} does not know its cluster yet"));
+            return Err(format!("this node of {name:?} has not loaded its catalog yet"));
         }
         if hello.cluster_id == own.cluster_id {
-            return Err("that address is one of this cluster itself".into());
+            return Err("that address belongs to this cluster itself".into());
         }
         version::check((name, caller), (hello.oldest_version, hello.version))?;
         named.is(caller)?;
         let meant = &hello.callee_name;
         if !meant.is_empty() && meant != name {
             return Err(format!(
-                "{caller:?} has linked this address as {meant:?}, and its cluster is called {name:?}: link it once, under its own name"
+                "{caller:?} has linked this address as {meant:?}, but its cluster is called {name:?}: link it only \
+                 under its own name"
             ));
         }
         if !hello.callee_id.is_empty() && hello.callee_id != own.cluster_id {
             return Err(format!(
-                "this is not the {name:?} that {caller:?} linked first; if it was rebuilt, accept it in {caller:?} with \
-                 `mainstem gateway add {name} --renew`"
+                "this is not the {name:?} that {caller:?} originally linked; if it was rebuilt, run `mainstem \
+                 gateway add {name} --renew` in {caller:?}"
             ));
         }
         let remote = self.linked(own, caller)?;
         if !remote.cluster_id.is_empty() && remote.cluster_id != hello.cluster_id {
             return Err(format!(
-                "{caller:?} is not the cluster that {name:?} linked under that name first; if it was made again, take it there \
-                 with `mainstem gateway add {caller} --renew`"
+                "{caller:?} is not the cluster that {name:?} originally linked under that name; if it was rebuilt, \
+                 run `mainstem gateway add {caller} --renew` in {name:?}"
             ));
         }
         Ok(())
     }
 }
 
-/// Serves the internal protocol between nodes of different clusters.
+/// The internal gRPC service that nodes of other clusters call.
 pub struct Greeter(pub Arc<Gateway>);
 
 #[tonic::async_trait]
@@ -282,7 +283,12 @@ impl gateway_server::Gateway for Greeter {
 
 fn caller_of<T>(request: &Call<T>) -> Result<String, Status> {
     let caller = request.extensions().get::<Caller>().cloned();
-    let nobody = || Refusal::new(reason::REMOTE_DENIED, "the call names no cluster that makes it");
+    let nobody = || {
+        Refusal::new(
+            reason::REMOTE_DENIED,
+            "the request does not identify the calling cluster",
+        )
+    };
     Ok(caller.ok_or_else(nobody)?.0)
 }
 
@@ -320,7 +326,7 @@ mod tests {
         assert!(Named::of(Some(&certificate(&["eu"]))).is("eu").is_err());
         assert!(
             Named::of(Some(&Principal::Anonymous)).is("eu").is_ok(),
-            "no certificate is asked for"
+            "no certificate is required"
         );
     }
 }

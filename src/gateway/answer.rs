@@ -1,5 +1,7 @@
-//! Bodies of forwarded requests and of their answers. If the link is paused or removed, or the node stops, an answer in
-//! flight ends with an error, as the node's own answers do. The client can then continue elsewhere.
+//! Cancellable HTTP bodies for forwarded requests and responses.
+//!
+//! If the link is paused or removed, or the node shuts down, an in-flight response ends with a gRPC error, just as a
+//! local one would. The client can then retry elsewhere.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -13,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::service::Refusal;
 
-/// The body of a request. It ends when the answer has ended: otherwise the stream would stay open until the client
-/// closes it.
+/// A request body that ends when the response ends. Otherwise the HTTP/2 stream would stay open until the client closed
+/// it.
 pub(super) struct RequestBody {
     body: Body,
     over: BoxFuture<'static, ()>,
@@ -33,7 +35,7 @@ impl HttpBody for RequestBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.over.poll_unpin(cx).is_ready() {
-            return Poll::Ready(Some(Err(axum::Error::new("the answer has ended"))));
+            return Poll::Ready(Some(Err(axum::Error::new("the response has ended"))));
         }
         Pin::new(&mut self.body).poll_frame(cx)
     }
@@ -47,11 +49,11 @@ impl HttpBody for RequestBody {
     }
 }
 
-/// The body of an answer. If `end` completes first, the answer ends with the error that `end` returns.
+/// A response body that is cut short with the error returned by `end`, if that future completes first.
 pub(super) struct ResponseBody<B, H> {
     body: Option<B>,
     end: BoxFuture<'static, Refusal>,
-    /// Dropped together with the answer.
+    /// Guards that are released when the response is dropped.
     _held: H,
 }
 

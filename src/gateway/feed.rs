@@ -1,4 +1,5 @@
-//! Serves a shard to clusters that mirror it: as it is stored, and whatever is added to it and removed from it.
+//! Streams a shard to a cluster that mirrors it or uses it as a source: the stored batches, followed by later appends
+//! and deletions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,46 +22,49 @@ use crate::model::{Sequence, StreamId};
 use crate::service::{Refusal, drained};
 use crate::wire::{internal as pb, v1};
 
-/// With nothing new, the positions are sent this often, so that the other side knows that it is up to date.
+/// Interval at which an idle feed sends its positions, so that the follower knows it is caught up.
 const NEWS_EVERY: Duration = Duration::from_secs(1);
-/// Deleted records of this many batches are sent at a time.
+/// Maximum number of batches whose deleted records are listed in one frame.
 const DELETED_BATCHES: usize = 64;
 
-/// What was removed here. A later message may have replaced it, so the other side hears of it once it has everything below this tail:
-/// if that side had to go on alone before, it would have neither.
+/// Deletions that are withheld until the follower has received everything below `tail`.
+///
+/// A deleted message may have been superseded by a later one. A follower that was promoted after receiving only the
+/// deletion would have neither message.
 struct Removed {
     floor: Sequence,
     deleted: Vec<pb::DeletedRecords>,
     tail: Sequence,
 }
 
-/// One shard as it is sent to another cluster.
+/// The sending side of one shard's feed.
 struct Feed {
     broker: Arc<Broker>,
     access: ShardAccess,
     parts: PartReader,
-    /// What was read and is not sent yet.
+    /// The first frame, until it is sent.
     first: Option<pb::FollowFrame>,
-    /// The end of what the other side has.
+    /// The follower's tail after the frames sent so far.
     sent: Sequence,
-    /// The floor that it was sent.
+    /// The floor that was last sent.
     floor: Sequence,
     removed: Option<Removed>,
-    /// Which deletions were looked for: see `Positions::last_deletion`.
+    /// The most recent `Positions::last_deletion` that the feed has seen.
     seen_deletion: u64,
-    /// Deletions that are still to be sent, from this batch on.
+    /// The batch at which the running scan for deletions continues.
     deleted_from: Option<Sequence>,
-    /// More was deleted since these began to be sent.
+    /// More messages were deleted after the running scan started, so another scan is needed.
     deleted_more: bool,
-    /// What the other side has heard of purged message ids. `None`: it stores none.
+    /// The message-id purges sent to the follower. `None` if the follower does not store message ids.
     purges: Option<PurgesSent>,
-    /// Cancelled when the stream is removed, or set aside.
+    /// Cancelled when the stream is removed or quarantined.
     removal: CancellationToken,
     draining: watch::Receiver<bool>,
     is_over: bool,
 }
 
-/// The shard from the caller's tail on. The copies must be equal up to there: that is checked first.
+/// Opens a feed that starts at the caller's tail. If a mirror's copy differs from this one below that point, the only
+/// frame reports the divergence.
 pub(super) async fn follow(
     gateway: &Gateway,
     request: pb::FollowRequest,
@@ -71,9 +75,9 @@ pub(super) async fn follow(
         may_be_mirrored(&stream)?;
     }
     if !request.gathers && request.from <= 1 && stream.rescued_revision != 0 {
-        // A new mirror would get the catalog's limits, which may keep less than those of the shards.
-        let what = "a rescue may have forgotten settings of the stream: check its limits there, and confirm them with \
-                    `mainstem stream edit`";
+        // A new mirror would use the catalog's limits, which may retain less than the limits that the shards enforce.
+        let what = "a rescue may have rolled back the stream's settings: check its limits in the origin cluster and \
+            confirm them with `mainstem stream edit`";
         return Err(Refusal::new(reason::MIRROR_FAILED, what));
     }
     let access = broker.shard(&stream, request.shard)?;
@@ -87,7 +91,7 @@ pub(super) async fn follow(
     if !is_over && from == part.at.tail {
         check_not_taken_over(&stream)?;
     }
-    // A mirror may have more than it says: entries of its last call may still be in flight.
+    // A mirror may hold more than it reports, because entries from its previous feed may still be in flight.
     let may_have_some = from > part.at.floor || !request.gathers;
     let mut feed = Feed {
         broker,
@@ -99,7 +103,7 @@ pub(super) async fn follow(
         seen_deletion: part.at.last_deletion,
         deleted_more: false,
         removal: stream.removal.clone(),
-        // Something of what the other side has may have been deleted while it did not listen.
+        // Messages that the follower holds may have been deleted while it was disconnected.
         deleted_from: (may_have_some && part.at.last_deletion > 0).then_some(Sequence::FIRST),
         purges: (!is_over && !request.gathers).then(PurgesSent::default),
         first: None,
@@ -125,29 +129,31 @@ pub(super) async fn follow(
     Ok(frames.boxed())
 }
 
-/// Clusters tell each other nothing about a detached stream: neither its settings nor who writes it.
+/// Rejects mirroring of a detached stream. Clusters exchange neither its settings nor its writer.
 fn may_be_mirrored(stream: &StreamView) -> Result<(), Refusal> {
     if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
         return Ok(());
     }
     let what = format!(
-        "stream {:?} was detached, and has the id of its former origin: mirror a new stream that has it as a source",
+        "stream {:?} was detached and shares its id with its former origin, so it cannot be mirrored: create a \
+         stream that has it as a source, and mirror that",
         stream.spec.name
     );
     Err(Refusal::new(reason::MIRROR_FAILED, what))
 }
 
-/// Refuses a caller that has everything of a copy that was taken over. A heartbeat would tell it that it is up to date.
+/// Rejects a follower that has reached the tail of a fenced copy. A heartbeat would wrongly indicate that it is up to
+/// date.
 fn check_not_taken_over(stream: &StreamView) -> Result<(), Refusal> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
     };
-    let message = format!("the copy there is out of date: cluster {writer:?} has taken the stream over");
+    let message = format!("the origin's copy is out of date: the stream has failed over to cluster {writer:?}");
     Err(Refusal::new(reason::MIRROR_FAILED, message))
 }
 
 impl Feed {
-    /// The next part, with what was removed before it was read, if that can be sent by now.
+    /// Builds the frame for `part`. Includes the pending deletions if the follower has caught up far enough.
     fn frame(&mut self, part: Part, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
         let Part {
             batches,
@@ -163,7 +169,7 @@ impl Feed {
             });
         }
         if at.floor > self.sent {
-            // Nothing that the other side has is left.
+            // All messages that the follower holds are below the floor.
             (self.floor, self.sent, self.removed) = (at.floor, at.floor, None);
         }
         if let Some(last) = batches.last() {
@@ -189,7 +195,7 @@ impl Feed {
         }
     }
 
-    /// A part of what was deleted since it was last looked for. Has to be read before the messages that it is sent with.
+    /// Returns the next page of deletions. Must be called before reading the messages that are sent with them.
     async fn deleted(&mut self) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         let at = self.parts.positions();
         if at.last_deletion > self.seen_deletion {
@@ -200,7 +206,7 @@ impl Feed {
             return Ok(Vec::new());
         }
         if self.deleted_from.is_none() && std::mem::take(&mut self.deleted_more) {
-            // Not from the floor, which may be inside a batch.
+            // Start at the beginning, because the floor may be in the middle of a batch.
             self.deleted_from = Some(Sequence::FIRST);
         }
         let Some(from) = self.deleted_from.take() else {
@@ -208,12 +214,12 @@ impl Feed {
         };
         let mut deleted = self.broker.deleted(&self.access, from).await?;
         deleted.truncate(DELETED_BATCHES);
-        // A page without any was the last one.
+        // An empty page ends the scan.
         self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
         Ok(deleted)
     }
 
-    /// Adds which message ids are remembered, if the other side needs to know.
+    /// Adds the deduplication state to the frame if the follower has missed a purge of message ids.
     async fn add_ids(&mut self, at: &crate::raft::Positions, frame: &mut pb::FollowFrame) -> Result<(), Refusal> {
         let Some(purges) = &mut self.purges else { return Ok(()) };
         if purges.lacks(at.ids_purged, frame.batches.first()) {
@@ -259,8 +265,8 @@ impl Feed {
                 () = self.parts.changed() => {}
                 () = self.removal.cancelled() => {}
                 () = tokio::time::sleep(NEWS_EVERY) => return match self.broker.may_be_old(&self.access) {
-                    // "Nothing new" would be a guess.
-                    true => Err(Refusal::new(reason::NOT_READY, "the node that is read does not hear the shard's leader")),
+                    // The replica may be stale, so it must not claim that there are no new messages.
+                    true => Err(Refusal::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
                     false => Ok(Some(frame)),
                 },
                 () = drained(&mut self.draining) => return Err(Refusal::stopping()),
@@ -270,7 +276,7 @@ impl Feed {
 }
 
 impl Gateway {
-    /// A stream of this cluster by its id, if it can be used.
+    /// Returns an active local stream by id. A miss is confirmed with a read barrier.
     pub(super) async fn stream_here(&self, id: &str) -> Result<Arc<StreamView>, Refusal> {
         let view = self.control.view();
         let find = || view.stream_by_id(StreamId::parse(id)?);
@@ -283,7 +289,7 @@ impl Gateway {
         };
         let is_active = |stream: &Arc<StreamView>| stream.state == v1::StreamState::Active;
         found.filter(is_active).ok_or_else(|| {
-            let message = format!("cluster {:?} has no stream with the id {id} now", self.cluster_name);
+            let message = format!("cluster {:?} has no active stream with id {id}", self.cluster_name);
             Refusal::new(reason::STREAM_NOT_FOUND, message)
         })
     }

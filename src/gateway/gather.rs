@@ -1,4 +1,4 @@
-//! Which messages of a source a stream gets, with which subjects, and in which of its shards.
+//! Filters a source's messages, transforms their subjects, and routes them to the shards of the destination stream.
 
 use bytes::Bytes;
 
@@ -10,42 +10,43 @@ use crate::model::transform::Transform;
 use crate::model::{BatchBuilder, BatchView, Codec};
 use crate::wire::internal::MirroredBatch;
 
-/// Lists the streams through which a message has come, by their ids. A stream does not take its own messages back.
+/// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
 const VIA: &str = "mainstem-via";
-/// The id by which the message was distinguished from repetitions in the stream it comes from.
+/// Header that preserves the message id that the source stream used for deduplication.
 const MESSAGE_ID: &str = "mainstem-message-id";
-/// Bytes of a batch.
+/// Maximum size of an output batch.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A batch for one shard of the stream.
+/// A batch of source messages for one destination shard.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Gathered {
     pub shard: usize,
-    /// Empty: nothing up to `upto` is for this shard.
+    /// Empty if no message in `from..upto` belongs to this shard.
     pub batch: Bytes,
-    /// Of its messages, in the source.
+    /// The source sequence of each message.
     pub sequences: Vec<u64>,
-    /// The part of the source that it is from.
+    /// The range of source sequences that the batch covers.
     pub from: u64,
     pub upto: u64,
 }
 
-/// A message that the stream cannot take.
+/// A source message that the destination stream cannot store.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Skipped {
     pub sequence: u64,
     pub why: String,
 }
 
-/// Distributes the messages of one shard of a source over the shards of a stream.
+/// Distributes the messages of one source shard across the destination stream's shards.
 pub(super) struct Distributor<'a> {
     stream: &'a StreamView,
-    /// Id of the source.
+    /// Id of the source stream.
     source: String,
     transform: &'a Transform,
-    /// For each shard of the stream: the source's next sequence.
+    /// The next source sequence that each destination shard expects.
     next: &'a [u64],
-    /// For each shard: a batch, where its part of the source begins, and the sequences of its messages there.
+    /// For each destination shard: the open batch, the start of its source range, and the source sequences of its
+    /// messages.
     batches: Vec<(BatchBuilder, u64, Vec<u64>)>,
     full: Vec<Gathered>,
     pub skipped: Vec<Skipped>,
@@ -67,7 +68,8 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// Adds what a batch of the source has for the stream, from the source's floor on. Fails if it cannot be read.
+    /// Routes the messages of a source batch, skipping those below the source's `floor`. Fails if the batch cannot be
+    /// decoded.
     pub(super) fn add(&mut self, batch: &MirroredBatch, floor: u64) -> Result<(), String> {
         let view = BatchView::trusted(batch.batch.clone()).map_err(|error| error.to_string())?;
         let mut rejected = batch.rejected.iter().copied().peekable();
@@ -92,7 +94,7 @@ impl<'a> Distributor<'a> {
 
     fn take(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), String> {
         if waits(record.headers) {
-            // It comes when the source delivers it.
+            // A scheduled message is copied when the source delivers it.
             return Ok(());
         }
         let mut subject = String::new();
@@ -121,7 +123,7 @@ impl<'a> Distributor<'a> {
         let fields = RecordFields {
             subject: &subject,
             key: record.key,
-            // Two sources may use the same ids for different messages.
+            // Different sources may use the same id for different messages.
             message_id: None,
             event_time: record.event_time,
             headers: &headers,
@@ -130,7 +132,7 @@ impl<'a> Distributor<'a> {
         let size = crate::model::batch::content_bytes(&fields) as u64;
         let max = message_bytes_max(self.stream);
         if size > max {
-            return Err(format!("it has {size} bytes, {max} are allowed"));
+            return Err(format!("the message has {size} bytes, and the limit is {max}"));
         }
         let (builder, from, sequences) = &mut self.batches[shard];
         match builder.push(&fields) {
@@ -156,8 +158,10 @@ impl<'a> Distributor<'a> {
         }
     }
 
-    /// What to store when everything below `upto` was added. A shard for which nothing came is passed only once it is more
-    /// than `idle_max` behind: it need not know until its leader reads the source again.
+    /// Returns the batches to store, given that all messages below `upto` have been added.
+    ///
+    /// A shard without new messages gets an empty batch only if its position lags by more than `idle_max`. The position
+    /// matters only when a new leader resumes reading the source.
     pub(super) fn finish(self, upto: u64, idle_max: u64) -> (Vec<Gathered>, Vec<Skipped>) {
         let mut all = self.full;
         for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {

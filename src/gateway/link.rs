@@ -1,4 +1,5 @@
-//! One link of a node: its connection to any one node of another cluster.
+//! A node's link to another cluster: a set of connections to one of that cluster's nodes, with health checks and
+//! reconnection.
 
 use std::error::Error;
 use std::io;
@@ -23,74 +24,76 @@ use crate::wire::internal::gateway_client::GatewayClient;
 use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
 
-/// Timeout for a connection attempt, and for the answer to `Hello`.
+/// Timeout for a connection attempt and for the response to `Hello`.
 const ANSWER: Duration = Duration::from_secs(5);
-/// How long a link waits for the catalog to record new addresses. The next `Hello` tries again.
+/// Timeout for recording new remote addresses in the catalog. The next `Hello` retries.
 const RECORD: Duration = Duration::from_millis(500);
-/// How often the other node is checked while the link is up.
+/// Interval between health checks while the link is up.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// Pause between attempts while no node answers: the first, doubling up to the last.
+/// Backoff between reconnection attempts while no node is reachable.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// The same after a rejection. It starts short, because the other cluster may be about to add its link.
+/// Backoff after a rejection. It starts short, because the other cluster may be about to add its side of the link.
 const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// A link that is not connected to its preferred address returns to that address after this time, if a node answers
-/// there.
+/// Time after which a link that is connected to a fallback address tries its preferred address again.
 const BACK_AFTER: Duration = Duration::from_secs(60);
-/// A node that says so often that it does not hear its own cluster is left for another one, if there is a better one. That is looked
-/// for again after so many times.
+/// The link looks for another remote node after this many consecutive checks in which its node reports a partition from
+/// its own cluster. It repeats the search every `PARTITIONED_RETRY_CHECKS` checks.
 const CUT_OFF: u32 = 2;
 const CUT_OFF_LOOKS: u32 = 12;
 /// Maximum number of calls in flight over a link. Each may have [`STREAM_WINDOW`] unread bytes.
 pub const CALLS_MAX: usize = 128;
 const STREAM_WINDOW: u32 = 1 << 20;
-/// Large enough that calls whose answers are not read do not block the others.
+/// Large enough that calls with unread responses cannot block other calls.
 const CONNECTION_WINDOW: u32 = (CALLS_MAX as u32 + 1) * STREAM_WINDOW;
-/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s at 150 ms. This many read and consume
-/// sessions get a larger window, on a connection of their own. Giving it to every call would need too much memory.
+/// Number of read and consume sessions that get a larger flow-control window on a separate connection.
+///
+/// HTTP/2 delivers one window per round trip, so [`STREAM_WINDOW`] allows only 7 MB/s at 150 ms. A large window for
+/// every call would use too much memory.
 const WIDE_SESSIONS_MAX: usize = 16;
 const WIDE_STREAM_WINDOW: u32 = 8 << 20;
 const WIDE_CONNECTION_WINDOW: u32 = (WIDE_SESSIONS_MAX as u32 + 1) * WIDE_STREAM_WINDOW;
-/// The windows for mirrored shards. One of them uses a fast line of 150 ms; all together they have a bounded part of the memory.
+/// Flow-control windows for mirror feeds. The per-feed window lets one feed saturate a fast link with a 150 ms round
+/// trip. The connection window bounds their total memory.
 const MIRROR_WINDOW: u32 = 16 << 20;
 const MIRRORS_WINDOW: u32 = 64 << 20;
 
 /// A message may hold one batch of the largest size, or several smaller ones.
 const MIRROR_MESSAGE_MAX: usize = 32 << 20;
 
-/// Why there is no link.
+/// The reason why a link is not connected.
 enum Trouble {
     /// Another address, or a later attempt, may succeed.
     Down(String),
-    /// An operator has to change something first.
+    /// An operator must change the configuration first.
     Refused(String),
 }
 
-/// What the other node answered to `Hello`.
+/// The remote node's response to `Hello`.
 struct Welcome {
     round_trip: Duration,
     addresses: Vec<String>,
-    /// It does not hear its own cluster.
+    /// The remote node is partitioned from its own cluster.
     cut_off: bool,
 }
 
-/// An established connection.
+/// An established connection to a remote node.
 struct Up {
     address: String,
-    /// For `Hello`. Calls have a separate connection, so that unread answers do not block the checks of the link.
+    /// Used only for `Hello`, so that unread responses to other calls cannot block health checks.
     hello: GatewayClient<Channel>,
     channels: Channels,
     welcome: Welcome,
 }
 
-/// The other connections of a link.
+/// The data connections of a link.
 #[derive(Clone)]
 struct Channels {
     calls: Channel,
-    /// For the sessions that have [`WIDE_STREAM_WINDOW`].
+    /// For sessions that use [`WIDE_STREAM_WINDOW`].
     wide: Channel,
-    /// For mirrors and what keeps them right: clients that do not read their answers never hold these up.
+    /// For mirror feeds and failover calls, which slow clients must never block.
     mirrors: Channel,
 }
 
@@ -101,7 +104,7 @@ struct State {
     connects: u64,
     up: Option<(String, Channels)>,
     round_trip: Duration,
-    /// Gateway listeners of the other cluster, as it last reported them.
+    /// The gateway addresses that the other cluster last reported.
     learned: Vec<String>,
 }
 
@@ -109,9 +112,10 @@ pub struct Link {
     remote: v1::Remote,
     state: Mutex<State>,
     pub(super) ended: CancellationToken,
-    /// Notified when no connection could be made for a call.
+    /// Notified when a call fails to connect.
     broken: Notify,
-    /// Notified when a new attempt may succeed: the other cluster has just called, or the catalog's links have changed.
+    /// Notified when reconnecting may succeed, because the other cluster has just called or the links in the catalog
+    /// have changed.
     again: Notify,
     pub(super) room: Arc<Semaphore>,
     wide_sessions: Arc<Semaphore>,
@@ -126,7 +130,7 @@ impl Link {
             remote,
             state: Mutex::new(State {
                 state: LinkState::Down,
-                reason: "it was not tried yet".into(),
+                reason: "no connection has been attempted yet".into(),
                 since_us: 0,
                 connects: 0,
                 up: None,
@@ -143,8 +147,8 @@ impl Link {
         })
     }
 
-    /// Whether the link still matches the catalog. The id that is recorded when the other cluster is first reached does
-    /// not count as a change.
+    /// Returns true if the link's configuration matches `remote`. Pinning the cluster id on first contact is not a
+    /// change.
     pub(super) fn is_of(&self, remote: &v1::Remote) -> bool {
         let known = &self.remote;
         let is_pinned = known.cluster_id.is_empty() || known.cluster_id == remote.cluster_id;
@@ -152,15 +156,14 @@ impl Link {
             && (&known.addresses, &known.rights, known.paused) == (&remote.addresses, &remote.rights, remote.paused)
     }
 
-    /// Ends the pause between two attempts.
+    /// Interrupts the backoff delay if the link is down.
     pub(super) fn try_again(&self) {
         if self.state.lock().up.is_none() {
             self.again.notify_one();
         }
     }
 
-    /// Reports that no connection could be made for a call, although the link seemed to be up. The link then
-    /// reconnects.
+    /// Reports that a call failed to connect although the link appeared to be up. The link then reconnects.
     pub(super) fn broken(&self) {
         self.broken.notify_one();
     }
@@ -190,12 +193,13 @@ impl Link {
         }
     }
 
-    /// The connection for calls, or the reason why there is none.
+    /// Returns the connection for calls, or the reason why the link is down.
     pub(super) fn channel(&self) -> Result<Channel, String> {
         Ok(self.channel_for(false)?.0)
     }
 
-    /// The same, with a large window if the call receives bulk data and one is free. Hold the permit until the call ends.
+    /// Like [`channel`](Self::channel), but gives a bulk call a large window if one is free. Hold the permit until the
+    /// call ends.
     pub(super) fn channel_for(&self, is_bulk: bool) -> Result<(Channel, Option<OwnedSemaphorePermit>), String> {
         let channels = self.channels()?;
         self.calls.fetch_add(1, Ordering::Relaxed);
@@ -205,7 +209,7 @@ impl Link {
         Ok((channels.calls, None))
     }
 
-    /// The connection for mirrors, or the reason why there is none.
+    /// Returns a client on the mirror connection, or the reason why the link is down.
     pub(super) fn mirrors(&self) -> Result<GatewayClient<Channel>, String> {
         let client = GatewayClient::new(self.channels()?.mirrors);
         Ok(client.max_decoding_message_size(MIRROR_MESSAGE_MAX))
@@ -217,7 +221,7 @@ impl Link {
         Ok(channels.clone())
     }
 
-    /// Opens the feed of a shard.
+    /// Opens the feed of a remote shard.
     pub(super) async fn follow(&self, request: tonic::Request<pb::FollowRequest>) -> Result<RemoteFeed, String> {
         let cluster = self.remote.name.clone();
         let liveness = Liveness::new(self.last_bulk.clone());
@@ -226,7 +230,7 @@ impl Link {
         let client = GatewayClient::new(self.channels()?.mirrors.map_response(observe));
         let mut client = client.max_decoding_message_size(MIRROR_MESSAGE_MAX);
         let response = liveness.unless_silent(client.follow(request)).await;
-        let response = response.ok_or_else(|| format!("cluster {cluster:?} does not answer"))?;
+        let response = response.ok_or_else(|| format!("cluster {cluster:?} is not responding"))?;
         Ok(RemoteFeed {
             frames: response.map_err(|status| status.message().to_owned())?.into_inner(),
             cluster,
@@ -240,9 +244,9 @@ impl Link {
         if now.state != state || now.since_us == 0 {
             now.since_us = gateway.clock.now_us();
             match state {
-                LinkState::Up => tracing::info!(cluster = self.remote.name, "linked"),
+                LinkState::Up => tracing::info!(cluster = self.remote.name, "link is up"),
                 LinkState::Down | LinkState::Refused => {
-                    tracing::warn!(cluster = self.remote.name, reason, "not linked; it is tried again");
+                    tracing::warn!(cluster = self.remote.name, reason, "link is down; retrying");
                 }
                 LinkState::Paused | LinkState::NotCalled | LinkState::Unspecified => {}
             }
@@ -264,10 +268,13 @@ impl Link {
 
     async fn keep(&self, gateway: &Arc<Gateway>) {
         let idle = match (self.remote.paused, self.remote.addresses.is_empty()) {
-            (true, _) => Some((LinkState::Paused, "it is paused: `mainstem gateway resume` ends that")),
+            (true, _) => Some((
+                LinkState::Paused,
+                "the link is paused; run `mainstem gateway resume` to resume it",
+            )),
             (false, true) => Some((
                 LinkState::NotCalled,
-                "no address was given: the other cluster calls this one, and not the other way round",
+                "the link is inbound only, because no address is configured",
             )),
             (false, false) => None,
         };
@@ -285,7 +292,7 @@ impl Link {
                         trouble = Some(self.stay(gateway, up).await);
                         break;
                     }
-                    // A refusal explains more than the silence of the next address.
+                    // Keep a rejection, which is more informative than a later connection failure.
                     Err(Trouble::Down(_)) if matches!(trouble, Some(Trouble::Refused(_))) => {}
                     Err(why) => trouble = Some(why),
                 }
@@ -306,13 +313,13 @@ impl Link {
                 None => PAUSE_MAX,
             };
             let wait = wait.mul_f64(rand::random_range(0.75..1.25));
-            // Ends early if a new attempt may succeed.
+            // Stop waiting early if a new attempt may succeed.
             let _ = tokio::time::timeout(wait, self.again.notified()).await;
         }
     }
 
-    /// The configured addresses and those that the other cluster reported. Each node has its own order, so that the
-    /// links of a cluster are spread over the other cluster's nodes.
+    /// Returns the configured and the learned addresses in order of preference. Each node uses a different order, which
+    /// spreads a cluster's links across the remote nodes.
     fn addresses(&self, gateway: &Gateway) -> Vec<String> {
         let node = &gateway.node_name;
         let mut all = self.state.lock().learned.clone();
@@ -325,7 +332,7 @@ impl Link {
         all
     }
 
-    /// The addresses that the catalog has from the other cluster.
+    /// Returns the remote addresses that are recorded in the catalog.
     fn recorded<'a>(&self, own: &'a pb::ClusterRecord) -> &'a [String] {
         let reached = own
             .reached_remotes
@@ -334,7 +341,7 @@ impl Link {
         reached.map_or(&[], |reached| &reached.addresses)
     }
 
-    /// Uses a connection until it fails, and replaces it when the preferred address answers again.
+    /// Health-checks a connection until it fails. Switches to the preferred address when that becomes available again.
     async fn stay(&self, gateway: &Arc<Gateway>, mut up: Up) -> Trouble {
         let began = Instant::now();
         let mut times_cut_off = 0;
@@ -353,7 +360,7 @@ impl Link {
                 }
             }
             if tokio::time::timeout(ASK_EVERY, self.broken.notified()).await.is_ok() {
-                return Trouble::Down(format!("{}: no further connection could be made", up.address));
+                return Trouble::Down(format!("{}: cannot open another connection", up.address));
             }
             let first = self.addresses(gateway).into_iter().next();
             if let Some(first) = first.filter(|first| *first != up.address && began.elapsed() >= BACK_AFTER)
@@ -376,13 +383,13 @@ impl Link {
         }
     }
 
-    /// Uses a connection for new calls. Those in flight continue over the former one.
+    /// Routes new calls to this connection. In-flight calls continue on the previous one.
     fn go_over_to(&self, up: Up) -> Up {
         self.state.lock().up = Some((up.address.clone(), up.channels.clone()));
         up
     }
 
-    /// A connection to another node, which hears its cluster.
+    /// Connects to another remote node that is not partitioned from its cluster.
     async fn better_than(&self, gateway: &Arc<Gateway>, address: &str) -> Option<Up> {
         for other in self.addresses(gateway) {
             if other != address
@@ -432,7 +439,7 @@ impl Link {
             address: address.to_owned(),
             hello,
             channels: Channels {
-                // Now, so that the first call does not wait for it.
+                // Connect eagerly, so that the first call does not wait.
                 calls: connect().await?,
                 wide: connect_lazily(WIDE_STREAM_WINDOW, WIDE_CONNECTION_WINDOW),
                 mirrors: connect_lazily(MIRROR_WINDOW, MIRRORS_WINDOW),
@@ -441,7 +448,7 @@ impl Link {
         })
     }
 
-    /// Sends `Hello` and checks that the intended cluster answers. Records that cluster's id and addresses.
+    /// Sends `Hello`, verifies the identity of the remote cluster, and records its id and addresses.
     async fn hello(
         &self,
         gateway: &Arc<Gateway>,
@@ -463,7 +470,7 @@ impl Link {
         };
         let asked = Instant::now();
         let answer = tokio::time::timeout(ANSWER, client.hello(hello)).await;
-        let answer = answer.map_err(|_| Trouble::Down(format!("no answer within {ANSWER:?}")))?;
+        let answer = answer.map_err(|_| Trouble::Down(format!("no response within {ANSWER:?}")))?;
         let answer = answer
             .map_err(|status| Trouble::Down(status.message().to_owned()))?
             .into_inner();
@@ -480,9 +487,9 @@ impl Link {
             addresses: addresses_to_keep(&answer.addresses),
         };
         if pinned.is_empty() {
-            // If the catalog does not answer, the next `Hello` records the id.
+            // If the catalog is unavailable, the next `Hello` records the id.
             let _ = gateway.control.pin_remote(pin).await;
-            // Another node may have recorded another cluster's id first.
+            // Another node may have pinned a different cluster id first.
             check(&self.remote.name, &gateway.cluster(), &answer).map_err(Trouble::Refused)?;
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
             let _ = tokio::time::timeout(RECORD, gateway.control.pin_remote(pin)).await;
@@ -495,14 +502,14 @@ impl Link {
     }
 }
 
-/// Checks that the cluster that answered is the one that is linked under the name.
+/// Checks that the responding cluster is the one that is linked as `name`.
 fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Result<(), String> {
     if answer.cluster_id == own.cluster_id {
-        return Err("that address is one of this cluster itself".into());
+        return Err("that address belongs to this cluster itself".into());
     }
     if answer.cluster_name != name {
         return Err(format!(
-            "the cluster there is called {:?}, not {name:?}: link it under its own name",
+            "the cluster at that address is called {:?}, not {name:?}: link it under its own name",
             answer.cluster_name
         ));
     }
@@ -511,19 +518,19 @@ fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Re
         .iter()
         .find(|other| other.name != name && other.cluster_id == answer.cluster_id);
     if let Some(twin) = twin {
-        return Err(format!("it is linked as {:?} already", twin.name));
+        return Err(format!("that cluster is already linked as {:?}", twin.name));
     }
     let known = own.remotes.iter().find(|other| other.name == name);
     match known.map(|known| known.cluster_id.as_str()) {
         Some(id) if !id.is_empty() && id != answer.cluster_id => Err(format!(
-            "it is not the {name:?} that was linked first, but another cluster with that name; if it was made again, take it \
-             with `mainstem gateway add {name} --renew`"
+            "that is not the {name:?} that was originally linked, but another cluster with the same name; if it was \
+             rebuilt, run `mainstem gateway add {name} --renew`"
         )),
         Some(_) | None => Ok(()),
     }
 }
 
-/// Whether a connection has failed because one side does not accept the other's certificate, or speaks no TLS.
+/// Returns true if the TLS handshake failed, because a certificate was rejected or the peer does not use TLS.
 fn is_of_handshake(error: &(dyn Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
@@ -533,7 +540,10 @@ fn is_of_handshake(error: &(dyn Error + 'static)) -> bool {
 fn with_advice(reason: String) -> String {
     match reason.contains("speaks no TLS") {
         true => {
-            format!("{reason}: is that its `gateway.listen`, and not the port for clients? Has it a `gateway.cert`?")
+            format!(
+                "{reason}: check that the address is the other cluster's `gateway.listen`, not its client port, \
+                and that `gateway.cert` is set there"
+            )
         }
         false => reason,
     }
@@ -580,10 +590,10 @@ mod tests {
         for (name, called, id, why) in [
             ("us", "us", "own", "this cluster itself"),
             ("us", "eu", "2", "is called \"eu\""),
-            ("us", "us", "3", "linked as \"ap\" already"),
+            ("us", "us", "3", "already linked as \"ap\""),
             ("ap", "ap", "2", "--renew"),
         ] {
-            let refused = answers(name, called, id).expect_err("it is another one");
+            let refused = answers(name, called, id).expect_err("the cluster must be rejected");
             assert!(refused.contains(why), "{refused}");
         }
     }

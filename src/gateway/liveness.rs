@@ -1,7 +1,8 @@
-//! Distinguishes a slow link from a silent origin.
+//! Distinguishes a slow link from an unresponsive origin.
 //!
-//! gRPC yields only complete messages. A message of a feed holds about 2 MiB, and all feeds from one cluster share a
-//! connection, so a message can take minutes on a narrow link. Timeouts therefore count received bytes, not messages.
+//! gRPC yields only complete messages. A feed message holds about 2 MiB, and all feeds from one cluster share a
+//! connection, so one message can take minutes on a slow link. Timeouts are therefore based on received bytes, not
+//! messages.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -17,11 +18,11 @@ use tonic::Streaming;
 
 use crate::wire::internal as pb;
 
-/// An idle feed sends a heartbeat every second. A feed that receives nothing for this long is opened again.
+/// A feed that receives nothing for this long is reopened. An idle feed sends a heartbeat every second.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same while other feeds receive bulk data. They can hold the connection's entire flow-control window.
+/// The timeout while other feeds are receiving bulk data, which can fill the connection's whole flow-control window.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(300);
-/// A chunk of this size is bulk data; heartbeats are smaller.
+/// Minimum size of a chunk that counts as bulk data. Heartbeats are smaller.
 const BULK_BYTES: usize = 4 << 10;
 
 /// The time at which data was last received.
@@ -33,18 +34,18 @@ impl LastReceived {
         *self.0.lock() = Some(Instant::now());
     }
 
-    /// The recorded time, but no earlier than `start`.
+    /// Returns the recorded time or `start`, whichever is later.
     fn at_least(&self, start: Instant) -> Instant {
         self.0.lock().map_or(start, |at| at.max(start))
     }
 }
 
-/// The signs of life of one call.
+/// Tracks received data for one call.
 #[derive(Debug, Clone)]
 pub(super) struct Liveness {
-    /// Any data of this call.
+    /// When this call last received any data.
     call: LastReceived,
-    /// Bulk data of any call over the link.
+    /// When any call on the link last received bulk data.
     link: LastReceived,
 }
 
@@ -60,7 +61,7 @@ impl Liveness {
         ObservedBody { body, liveness }
     }
 
-    /// Awaits a response or a message of the call. Returns `None` if the origin is silent.
+    /// Awaits the call's response or next message. Returns `None` if the origin stops sending data.
     pub async fn unless_silent<T>(&self, receive: impl Future<Output = T>) -> Option<T> {
         let start = Instant::now();
         let mut receive = pin!(receive);
@@ -113,13 +114,13 @@ pub(super) enum FeedError {
     Silent(String),
     #[error("the link was paused, changed or removed")]
     LinkEnded,
-    #[error("the other cluster has ended the call")]
+    #[error("the other cluster closed the feed")]
     Closed,
     #[error("{0}")]
     Failed(String),
 }
 
-/// The frames of one shard of another cluster.
+/// The receiving side of a remote shard's feed.
 pub(super) struct RemoteFeed {
     pub cluster: String,
     pub frames: Streaming<pb::FollowFrame>,

@@ -1,5 +1,7 @@
-//! Follows the copies of streams in other clusters: for each mirrored shard that is led here, one call over the link, whose
-//! answers go through the shard's own log.
+//! Replicates streams from other clusters.
+//!
+//! The leader of each mirrored shard opens one feed from the origin over the link, and writes the frames through the
+//! shard's own Raft log.
 
 mod frames;
 mod pipeline;
@@ -27,27 +29,28 @@ use crate::model::{Sequence, ShardId, StreamId};
 use crate::raft::{Group, Positions, ShardHandle};
 use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
 
-/// How often a node looks which shards it has to follow, unless something changes.
+/// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// A mirror that has everything, and fewer messages than its origin for so many rounds, has lost some for good.
+/// A mirror reports permanently missing messages if it has reached its origin's tail but holds fewer messages for this
+/// many consecutive frames.
 const LACKING: u32 = 3;
-/// Bytes of one log entry, except that a batch is never divided.
+/// Maximum size of a log entry, unless a single batch is larger.
 const ENTRY_BYTES: usize = 1 << 20;
 
-/// What a shard follows. With another value, following starts over.
+/// The origin of a mirrored shard. Replication restarts when any field changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Origin {
     stream: StreamId,
     index: u32,
     cluster: String,
-    /// The epoch in which that one writes the stream, as far as this cluster knows.
+    /// The origin's writer epoch, as far as this cluster knows.
     epoch: Option<pb::WriterEpoch>,
-    /// The stream that was set aside for this one, which may have the beginning.
+    /// The quarantined stream that this mirror replaced. It may hold a prefix of the origin's messages.
     aside: Option<StreamId>,
 }
 
 impl Origin {
-    /// What a shard of a stream follows; `None`: nothing.
+    /// Returns the origin of a stream's shard, or `None` if the stream is not an active mirror.
     fn of(stream: &StreamView, index: u32) -> Option<Self> {
         let copy = stream.copy.as_ref()?;
         let follows = copy.role() == pb::CopyRole::Mirror && stream.state == v1::StreamState::Active;
@@ -61,30 +64,30 @@ impl Origin {
     }
 }
 
-/// How far a mirrored shard is.
+/// Replication progress of a mirrored shard.
 #[derive(Debug, Clone, Default)]
 struct Progress {
     origin_tail: Option<u64>,
-    /// Append time of the newest message there.
+    /// Append time of the origin's newest message.
     origin_time: u64,
-    /// Average size of the messages there.
+    /// Average message size at the origin.
     message_bytes: u64,
     heard: Option<Instant>,
     problem: String,
 }
 
-/// A shard that is followed here.
+/// A running replication task for one shard.
 pub(super) struct Followed {
     origin: Origin,
     progress: Mutex<Progress>,
     ended: CancellationToken,
 }
 
-/// The shards that this node follows.
+/// The shards that this node is mirroring.
 pub(super) type Following = Mutex<BTreeMap<ShardId, Arc<Followed>>>;
 
 impl Gateway {
-    /// Follows what has to be followed here, until cancelled.
+    /// Runs a replication task for every mirrored shard that this node leads, until cancelled.
     pub async fn mirror(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut events = self.broker.groups().events();
@@ -143,27 +146,27 @@ impl Gateway {
 
     async fn follow_shard(self: Arc<Self>, shard: ShardId, followed: Arc<Followed>) {
         let failed = |problem| {
-            tracing::debug!(%shard, problem, "a mirror has stopped for now");
+            tracing::debug!(%shard, problem, "mirroring was interrupted; retrying");
             followed.progress.lock().problem = problem;
         };
         self.keep_trying(&followed.ended, || self.follow_once(shard, &followed), failed)
             .await;
     }
 
-    /// Follows a shard until something goes wrong, and tells what.
+    /// Replicates a shard until an error occurs.
     async fn follow_once(&self, shard: ShardId, followed: &Followed) -> Result<(), String> {
-        let not_led = || "another node leads the shard by now".to_owned();
+        let not_led = || "this node no longer leads the shard".to_owned();
         let (group, shared) = self.broker.led_here(shard).ok_or_else(not_led)?;
-        // A new leader may not have applied everything yet.
+        // A new leader may not have applied all committed entries yet.
         group.read_barrier().await.map_err(|error| error.to_string())?;
         let origin = &followed.origin;
-        // Until it has its settings, it may still take messages.
+        // Wait until the shard has applied its mirror settings. Until then it may still accept publishes.
         self.settings(&shared, origin).await?;
         if let Some(aside) = origin.aside
             && let Err(problem) = self.take_from_aside(aside, origin, (&group, &shared)).await
         {
-            // The origin has everything.
-            tracing::debug!(%shard, problem, "what was set aside is not used");
+            // Not fatal: the origin has all these messages.
+            tracing::debug!(%shard, problem, "cannot reuse messages from the quarantined stream");
         }
         let (epochs, tail) = shared.epochs();
         let request = from_copy(origin.stream, origin.index, (tail, &epochs));
@@ -183,10 +186,14 @@ impl Gateway {
             if let Some(diverged) = frame.diverged {
                 return Err(match diverged.common {
                     Some(common) => format!(
-                        "this copy has messages from {common} on that the one in {:?} does not have",
+                        "this copy has diverged: from sequence {common} it has messages that the copy in {:?} does \
+                         not have",
                         origin.cluster
                     ),
-                    None => format!("this copy and the one in {:?} have nothing in common", origin.cluster),
+                    None => format!(
+                        "this copy has no messages in common with the copy in {:?}",
+                        origin.cluster
+                    ),
                 });
             }
             {
@@ -206,26 +213,28 @@ impl Gateway {
             rounds_lacking = if lacks > 0 { rounds_lacking + 1 } else { 0 };
             if rounds_lacking >= LACKING {
                 followed.progress.lock().problem = format!(
-                    "this copy lacks {lacks} messages that the one in {:?} has: they were done or removed here while that one was cut \
-                     off. To have them here as well, remove this copy and create the mirror again",
+                    "this copy is missing {lacks} messages that the copy in {:?} has: they were acknowledged or \
+                     deleted here while that cluster was unreachable. To restore them, remove this copy and create \
+                     the mirror again",
                     origin.cluster
                 );
             }
         }
     }
 
-    /// Asks another cluster for a shard.
+    /// Opens a feed from another cluster.
     pub(super) async fn open_feed(&self, cluster: &str, request: pb::FollowRequest) -> Result<RemoteFeed, String> {
         self.link_to(cluster)?.follow(self.as_cluster(request)).await
     }
 
-    /// Asks for a shard, and ends the call after the first answer.
+    /// Opens a feed, returns its first frame, and closes it.
     async fn first_frame(&self, cluster: &str, request: pb::FollowRequest) -> Result<pb::FollowFrame, String> {
         let mut feed = self.open_feed(cluster, request).await?;
         feed.next().await.map_err(|error| error.to_string())
     }
 
-    /// The sequence up to which a shard's copy is equal to the one in another cluster. `None`: they have nothing in common.
+    /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if they have nothing in
+    /// common.
     pub(super) async fn common_with(
         &self,
         cluster: &str,
@@ -240,7 +249,7 @@ impl Gateway {
         })
     }
 
-    /// Takes what both copies have from the stream that was set aside: it need not cross the link again.
+    /// Copies the prefix that the quarantined stream shares with the origin, so that it does not cross the link again.
     async fn take_from_aside(
         &self,
         aside: StreamId,
@@ -269,9 +278,9 @@ impl Gateway {
         let mut parts = self.broker.parts(&access, shared.positions().tail);
         while shared.positions().tail < common {
             let mut part = parts.next().await.map_err(|error| error.to_string())?;
-            // An epoch ends between two batches.
+            // Epochs always end at a batch boundary.
             let is_common = |batch: &pb::MirroredBatch| batch.base < common.get();
-            // What was removed here may have been replaced by a message that the origin does not have.
+            // Stop at local deletions. The message may have been superseded by one that the origin does not have.
             let is_whole = |batch: &pb::MirroredBatch| batch.deleted.is_empty() && part.at.floor <= their_floor;
             let usable = part.batches.iter().take_while(|it| is_common(it) && is_whole(it));
             let (usable, all) = (usable.count(), part.batches.len());
@@ -296,7 +305,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// The epochs and the positions of a shard, as committed.
+    /// Returns a shard's committed epochs and positions.
     pub(super) async fn ends_of(&self, access: &ShardAccess) -> Result<(Epochs, Positions), String> {
         let text = |error: crate::broker::error::ReadError| error.to_string();
         let ready = self
@@ -308,7 +317,7 @@ impl Gateway {
         Ok((part.epochs.below(part.at.tail), part.at))
     }
 
-    /// A request in the name of this cluster.
+    /// Wraps a message in a request that identifies this cluster as the caller.
     pub(super) fn as_cluster<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Ok(name) = self.cluster_name.parse() {
@@ -317,7 +326,7 @@ impl Gateway {
         request
     }
 
-    /// The state of the shards that this node follows.
+    /// Returns the status of the shards that this node is mirroring.
     pub(super) fn mirrored_here(&self) -> Vec<pb::MirroredShard> {
         let following = self.following.lock();
         let state = |(shard, followed): (&ShardId, &Arc<Followed>)| {
@@ -327,7 +336,7 @@ impl Gateway {
             let heard_ago = progress
                 .heard
                 .map(|heard| u64::try_from(heard.elapsed().as_micros()).unwrap_or(u64::MAX));
-            // After that, how much there is at its origin is not known.
+            // The lag is unknown after an error or a timeout.
             let is_current =
                 progress.problem.is_empty() && progress.heard.is_some_and(|heard| heard.elapsed() < SILENCE_TIMEOUT);
             let is_behind = at.is_some_and(|at| progress.origin_tail.is_some_and(|tail| at.tail.get() < tail));
@@ -357,7 +366,7 @@ impl Gateway {
     }
 }
 
-/// Asks for a shard from where a copy with this tail and these epochs ends.
+/// Builds a request for a feed that continues a copy with this tail and these epochs.
 fn from_copy(stream: StreamId, shard: u32, (tail, epochs): (Sequence, &Epochs)) -> pb::FollowRequest {
     pb::FollowRequest {
         stream_id: stream.to_string(),

@@ -1,25 +1,8 @@
-//! Links to other clusters. Each node keeps one link to each cluster that the catalog names, forwards clients' calls to
-//! these clusters, and serves calls from their nodes within the rights that they have here.
+//! Links to other clusters, and the features built on them: request forwarding, mirrors, sources and region failover.
 //!
-//! | file | what |
-//! |------|------|
-//! | `mod.rs` | starts and ends links as the catalog changes |
-//! | `link.rs` | one link: its connection, its checks and its status |
-//! | `version.rs` | which versions of the protocol between clusters fit |
-//! | `pass.rs` | forwards clients' calls to other clusters |
-//! | `admit.rs` | checks calls from other clusters |
-//! | `answer.rs` | bodies of forwarded calls, which end when the link does |
-//! | `feed.rs` | sends shards to clusters that mirror them |
-//! | `mirror.rs` | follows shards of other clusters |
-//! | `liveness.rs` | distinguishes a slow link from a silent origin |
-//! | `retry.rs` | repeats what needs another cluster |
-//! | `source.rs` | adds the messages of other streams to those that have sources |
-//! | `gather.rs` | which of them a stream gets, and in which shard |
-//! | `takeover.rs` | which cluster writes a stream, and how one hands it over |
-//! | `retention.rs` | checks that a promotion keeps the messages of the origin's consumers |
-//! | `names.rs` | which cluster has a stream that is not here |
-//!
-//! Only calls for another cluster ever wait for that cluster.
+//! Each node keeps one link to every remote cluster in the catalog. It forwards client requests to those clusters, and
+//! serves requests from their nodes within the rights that they have been granted. Only requests that are addressed to
+//! a remote cluster ever wait for it.
 
 mod admit;
 mod answer;
@@ -66,46 +49,46 @@ use names::KnownNames;
 pub use pass::pass_on;
 use source::Gathering;
 
-/// How many rejected callers a node remembers, to report them.
+/// Maximum number of rejected callers that a node remembers for its status report.
 const REFUSED_MAX: usize = 32;
 
 /// Connects to nodes of other clusters over TLS, and verifies which cluster they belong to.
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to `address` (HOST:PORT), which must be a node of `cluster`.
+    /// Connects to `address` (`HOST:PORT`) and verifies that it is a node of `cluster`.
     fn dial(&self, address: String, cluster: String) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
 }
 
-/// The links of a node.
+/// A node's links to other clusters.
 pub struct Gateway {
     control: Arc<Control>,
     broker: Arc<Broker>,
     clock: Clock,
     cluster_name: String,
     node_name: String,
-    /// `None`: links use plain TCP.
+    /// `None` if links use plain TCP.
     dial: Option<Arc<dyn Dial>>,
     links: RwLock<BTreeMap<String, Arc<Link>>>,
-    /// Notified when another cluster is reached, or reached again.
+    /// Notified whenever a link comes up.
     reached: watch::Sender<()>,
     refused: Mutex<VecDeque<v1::RefusedCaller>>,
-    /// One token for each cluster that calls this one. It ends the cluster's calls when the cluster loses rights here.
+    /// A token for each calling cluster. It is cancelled to end that cluster's calls when it loses a right.
     guests: Mutex<BTreeMap<String, CancellationToken>>,
-    /// True when the node stops: forwarded sessions then end, like its own.
+    /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
     following: Following,
-    /// Bounds the entries that mirrors have in flight.
+    /// Limits the number of mirror entries in flight on this node.
     mirrors_ahead: Semaphore,
     gathering: Gathering,
-    /// Streams that this cluster has asked for, with the mark of the last request that may have been granted.
+    /// For each pending promotion, the token of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
     names: KnownNames,
     heard_at_start: returning::HeardAtStart,
-    /// [`ask_at_start`](Self::ask_at_start) has ended.
+    /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
     has_asked: AtomicBool,
 }
 
 impl Gateway {
-    /// Starts without links: [`run`](Self::run) creates them.
+    /// Creates a gateway without links. [`run`](Self::run) creates them.
     pub fn new(
         (control, broker): (Arc<Control>, Arc<Broker>),
         clock: Clock,
@@ -135,13 +118,13 @@ impl Gateway {
         })
     }
 
-    /// Starts everything that works over the links.
+    /// Spawns the background tasks for links, mirrors, sources and failover.
     pub fn start(self: &Arc<Self>, tasks: &Tasks) {
         tasks.spawn("links", self.clone().run(tasks.clone(), tasks.token()));
         tasks.spawn("mirrors", self.clone().mirror(tasks.clone(), tasks.token()));
         tasks.spawn("sources", self.clone().gather(tasks.clone(), tasks.token()));
         tasks.spawn("copies", self.clone().compare(tasks.token()));
-        tasks.spawn("hand-overs", self.clone().take_over(tasks.token()));
+        tasks.spawn("failovers", self.clone().take_over(tasks.token()));
         tasks.spawn("names", self.clone().learn_names(tasks.token()));
     }
 
@@ -154,7 +137,7 @@ impl Gateway {
         self.control.view().cluster().unwrap_or_default()
     }
 
-    /// Keeps the links in line with the catalog until cancelled.
+    /// Starts and stops links to match the catalog, until cancelled.
     pub async fn run(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut known: Vec<v1::Remote> = Vec::new();
@@ -174,7 +157,7 @@ impl Gateway {
         self.links.read().values().for_each(|link| link.end());
     }
 
-    /// Ends the calls in flight from clusters that were removed or paused, or that have lost a right.
+    /// Cancels in-flight calls from clusters that were removed, were paused, or have lost a right.
     fn end_guests(&self, before: &[v1::Remote], now: &[v1::Remote]) {
         let mut guests = self.guests.lock();
         for former in before {
@@ -190,13 +173,13 @@ impl Gateway {
         }
     }
 
-    /// Ends links that were removed or changed, and starts new ones.
+    /// Stops links that were removed or changed, and starts new ones.
     fn keep(self: &Arc<Self>, remotes: &[v1::Remote], tasks: &Tasks) {
         let mut links = self.links.write();
         links.retain(|name, link| {
             let stays = remotes.iter().any(|remote| remote.name == *name && link.is_of(remote));
             match stays {
-                // The changed catalog may accept the cluster that answers there.
+                // The catalog change may have resolved an earlier rejection.
                 true => link.try_again(),
                 false => link.end(),
             }
@@ -211,17 +194,17 @@ impl Gateway {
         }
     }
 
-    /// The names of the linked clusters.
+    /// Returns the names of the linked clusters.
     fn linked_names(&self) -> Vec<String> {
         self.links.read().keys().cloned().collect()
     }
 
-    /// Ends the pause of links that are not up.
+    /// Makes all links that are down reconnect immediately.
     pub fn try_links_again(&self) {
         self.links.read().values().for_each(|link| link.try_again());
     }
 
-    /// Lists a caller that was turned away in the report of links.
+    /// Records a rejected caller for the link status report.
     pub fn note_refused(&self, cluster: &str, reason: &str) {
         let mut refused = self.refused.lock();
         // Repeated rejections of a cluster for the same reason are listed once.
@@ -281,7 +264,7 @@ impl Links for Gateway {
             answer
                 .into_inner()
                 .stream
-                .ok_or_else(|| "the answer names no stream".to_owned())
+                .ok_or_else(|| "the response contains no stream".to_owned())
         })
     }
 

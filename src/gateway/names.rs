@@ -1,4 +1,4 @@
-//! The names of other clusters' streams, so that a client which does not find a stream here learns where it is.
+//! Caches the stream names of linked clusters, so that a "stream not found" error can say which cluster has the stream.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -12,13 +12,14 @@ use super::Gateway;
 use super::under_way::UnderWay;
 use crate::wire::{internal as pb, v1};
 
-/// How often other clusters are asked for changes.
+/// Interval at which linked clusters are polled for changes.
 const ASK_EVERY: Duration = Duration::from_secs(2);
 const ANSWER: Duration = Duration::from_secs(5);
-/// Names are remembered up to this many bytes for each cluster. Streams beyond that are found with `--cluster` only.
+/// Maximum total size of one cluster's names. Streams beyond the limit can be reached only with an explicit
+/// `--cluster`.
 const NAMES_BYTES_MAX: usize = 16 << 20;
 
-/// The streams of one cluster, by namespace and name.
+/// The namespaces and names of one cluster's streams.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     version: String,
@@ -28,7 +29,7 @@ pub(super) struct Names {
 pub(super) type KnownNames = Mutex<BTreeMap<String, Names>>;
 
 impl Gateway {
-    /// Keeps the names up to date until cancelled.
+    /// Polls linked clusters for their stream names until cancelled.
     pub async fn learn_names(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, UnderWay::new());
         while token
@@ -69,7 +70,7 @@ impl Gateway {
         }
     }
 
-    /// The streams that are written here, unless the caller knows them.
+    /// Lists the streams that this cluster writes. Omits the list if the caller already has the current version.
     pub(super) fn own_names(&self, request: &pb::ListNamesRequest) -> pb::ListNamesResponse {
         let streams = self.control.view().all_streams();
         let is_ours = |stream: &v1::StreamState| *stream == v1::StreamState::Active;
@@ -102,7 +103,7 @@ impl Gateway {
         }
     }
 
-    /// The linked clusters that have a stream of this name.
+    /// Returns the linked clusters that have a stream with this name.
     pub(super) fn known_in(&self, namespace: &str, name: &str) -> Vec<String> {
         let names = self.names.lock();
         let key = (namespace.to_owned(), name.to_owned());

@@ -1,5 +1,5 @@
-//! Forwards clients' calls to other clusters. Requests and answers stay unchanged, except for the headers that say
-//! where a call is from and where it goes.
+//! Forwards client requests to other clusters. Requests and responses pass through unchanged, except for the routing
+//! headers.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::base::{error_chain, metric_names as names, reason};
 use crate::service::{Refusal, drained};
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, PASSED_ON_HEADER};
 
-/// Forwards calls for another cluster. This node handles all others.
+/// Middleware that forwards requests addressed to another cluster and handles all others locally.
 pub async fn pass_on(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
     let Some(cluster) = request.headers().get(CLUSTER_HEADER) else {
         return next.run(request).await;
@@ -38,7 +38,7 @@ impl Gateway {
         let Some(link) = link else {
             let known: Vec<_> = self.links.read().keys().cloned().collect();
             let known = match known.is_empty() {
-                true => "none is linked; `mainstem gateway add` does that".to_owned(),
+                true => "no clusters are linked; run `mainstem gateway add`".to_owned(),
                 false => format!("linked are: {}", known.join(", ")),
             };
             let message = format!(
@@ -48,12 +48,12 @@ impl Gateway {
             return Err(Refusal::new(reason::CLUSTER_NOT_FOUND, message));
         };
         let unreachable = |why: String| {
-            let message = format!("cluster {cluster:?} cannot be reached from here now: {why}; nothing was done");
+            let message = format!("cluster {cluster:?} is unreachable: {why}; the request was not sent");
             Refusal::new(reason::CLUSTER_UNREACHABLE, message)
         };
         let room = link.room.clone().try_acquire_owned().map_err(|_| {
             let message =
-                format!("as many calls as may be are under way to cluster {cluster:?}; nothing was done, try again");
+                format!("too many requests to cluster {cluster:?} are in flight; the request was not sent; try again");
             Refusal::new(reason::OVERLOADED, message)
         })?;
         let method = request.uri().path().rsplit('/').next();
@@ -63,7 +63,7 @@ impl Gateway {
         let is_session = request.uri().path().ends_with("Session");
         let headers = request.headers_mut();
         headers.remove(CLUSTER_HEADER);
-        // The client learned this id from this cluster: the other one would reject it.
+        // The header holds this cluster's id, which the other cluster would reject.
         headers.remove(CLUSTER_ID_HEADER);
         let own = HeaderValue::from_str(&self.cluster_name).unwrap_or(HeaderValue::from_static("?"));
         headers.insert(PASSED_ON_HEADER, own);
@@ -74,14 +74,14 @@ impl Gateway {
         let over = CancellationToken::new();
         let ends_request = over.clone().drop_guard();
         let answer = channel.call(request.map(|body| RequestBody::until(over, body))).await;
-        // Without a connection the call was certainly not sent.
+        // A connect error proves that the request was not sent.
         let answer = answer.map_err(|error| match cause::<tonic::ConnectError>(&error).is_some() {
             true => {
                 link.broken();
                 unreachable(error_chain(&error))
             }
             false => {
-                let message = format!("the connection to cluster {cluster:?} broke before it answered: {error}");
+                let message = format!("the connection to cluster {cluster:?} was lost before it responded: {error}");
                 Refusal::new(reason::OUTCOME_UNKNOWN, message)
             }
         })?;
@@ -94,12 +94,13 @@ impl Gateway {
                 }
                 () = drained(&mut draining) => Refusal::stopping(),
             };
-            // A session's client knows what is unanswered. A single call whose answer has begun was carried out.
+            // A session client tracks its own unacknowledged requests. A unary call whose response has started was
+            // already executed.
             match is_session {
                 true => refusal,
                 false => Refusal::new(
                     reason::OUTCOME_UNKNOWN,
-                    format!("the answer broke off: {}", refusal.message),
+                    format!("the response was interrupted: {}", refusal.message),
                 ),
             }
         };

@@ -28,7 +28,7 @@ const PAGE_SIZE: u32 = 500;
 /// The number of consumers that an error message lists.
 const LISTED_MAX: usize = 5;
 
-/// Why a local consumer does not stand in for the origin's consumer of the same name.
+/// The reason why a local consumer does not retain the same messages as the origin's consumer of that name.
 #[derive(Debug, thiserror::Error)]
 enum Mismatch {
     #[error("does not exist here")]
@@ -44,7 +44,7 @@ enum Mismatch {
 }
 
 impl Gateway {
-    /// Returns the reason to refuse a promotion, if this cluster would not retain the messages of every consumer that the
+    /// Returns a reason to reject a promotion if this cluster would not retain the messages of every consumer that the
     /// stream has in `origin`. Fails if the consumers of either cluster cannot be listed.
     pub(super) async fn retention_conflict(&self, stream: &StreamView, origin: &str) -> Result<Option<String>, String> {
         match stream.spec.retention() {
@@ -134,7 +134,7 @@ impl Gateway {
         }
     }
 
-    /// This cluster's consumers of a stream, by name.
+    /// Returns this cluster's consumers of a stream, by name.
     async fn local_consumers(&self, first_shard: &ShardAccess) -> Result<HashMap<String, pb::ConsumerRecord>, String> {
         let (mut consumers, mut after) = (HashMap::new(), String::new());
         loop {
@@ -180,7 +180,7 @@ fn spec_mismatch(ours: &v1::ConsumerSpec, theirs: &v1::ConsumerSpec) -> Option<M
     }
 }
 
-/// Whether each of `theirs` is covered by one of `ours`. An empty list matches every subject.
+/// Returns true if every filter in `theirs` is covered by one in `ours`. An empty list matches every subject.
 fn covers(ours: &[String], theirs: &[String]) -> bool {
     let parse = |filters: &[String]| {
         if filters.is_empty() {

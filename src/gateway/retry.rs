@@ -1,4 +1,4 @@
-//! Repeats what needs another cluster for as long as it is wanted.
+//! Retries long-running operations that depend on another cluster.
 
 use std::time::{Duration, Instant};
 
@@ -6,15 +6,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
 
-/// The pause after an attempt that failed: the first, doubling up to the last.
+/// Bounds of the exponential backoff between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// An attempt that worked for so long begins with the first pause again.
+/// An attempt that runs for this long resets the backoff.
 const STEADY: Duration = Duration::from_secs(10);
 
 impl Gateway {
-    /// Repeats `attempt` until `ended` is cancelled, at once when another cluster is reached again. `failed` is told why each
-    /// attempt has ended.
+    /// Repeats `attempt` with backoff until `ended` is cancelled. Retries immediately when a link comes up. Calls
+    /// `failed` with the error of each attempt.
     pub(super) async fn keep_trying<F: Future<Output = Result<(), String>>>(
         &self,
         ended: &CancellationToken,

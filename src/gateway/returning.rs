@@ -1,5 +1,8 @@
-//! A node that starts asks the clusters that may take streams over whether they have, before it serves clients. Publishers
-//! that have waited for a lost region would otherwise store their whole backlog there, and it would be set aside.
+//! Detects failovers that happened while this node was offline.
+//!
+//! Before a starting node serves clients, it queries every cluster that has the right to take over its streams.
+//! Otherwise, publishers that were waiting for a lost region would store their whole backlog there, and those messages
+//! would later be quarantined.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,16 +20,17 @@ use crate::model::StreamId;
 use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 
-/// The most that a cluster that is not reached delays the start.
+/// Maximum time by which an unreachable cluster delays startup.
 const ASKING_MAX: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(10);
 const COMMIT_AGAIN: Duration = Duration::from_millis(250);
 
-/// Take-overs that the catalog does not have yet, as it may lack a quorum: who told of each, and what.
+/// Failovers detected at startup that are not in the catalog yet, for example because it has no quorum. Maps each
+/// stream to the reporting cluster and the state that it reported.
 pub(super) type HeardAtStart = RwLock<HashMap<StreamId, (String, pb::CopyState)>>;
 
 impl Gateway {
-    /// Asks who writes this cluster's streams.
+    /// Asks linked clusters whether any of this cluster's streams has failed over.
     pub async fn ask_at_start(&self) {
         let may_have = |remote: &&v1::Remote| {
             !remote.paused && !remote.addresses.is_empty() && remote.rights.contains(&RemoteRight::TakeOver.into())
@@ -59,7 +63,7 @@ impl Gateway {
         }
     }
 
-    /// The cluster that writes a stream, if what `cluster` tells stops this one from writing it.
+    /// Returns the new writer if the state reported by `cluster` fences the local copy.
     fn stopped_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
@@ -67,13 +71,13 @@ impl Gateway {
         self.allows(cluster, RemoteRight::TakeOver).then_some(next.cluster)
     }
 
-    /// The cluster that has taken a stream over, while only this node knows of that.
+    /// Returns the stream's new writer if this node detected a failover that is not in the catalog yet.
     pub(super) fn heard_writer(&self, stream: &StreamView) -> Option<String> {
         let (cluster, theirs) = self.heard_at_start.read().get(&stream.id).cloned()?;
         self.stopped_by(stream, &cluster, &theirs)
     }
 
-    /// Commits what was heard at the start to the catalog.
+    /// Commits the failovers detected at startup to the catalog, retrying until all are committed.
     pub async fn commit_heard(self: Arc<Self>, token: CancellationToken) {
         let work = async {
             loop {

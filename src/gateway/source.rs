@@ -1,5 +1,8 @@
-//! Adds the messages of other streams to those that have sources. The node that leads the first shard of such a stream reads
-//! its sources. Each shard remembers how far each source was added to it, so that two nodes that do so at once are harmless.
+//! Copies messages from a stream's sources into the stream.
+//!
+//! The node that leads the stream's first shard reads the sources. Each destination shard stores its position in each
+//! source and rejects batches that do not continue from it. Two nodes that read the same source concurrently therefore
+//! cannot create duplicates.
 
 mod store;
 
@@ -28,14 +31,15 @@ use crate::model::transform::Transform;
 use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::{internal as pb, v1};
 
-/// How often a node looks which sources it has to read, unless something changes.
+/// Interval at which a node checks which sources it must read, in addition to reacting to changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// A shard is told that so many messages of a source were not for it.
+/// A destination shard's position is advanced with an empty batch after this many source messages that were not routed
+/// to it.
 const IDLE_MAX: u64 = 100_000;
-/// A position behind every tail: reading from there tells the epochs.
+/// A sequence beyond any tail. A feed that starts there returns only the source's epochs.
 const BEYOND: u64 = 1 << 62;
 
-/// Which source, for which stream with which settings.
+/// Identifies a source by its index in one revision of the destination stream's settings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     stream: StreamId,
@@ -45,13 +49,13 @@ pub(super) struct Key {
 
 #[derive(Debug, Default)]
 struct Progress {
-    /// For each shard of the source: how many messages were not looked at yet.
+    /// Number of unread messages in each source shard.
     missing: BTreeMap<u32, u64>,
     problem: String,
     skipped: u64,
 }
 
-/// A source that is read here.
+/// A running task that reads one source.
 pub(super) struct Reading {
     stream: Arc<StreamView>,
     source: v1::StreamSource,
@@ -59,19 +63,19 @@ pub(super) struct Reading {
     ended: CancellationToken,
 }
 
-/// The sources that this node reads.
+/// The sources that this node is reading.
 pub(super) type Gathering = Mutex<BTreeMap<Key, Arc<Reading>>>;
 
-/// An epoch of a source that was not read completely.
+/// A writer epoch of a source shard that has not been read to its end.
 struct Epoch {
     epoch: pb::EpochStart,
-    /// Under this number, the stream's shards remember how far it was added to them.
+    /// The key under which destination shards store their position in this epoch.
     mark: u64,
-    /// For each of them: up to where.
+    /// The next source sequence that each destination shard expects.
     next: Vec<u64>,
 }
 
-/// A part of a source's shard.
+/// A chunk read from a source shard.
 struct Part {
     batches: Vec<pb::MirroredBatch>,
     epochs: Epochs,
@@ -79,9 +83,9 @@ struct Part {
     tail: u64,
 }
 
-/// Where the messages of a source's shard come from.
+/// A reader of a local or remote source shard.
 enum Feed {
-    /// With a token that is cancelled when the stream is removed, or set aside.
+    /// The token is cancelled when the source stream is removed or quarantined.
     Here(PartReader, CancellationToken),
     There(RemoteFeed),
 }
@@ -91,10 +95,15 @@ impl Feed {
         match self {
             Feed::Here(parts, removal) => {
                 let next = removal.run_until_cancelled(parts.next()).await;
-                let part = next.ok_or("it was removed")?.map_err(|error| error.to_string())?;
+                let part = next
+                    .ok_or("the source stream was removed")?
+                    .map_err(|error| error.to_string())?;
                 if part.batches.is_empty() {
                     let changed = tokio::time::timeout(LOOK, parts.changed());
-                    let _ = removal.run_until_cancelled(changed).await.ok_or("it was removed")?;
+                    let _ = removal
+                        .run_until_cancelled(changed)
+                        .await
+                        .ok_or("the source stream was removed")?;
                 }
                 Ok(Part {
                     batches: part.batches,
@@ -117,7 +126,8 @@ impl Feed {
 }
 
 impl Reading {
-    /// Logs that a shard of the source has removed messages before they were read; not those from before its first reading.
+    /// Logs that a source shard deleted messages before they were read. Ignores messages deleted before reading first
+    /// started.
     fn note_gap(&self, shard: u32, next: &[u64], gap: Range<u64>) {
         let read = next.iter().copied().max().unwrap_or_default();
         let has_begun = read > 0 || self.progress.lock().missing.contains_key(&shard);
@@ -128,7 +138,7 @@ impl Reading {
                 shard,
                 from = gap.start.max(read),
                 below = gap.end,
-                "a source has removed messages that may not have been gathered"
+                "a source deleted messages that may not have been copied"
             );
         }
     }
@@ -145,7 +155,7 @@ impl Reading {
                 shard,
                 sequence = first.sequence,
                 count = skipped.len(),
-                "messages of a source cannot be added: {}",
+                "skipped source messages that cannot be stored: {}",
                 first.why
             );
         }
@@ -153,7 +163,7 @@ impl Reading {
 }
 
 impl Gateway {
-    /// Reads the sources of the streams that are led here, until cancelled.
+    /// Reads the sources of every stream whose first shard this node leads, until cancelled.
     pub async fn gather(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut events = self.broker.groups().events();
@@ -224,7 +234,7 @@ impl Gateway {
                 stream = reading.stream.spec.name,
                 source = reading.source.stream,
                 problem,
-                "a source has stopped for now"
+                "reading a source was interrupted; retrying"
             );
             reading.progress.lock().problem = problem;
         };
@@ -232,11 +242,11 @@ impl Gateway {
             .await;
     }
 
-    /// Reads all shards of a source until something goes wrong with one.
+    /// Reads all shards of a source until one fails.
     async fn read_all(&self, reading: &Reading) -> Result<(), String> {
         let (id, shards) = self.find_source(reading).await?;
         if id == reading.stream.id.to_string() {
-            return Err("it is the stream itself".into());
+            return Err("a stream cannot be its own source".into());
         }
         try_join_all((0..shards).map(|shard| self.read_shard(reading, &id, shard)))
             .await
@@ -247,7 +257,7 @@ impl Gateway {
         !source.cluster.is_empty() && source.cluster != self.cluster_name
     }
 
-    /// The id of a source, and how many shards it has.
+    /// Returns a source's stream id and shard count.
     async fn find_source(&self, reading: &Reading) -> Result<(String, u32), String> {
         let (source, namespace) = (&reading.source, &reading.stream.spec.namespace);
         if self.is_elsewhere(source) {
@@ -273,7 +283,7 @@ impl Gateway {
             };
             return self.open_feed(&source.cluster, request).await.map(Feed::There);
         }
-        // Not by its name, which another stream may have by now.
+        // Look up by id, because the name may now refer to another stream.
         let stream = self.stream_here(id).await.map_err(|refusal| refusal.message)?;
         let access = self.broker.shard(&stream, shard);
         let access = access.map_err(|error| error.to_string())?;
@@ -283,8 +293,8 @@ impl Gateway {
         Ok(Feed::Here(parts, stream.removal.clone()))
     }
 
-    /// Reads one shard of a source, epoch by epoch. Where a cluster has gone on with the stream in the place of another one, the
-    /// same sequences may stand for other messages.
+    /// Reads one source shard, one writer epoch at a time. After a forced failover, the same sequence can refer to
+    /// different messages in different epochs.
     async fn read_shard(&self, reading: &Reading, id: &str, shard: u32) -> Result<(), String> {
         let accesses = self.broker.shards_of(&reading.stream, &[]);
         let accesses = accesses.map_err(|error| error.to_string())?;
@@ -300,8 +310,8 @@ impl Gateway {
                     break;
                 }
             }
-            // The newest epoch has no end.
-            let epoch = unread.ok_or("its epochs cannot be told apart")?;
+            // The newest epoch has no end, so there is always an unread one.
+            let epoch = unread.ok_or("cannot distinguish the source's writer epochs")?;
             epochs = self.read_epoch(reading, (id, shard), &accesses, epoch).await?;
         }
     }
@@ -311,7 +321,7 @@ impl Gateway {
         Ok(feed.next().await?.epochs)
     }
 
-    /// Reads an epoch to its end. Returns the epochs as they are then.
+    /// Reads an epoch to its end, and returns the source's epochs at that time.
     async fn read_epoch(
         &self,
         reading: &Reading,
@@ -327,7 +337,7 @@ impl Gateway {
         loop {
             let part = feed.next().await?;
             if !part.epochs.starts().iter().any(|other| other.mark == epoch.mark) {
-                // The source has gone on without it. What is there now belongs to other epochs.
+                // A failover has discarded this epoch. The source's messages now belong to other epochs.
                 return Ok(part.epochs);
             }
             let end = part.epochs.end(epoch.mark);
@@ -343,7 +353,7 @@ impl Gateway {
                 distributor.add(batch, part.floor)?;
                 at = batch.base + u64::from(batch.record_count) - batch.rejected.len() as u64;
             }
-            // What came after it may have been removed with its end.
+            // The epoch's last messages may have been deleted, so a batch beyond its end also ends it.
             let is_over = end.is_some_and(|end| at >= end || part.batches.iter().any(|batch| batch.base >= end));
             let (upto, idle_max) = match end.filter(|_| is_over) {
                 Some(end) => (end, 0),
@@ -359,7 +369,7 @@ impl Gateway {
         }
     }
 
-    /// The state of the sources that this node reads.
+    /// Returns the status of the sources that this node is reading.
     pub(super) fn gathered_here(&self) -> Vec<v1::GatheredSource> {
         let gathering = self.gathering.lock();
         let state = |reading: &Arc<Reading>| {
@@ -368,7 +378,7 @@ impl Gateway {
                 namespace: reading.stream.spec.namespace.clone(),
                 name: reading.stream.spec.name.clone(),
                 source: Some(reading.source.clone()),
-                // After a failure, how much there is at the source is not known.
+                // The backlog is unknown after an error.
                 missing: (!progress.missing.is_empty() && progress.problem.is_empty())
                     .then(|| progress.missing.values().sum()),
                 problem: progress.problem.clone(),
@@ -379,8 +389,8 @@ impl Gateway {
     }
 }
 
-/// Under this number, a shard remembers how far an epoch of a source was added to it. With another filter, or other subjects, it is
-/// another source.
+/// Returns the key under which a destination shard stores its position in one epoch of a source shard. A different
+/// filter or subject transform counts as a different source.
 fn mark_of(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(id.as_bytes());

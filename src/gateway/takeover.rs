@@ -1,5 +1,5 @@
-//! Which cluster writes a stream: clusters tell each other what their copies are, and hand streams over. What follows from
-//! that is decided in `control/takeover.rs`.
+//! Runs the region failover protocol: exchanges copy states with other clusters and executes planned promotions. The
+//! state transitions are in `control::failover`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,25 +22,25 @@ use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 use pb::hand_over_response::Result as HandOverResult;
 
-/// How often clusters compare their copies.
+/// Interval at which clusters exchange copy states.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
-/// The pause between two steps of a hand-over.
+/// Delay between the steps of a planned promotion.
 const STEP: Duration = Duration::from_millis(50);
-/// How long another cluster may take to answer.
+/// Timeout for a response from another cluster.
 const ANSWER: Duration = Duration::from_secs(5);
-/// How long a step waits for shards that are about to be ready for the next one, before that is looked at again.
+/// Maximum time that one step waits for a precondition, such as shards catching up, before it is retried.
 const MOMENT: Duration = Duration::from_secs(1);
-/// A stream that is being handed over, and that nobody takes for this long, is written again.
+/// Time after which a writer aborts an incomplete planned failover and resumes writing.
 const REOPEN: Duration = Duration::from_secs(10);
-/// How long acting on what another cluster tells may hold up the answer to it.
+/// Maximum time spent applying another cluster's copy states before responding to it.
 const HEARD: Duration = Duration::from_secs(3);
-/// Copies that are dealt with at a time.
+/// Maximum number of remote copy states that are applied concurrently.
 const HEARD_AT_ONCE: usize = 16;
-/// Copies that are compared in one call.
+/// Maximum number of copy states in one request.
 const COPIES_MAX: usize = 1_000;
 
 impl Gateway {
-    /// The copies that can be used, while this node leads the catalog.
+    /// Returns the active streams that have a copy state, or none if this node does not lead the catalog.
     fn own_copies(&self) -> Vec<Arc<StreamView>> {
         let copies = match self.control.leads_meta() {
             true => self.control.view().copies(),
@@ -50,12 +50,13 @@ impl Gateway {
         copies.into_iter().filter(is_active).collect()
     }
 
-    /// Compares the copies with those of other clusters, until cancelled.
+    /// Exchanges copy states with all linked clusters periodically, until cancelled.
     pub async fn compare(self: Arc<Self>, token: CancellationToken) {
         let (this, mut calls) = (&*self, UnderWay::new());
         let work = async {
             loop {
-                // Without copies as well: others may have taken over a stream that no other cluster had before.
+                // Exchange even without local copies. A stream has no copy state until it first fails over to another
+                // cluster.
                 if this.control.leads_meta() {
                     for cluster in this.linked_names() {
                         calls.begin(cluster.clone(), async move {
@@ -69,7 +70,7 @@ impl Gateway {
         token.run_until_cancelled(work).await.unwrap_or(())
     }
 
-    /// Carries hand-overs on, until cancelled. None of them waits for a cluster that has no part in it.
+    /// Drives planned promotions until cancelled. An unresponsive cluster delays only the promotions that involve it.
     pub async fn take_over(self: Arc<Self>, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut sealed: HashMap<(StreamId, u64), Instant> = HashMap::new();
@@ -88,7 +89,7 @@ impl Gateway {
                     .cloned()
                 {
                     if let Some(copy) = stream.copy.as_ref().filter(|_| !has_led) {
-                        // The former leader of the catalog may have asked for the grant.
+                        // The previous catalog leader may already have requested the grant.
                         this.granting.lock().insert(stream.id, copy.hand_over);
                     }
                     calls.begin(stream.id, async move { this.ask_for(&stream).await });
@@ -125,7 +126,7 @@ impl Gateway {
             let answer = match tokio::time::timeout(ANSWER, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
                 Ok(Err(status)) => {
-                    tracing::debug!(cluster, "copies were not compared: {}", status.message());
+                    tracing::debug!(cluster, "cannot exchange copy states: {}", status.message());
                     return;
                 }
                 Err(_) => return,
@@ -134,17 +135,17 @@ impl Gateway {
         }
     }
 
-    /// Acts on what another cluster tells of its copies. One that cannot be dealt with now does not hold up the others.
+    /// Applies another cluster's copy states concurrently, so that one slow stream does not block the others.
     async fn hear_all(&self, cluster: &str, copies: &[pb::CopyState]) {
-        // Not always the same ones first: there may be no time for the last.
+        // Start at a random position, so that the timeout does not always skip the same streams.
         let (last, first) = copies.split_at(rand::random_range(0..=copies.len()));
         let all = futures_util::stream::iter(first.iter().chain(last));
         let all = all.for_each_concurrent(HEARD_AT_ONCE, |theirs| self.heard(cluster, theirs));
-        // The rest follows when they are compared again.
+        // The next exchange covers any that time out.
         let _ = tokio::time::timeout(HEARD, all).await;
     }
 
-    /// Acts on what another cluster tells of its copy.
+    /// Applies another cluster's state for one stream, and updates a mirror's settings.
     pub(super) async fn heard(&self, cluster: &str, theirs: &pb::CopyState) {
         let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
         let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
@@ -154,7 +155,7 @@ impl Gateway {
         let is_mirror = own.role() == pb::CopyRole::Mirror;
         let allowed = |writer: &str| self.allows(writer, RemoteRight::TakeOver);
         let next = takeover::hear(&own, cluster, theirs, allowed);
-        // A mirror goes over to another cluster only if that one lets it.
+        // Switch a mirror to another cluster only if that cluster allows mirroring.
         let moves = next.as_ref().filter(|next| is_mirror && next.cluster != own.cluster);
         let can_move = match moves {
             Some(next) => {
@@ -166,26 +167,30 @@ impl Gateway {
         let may_follow = |writer: &str| can_move && allowed(writer);
         if let Some(next) = takeover::hear(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
-            // Also if it tells of a third cluster: it may have handed the stream over to that one.
+            // Check the reporting cluster even if it names a third one as the writer, because it may have granted the
+            // stream to that cluster.
             if stops && !allowed(cluster) {
                 tracing::warn!(
                     cluster,
                     stream = %stream.spec.name,
-                    "the cluster says that it has taken the stream over, and has no right to: see `mainstem gateway add --allow`"
+                    "ignoring a failover by a cluster that does not have the take-over right; see `mainstem gateway \
+                     add --allow`"
                 );
                 return;
             }
             let hear = |own: &pb::StreamCopy| Ok::<_, String>(takeover::hear(own, cluster, theirs, may_follow));
             match self.control.change_copy(stream.id, hear).await {
                 Ok(_) if stops => {
-                    tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "another cluster writes the stream now");
+                    tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "the stream has failed over to another cluster");
                 }
                 Ok(_) => {}
-                Err(error) => tracing::info!(stream = %stream.spec.name, %error, "not done; it is tried again"),
+                Err(error) => {
+                    tracing::info!(stream = %stream.spec.name, %error, "cannot update the stream's copy state; retrying")
+                }
             }
             return;
         }
-        // While it is handed over, it has the settings that were sent with that.
+        // During a promotion, the mirror takes its settings from the failover response instead.
         let follows =
             own.role() == pb::CopyRole::Mirror && own.hand_over == 0 && own.cluster == cluster && theirs.exists;
         let Some(spec) = theirs.spec.as_ref().filter(|_| follows) else {
@@ -194,7 +199,8 @@ impl Gateway {
         let clusters = (cluster, self.cluster_name.as_str());
         let mut followed = self.control.follow_spec(&stream, spec, clusters).await;
         if matches!(followed, Err(AdminError::Refused(_))) {
-            // Another stream here may have one of its subjects. A forced promotion would put old limits in force.
+            // A local stream may own one of the new subjects. Apply the other settings anyway, or a forced promotion
+            // would enforce outdated limits.
             let subjects = stream.spec.subjects.clone();
             let spec = v1::StreamSpec {
                 subjects,
@@ -203,11 +209,11 @@ impl Gateway {
             followed = self.control.follow_spec(&stream, &spec, clusters).await;
         }
         if let Err(error) = followed {
-            tracing::debug!(stream = %stream.spec.name, %error, "the mirror does not get its origin's settings");
+            tracing::debug!(stream = %stream.spec.name, %error, "cannot apply the origin's settings to the mirror");
         }
     }
 
-    /// Answers another cluster that tells what its copies are.
+    /// Handles `CompareCopies`: applies the caller's copy states and returns this cluster's.
     pub(super) async fn compare_copies(
         &self,
         caller: &str,
@@ -215,7 +221,8 @@ impl Gateway {
     ) -> pb::CompareCopiesResponse {
         let mut copies = Vec::new();
         let announced = &request.copies[..request.copies.len().min(COPIES_MAX)];
-        // A node that is cut off may have older settings than the mirror, and a promotion would put them in force.
+        // Send settings only after a barrier. A partitioned node may have older settings than the mirror, and a
+        // promotion would enforce them.
         let is_current = async {
             let current = || tokio::time::timeout(MOMENT, self.control.catch_up());
             !announced.is_empty() && matches!(current().await, Ok(Ok(())))
@@ -226,7 +233,7 @@ impl Gateway {
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
             copies.push(match stream {
                 Some(stream) => pb::CopyState {
-                    // After a rescue, the mirror may have later settings.
+                    // After a rescue, the mirror may have newer settings than this catalog.
                     spec: (is_current && stream.rescued_revision == 0).then(|| stream.spec.clone()),
                     ..takeover::copy_state(&theirs.stream_id, stream.copy.as_ref())
                 },
@@ -240,7 +247,8 @@ impl Gateway {
         pb::CompareCopiesResponse { copies }
     }
 
-    /// Copies that the other cluster did not name, and may have as streams that were never copied. If there are many, others each time.
+    /// Returns the copy states that the caller did not list. It may be the original writer of those streams, which has
+    /// no copy state. If there are too many, returns a random subset.
     fn others_than(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.control.view().copies();
@@ -257,7 +265,7 @@ impl Gateway {
         others
     }
 
-    /// Asks the cluster that writes a stream to hand it over.
+    /// Runs one step of a planned promotion against the current writer.
     async fn ask_for(&self, stream: &StreamView) {
         let copy = stream.copy.clone().unwrap_or_default();
         let mut asked = self.ask_once(stream, &copy, None).await;
@@ -266,12 +274,12 @@ impl Gateway {
             let clusters = (copy.cluster.as_str(), self.cluster_name.as_str());
             let settings = self.control.follow_spec(stream, &spec, clusters).await;
             asked = match settings {
-                // What is not here yet is on its way.
+                // The mirror has caught up with the sealed tails.
                 Ok(()) if self.reaches(stream, &sealed.ends).await => self.ask_for_grant(stream, &copy, spec).await,
-                // They were changed just now.
+                // The mirror is still catching up, or its settings have just changed. Retry in the next step.
                 Ok(()) | Err(AdminError::Refused(MetaRefusal::RevisionMismatch { .. })) => return,
                 Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
-                    "this cluster cannot have the settings that the stream has in {}: {refusal}",
+                    "this cluster cannot apply the settings that the stream has in {}: {refusal}",
                     copy.cluster
                 )))),
                 Err(error) => Err(error.to_string()),
@@ -280,7 +288,7 @@ impl Gateway {
         let result = match asked {
             Ok(result) => result,
             Err(error) => {
-                tracing::debug!(stream = %stream.spec.name, error, "the hand-over goes on later");
+                tracing::debug!(stream = %stream.spec.name, error, "a promotion step failed; retrying");
                 return;
             }
         };
@@ -299,12 +307,14 @@ impl Gateway {
             Some(HandOverResult::Sealed(_) | HandOverResult::Preparing(_)) | None => return,
         };
         if let Err(error) = decided {
-            tracing::info!(stream = %stream.spec.name, %error, "not done; it is tried again");
+            tracing::info!(stream = %stream.spec.name, %error, "cannot commit the result of the promotion; retrying");
         }
     }
 
-    /// Sends the request that completes a handover. The consumers are compared again first, because they may have changed since
-    /// the promotion was requested. Once a request may have been granted, it is too late to back out.
+    /// Sends the request that completes a promotion.
+    ///
+    /// The consumers are compared again first, because they may have changed since the promotion started. That check is
+    /// skipped once a request may have been granted, because the promotion can then no longer be cancelled.
     async fn ask_for_grant(
         &self,
         stream: &StreamView,
@@ -318,7 +328,7 @@ impl Gateway {
         self.ask_once(stream, copy, Some(spec)).await
     }
 
-    /// Tells the cluster that writes a stream where it ends here, and which of its settings were taken over.
+    /// Sends a promotion request with the local shard tails and, if given, the settings that this cluster has adopted.
     async fn ask_once(
         &self,
         stream: &StreamView,
@@ -326,7 +336,7 @@ impl Gateway {
         spec: Option<v1::StreamSpec>,
     ) -> Result<Option<HandOverResult>, String> {
         if spec.is_some() {
-            // Only such a request can be granted.
+            // Only a request that includes the settings can be granted.
             self.granting.lock().insert(stream.id, copy.hand_over);
         }
         let request = pb::HandOverRequest {
@@ -339,9 +349,9 @@ impl Gateway {
         let mut client = self.link_to(&copy.cluster)?.mirrors()?;
         let answer = tokio::time::timeout(ANSWER, client.hand_over(self.as_cluster(request))).await;
         let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
-        match answer.map_err(|_| "no answer".to_owned())? {
+        match answer.map_err(|_| "the request timed out".to_owned())? {
             Ok(answer) => Ok(answer.into_inner().result),
-            // A permission that is missing is certain, unless an earlier request was granted.
+            // A missing right is a final rejection, unless an earlier request may have been granted.
             Err(status) if status.code() == tonic::Code::PermissionDenied && !may_be_granted() => {
                 Ok(Some(HandOverResult::Refused(status.message().to_owned())))
             }
@@ -349,7 +359,7 @@ impl Gateway {
         }
     }
 
-    /// Waits for a moment until everything below these ends is here.
+    /// Waits up to `STEP_TIMEOUT` for the local shards to reach these tails. Returns true if they do.
     async fn reaches(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
         let Ok(shards) = self.broker.shards_of(stream, &[]) else {
             return false;
@@ -361,14 +371,14 @@ impl Gateway {
         tokio::time::timeout(MOMENT, join_all(arrive)).await.is_ok()
     }
 
-    /// Waits for a moment until every shard of a stream acts as the catalog says.
+    /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
     async fn settles(&self, stream: StreamId) -> bool {
         let view = self.control.view();
         let stream = view.stream_when(stream, MOMENT, StreamView::is_copy_settled).await;
         stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
-    /// Whether another cluster lets this one mirror a stream.
+    /// Checks that another cluster allows this cluster to mirror a stream.
     pub(super) async fn may_follow(&self, cluster: &str, stream_id: &str) -> Result<(), String> {
         let request = pb::FollowRequest {
             stream_id: stream_id.to_owned(),
@@ -378,7 +388,7 @@ impl Gateway {
         self.open_feed(cluster, request).await.map(drop)
     }
 
-    /// Where each shard of a stream ends here.
+    /// Returns the committed end of each local shard.
     async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, String> {
         let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
         let ends = join_all(shards.iter().map(|access| self.ends_of(access))).await;
@@ -395,7 +405,7 @@ impl Gateway {
             .collect()
     }
 
-    /// Answers another cluster that wants to write a stream in the place of this one.
+    /// Handles `HandOver`, another cluster's request to become a stream's writer.
     pub(super) async fn hand_over(
         &self,
         caller: &str,
@@ -412,14 +422,17 @@ impl Gateway {
         if let HandOver::Seal(_) = asked(&stream) {
             if stream.rescued_revision != 0 {
                 return refused(format!(
-                    "the rescue of cluster {} may have forgotten settings of the stream: check its limits there, and confirm them \
-                     with `mainstem stream edit`",
+                    "the rescue of cluster {} may have rolled back the stream's settings: check its limits there and \
+                     confirm them with `mainstem stream edit`",
                     self.cluster_name
                 ));
             }
-            // From then on this cluster follows the caller.
+            // After the failover this cluster mirrors the caller, so check that it is allowed to.
             if let Err(why) = self.may_follow(caller, &request.stream_id).await {
-                return refused(format!("cluster {} could not follow it then: {why}", self.cluster_name));
+                return refused(format!(
+                    "cluster {} would be unable to mirror the stream after the failover: {why}",
+                    self.cluster_name
+                ));
             }
             let seal = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
                 HandOver::Seal(copy) => Ok(Some(*copy)),
@@ -444,10 +457,11 @@ impl Gateway {
                     return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
                 }
                 let grant = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
-                    // Nothing was written since the ends were read: only another change of the copy allows that.
+                    // Nothing was written since the tails were read, because writing requires another change of the
+                    // copy state.
                     HandOver::Sealed => Ok(Some(takeover::grant(own).0)),
                     HandOver::NotYet | HandOver::Granted(_) => Ok(None),
-                    HandOver::Seal(_) => Err("it was written here again".to_owned()),
+                    HandOver::Seal(_) => Err("the previous writer has resumed writing".to_owned()),
                     HandOver::Refused(why) => Err(why),
                 };
                 if let Err(why) = self.control.change_copy(stream.id, grant).await? {
@@ -463,7 +477,7 @@ impl Gateway {
         }
     }
 
-    /// Writes streams again that were to be handed over and that nobody has taken.
+    /// Aborts planned failovers that have not completed within `FAILOVER_TIMEOUT`, and resumes writing.
     async fn reopen(&self, copies: &[Arc<StreamView>], sealed: &mut HashMap<(StreamId, u64), Instant>) {
         let mut handing = HashMap::new();
         for stream in copies {
@@ -483,9 +497,9 @@ impl Gateway {
                 |own: &pb::StreamCopy| Ok::<_, String>(takeover::reopen(own).filter(|_| own.hand_over == mark));
             match self.control.change_copy(stream.id, reopen).await {
                 Ok(_) => {
-                    tracing::warn!(stream = %stream.spec.name, "nobody has taken the stream: it is written here again")
+                    tracing::warn!(stream = %stream.spec.name, "the failover timed out; this cluster has resumed writing the stream")
                 }
-                Err(error) => tracing::info!(stream = %stream.spec.name, %error, "not done; it is tried again"),
+                Err(error) => tracing::info!(stream = %stream.spec.name, %error, "cannot abort the failover; retrying"),
             }
         }
         *sealed = handing;

@@ -1,4 +1,4 @@
-//! Calls to other clusters that are repeated in rounds. A call that hangs misses rounds, and holds up no other.
+//! Tracks periodic calls to other clusters. A call that hangs skips its later rounds and does not block other calls.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
-/// At most one call for each key.
+/// A set of concurrent calls, with at most one per key.
 pub(super) struct UnderWay<'a, K> {
     keys: HashSet<K>,
     calls: FuturesUnordered<BoxFuture<'a, K>>,
@@ -22,7 +22,7 @@ impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
         }
     }
 
-    /// Adds a call, unless the last one of this key has not ended.
+    /// Starts a call, unless one with the same key is still in flight.
     pub fn begin(&mut self, key: K, call: impl Future<Output = ()> + Send + 'a) {
         if self.keys.insert(key.clone()) {
             self.calls.push(Box::pin(async move {
@@ -32,7 +32,7 @@ impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
         }
     }
 
-    /// Runs the calls until `other` is done.
+    /// Drives the calls until `other` completes.
     pub async fn during(&mut self, other: impl Future<Output = ()>) {
         let mut other = pin!(other);
         loop {

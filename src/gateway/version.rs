@@ -1,17 +1,19 @@
-//! The versions of the protocol between clusters. Each side names the oldest and the newest one that it speaks.
+//! Version negotiation for the protocol between clusters. Each side announces the oldest and newest version that it
+//! supports.
 
 pub(super) const OLDEST: u32 = 1;
 pub(super) const NEWEST: u32 = 1;
 
-/// Checks that another cluster, which speaks these versions, has one in common with this one. The text is for both sides.
+/// Checks that another cluster's version range overlaps this one's. The error names both clusters, because both sides
+/// display it.
 pub(super) fn check((own, other): (&str, &str), (oldest, newest): (u32, u32)) -> Result<(), String> {
     if oldest <= NEWEST && newest >= OLDEST {
         return Ok(());
     }
     let older = if newest < OLDEST { other } else { own };
     Err(format!(
-        "{own:?} speaks versions {OLDEST} to {NEWEST} of the protocol between clusters, and {other:?} {oldest} to {newest}: upgrade \
-         {older:?}"
+        "{own:?} supports versions {OLDEST} to {NEWEST} of the protocol between clusters, and {other:?} supports \
+         {oldest} to {newest}: upgrade {older:?}"
     ))
 }
 

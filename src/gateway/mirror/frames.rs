@@ -1,5 +1,7 @@
-//! What another cluster sends of a shard. It comes in as many parts as the shard has changed there; what has come while
-//! something was stored here is stored together, so that a mirror keeps up however long that takes.
+//! Merges consecutive frames of a feed.
+//!
+//! The origin sends a frame for each change to the shard. Frames that arrive during a write are stored together in the
+//! next one, so that a mirror keeps up even when writes are slow.
 
 use futures_util::FutureExt as _;
 
@@ -18,7 +20,7 @@ impl Frames {
         Self { feed, ahead: None }
     }
 
-    /// The next frame, merged with the frames that have already arrived after it. Cancel safe.
+    /// Returns the next frame, merged with any that have already arrived after it. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<pb::FollowFrame, FeedError> {
         let mut all = match self.ahead.take() {
             Some(ahead) => ahead?,
@@ -47,7 +49,7 @@ fn size(frame: &pb::FollowFrame) -> usize {
     frame.batches.iter().map(|batch| batch.batch.len()).sum()
 }
 
-/// Whether two parts can be stored as one: both only add messages, the second where the first ends.
+/// Returns true if two frames can be merged: both only append messages, and the second starts where the first ends.
 fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     let end = |batch: &pb::MirroredBatch| {
         let stored = u64::from(batch.record_count).saturating_sub(batch.rejected.len() as u64);
@@ -58,7 +60,7 @@ fn continues(one: &pb::FollowFrame, next: &pb::FollowFrame) -> bool {
     adds(one) && adds(next) && end.is_some() && end == next.batches.first().map(|first| first.base)
 }
 
-/// The second part's positions and epochs stand for both.
+/// Merges two frames, keeping the positions and epochs of the second.
 fn join(one: pb::FollowFrame, next: pb::FollowFrame) -> pb::FollowFrame {
     let mut batches = one.batches;
     batches.extend(next.batches);
@@ -93,12 +95,12 @@ mod tests {
         assert!(continues(&one, &next));
         let all = join(one.clone(), next.clone());
         assert_eq!(all, frame(&[(1, 5), (6, 2), (8, 1)], 9));
-        assert!(!continues(&all, &next), "it is in there already");
+        assert!(!continues(&all, &next), "the batch is already included");
         assert!(
             !continues(&one, &frame(&[(9, 1)], 10)),
-            "something between them was removed there"
+            "the origin deleted a message between the frames"
         );
-        assert!(!continues(&one, &frame(&[], 8)), "it only tells the positions");
+        assert!(!continues(&one, &frame(&[], 8)), "a heartbeat is not merged");
         assert!(!continues(&frame(&[], 8), &next));
         let removes = pb::FollowFrame {
             deleted: vec![pb::DeletedRecords::default()],
@@ -110,7 +112,7 @@ mod tests {
             ..next.clone()
         };
         assert!(!continues(&one, &purged) && !continues(&purged, &frame(&[(9, 1)], 10)));
-        // Refused records have no sequences.
+        // Rejected records have no sequence.
         let mut refused = one.clone();
         refused.batches[1].rejected = vec![1];
         assert!(!continues(&refused, &next) && continues(&refused, &frame(&[(7, 1)], 8)));

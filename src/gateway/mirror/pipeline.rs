@@ -1,6 +1,7 @@
-//! Keeps several entries of a mirror in flight, as a publisher does: with one at a time it falls behind a busy origin. This is
-//! only for parts that add messages and change nothing else. The shard refuses an entry that does not follow the last
-//! one, so whatever goes wrong, the same parts can be stored again one by one.
+//! Pipelines a mirror's log entries. With one entry in flight at a time, a mirror would fall behind a busy origin.
+//!
+//! Only frames that do nothing but append messages are pipelined. The shard rejects an entry that does not continue
+//! from its tail, so after any failure the same frames can safely be stored again one at a time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use crate::machine::MirrorOutcome;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Entries in flight of one shard.
+/// Maximum number of entries in flight per shard.
 const IN_FLIGHT_MAX: usize = 8;
-/// Entries in flight of all shards of a node, beyond the first of each.
+/// Maximum number of entries in flight per node, not counting the first entry of each shard.
 pub const AHEAD_MAX: usize = 64;
 
 /// The entries of one shard that are proposed and not yet applied.
@@ -42,7 +43,7 @@ impl<'a> Pipeline<'a> {
         self.in_flight.is_empty()
     }
 
-    /// Stores a part after the earlier ones. If it only adds messages, they may still be in flight when this returns.
+    /// Stores a frame after all earlier ones. If it only appends messages, it may still be in flight when this returns.
     pub async fn store(&mut self, mut frame: pb::FollowFrame) -> Result<(), String> {
         let (group, shared) = self.shard;
         let only_adds = !frame.batches.is_empty()
@@ -82,7 +83,7 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Waits until another entry may be in flight.
+    /// Waits until another entry may be proposed.
     async fn room(&mut self) -> Result<Option<SemaphorePermit<'a>>, String> {
         let gateway = self.gateway;
         while !self.is_empty() {
@@ -95,8 +96,8 @@ impl<'a> Pipeline<'a> {
         Ok(None)
     }
 
-    /// Waits for the oldest entry in flight. If it is refused, for example because the settings have changed, so are all
-    /// after it: they are stored again before anything new is proposed.
+    /// Waits for the oldest in-flight entry. If it was rejected, for example after a settings change, all later entries
+    /// are rejected too. They are then stored again before anything new is proposed.
     pub async fn finish_oldest(&mut self) -> Result<(), String> {
         let mut was_refused = false;
         while let Some((proposed, part, _room)) = self.in_flight.pop_front() {

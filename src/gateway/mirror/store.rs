@@ -1,4 +1,4 @@
-//! Stores what another cluster has sent of a shard.
+//! Writes the frames of a feed to the local shard.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
-/// Takes as many batches as one entry holds, and adds what their headers ask for.
+/// Takes as many batches as fit in one log entry, and attaches the instructions derived from their headers.
 pub(super) fn next_entry(
     batches: &mut Peekable<impl Iterator<Item = pb::MirroredBatch>>,
     stream: Option<&StreamView>,
@@ -28,7 +28,7 @@ pub(super) fn next_entry(
 }
 
 impl Gateway {
-    /// Stores what came, in entries of bounded size.
+    /// Stores a frame in one or more log entries of bounded size.
     pub(super) async fn store(
         &self,
         (group, shared): (&Group, &Arc<ShardHandle>),
@@ -45,7 +45,8 @@ impl Gateway {
         loop {
             let some = next_entry(&mut batches, stream.as_deref(), frame.has_schedules);
             let at = shared.positions();
-            // The last of the messages may replace what is gone, so that goes with them; unless the other copy has nothing of what is here.
+            // Apply deletions with the last entry, because its messages may supersede the deleted ones. The exception
+            // is an origin whose floor is beyond the local tail.
             let (deleted, floor) = match batches.peek() {
                 Some(_) if frame.floor <= at.tail.get() => (Vec::new(), at.floor.get()),
                 Some(_) | None => (deleted.take().unwrap_or_default(), frame.floor),
@@ -79,13 +80,13 @@ impl Gateway {
             match self.store_one((group, shared), origin, mirror).await? {
                 MirrorOutcome::Stored { more: false, .. } if batches.peek().is_none() => return Ok(()),
                 MirrorOutcome::Stored { .. } => {}
-                MirrorOutcome::Refused(refusal) => return Err(format!("what the other cluster sent {refusal}")),
+                MirrorOutcome::Refused(refusal) => return Err(format!("the data from the origin {refusal}")),
             }
         }
     }
 
-    /// Stores one entry by the settings that the shard has. If they are changed meanwhile and it still follows the same origin, it
-    /// is stored by the new ones.
+    /// Stores one entry under the shard's current settings. Retries if the settings change concurrently and the origin
+    /// stays the same.
     async fn store_one(
         &self,
         (group, shared): (&Group, &Arc<ShardHandle>),
@@ -106,8 +107,8 @@ impl Gateway {
         }
     }
 
-    /// The revision of the settings by which a shard follows this origin, as soon as it has applied them. Fails if it does not
-    /// follow it any more.
+    /// Waits until the shard has applied the stream's current settings, and returns their revision. Fails if the stream
+    /// no longer follows `origin`.
     pub(super) async fn settings(&self, shared: &ShardHandle, origin: &Origin) -> Result<Revision, String> {
         let view = self.control.view();
         let (mut changes, mut positions) = (view.watch(), shared.watch());
@@ -115,7 +116,7 @@ impl Gateway {
             changes.borrow_and_update();
             let stream = view.stream_by_id(origin.stream);
             let stream = stream.filter(|stream| Origin::of(stream, origin.index).as_ref() == Some(origin));
-            let stream = stream.ok_or_else(|| format!("it does not follow cluster {:?} any more", origin.cluster))?;
+            let stream = stream.ok_or_else(|| format!("the stream no longer mirrors cluster {:?}", origin.cluster))?;
             if let Some(why) = stream.unconfirmed_mirror() {
                 return Err(why);
             }

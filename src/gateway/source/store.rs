@@ -1,4 +1,4 @@
-//! Adds the messages of sources to the shards of a stream.
+//! Writes source messages to the destination stream's shards.
 
 use std::time::Instant;
 
@@ -15,10 +15,10 @@ use crate::machine::{ItemOutcome, Refusal};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
 
-/// The position that a source never has: asking for it tells the true one.
+/// A position that never matches. A shard rejects a write at this position with its actual position.
 const ASK: u64 = u64::MAX;
 
-/// Hands batches to the shards, and waits for each to be stored.
+/// Submits batches to their shards and waits for all outcomes.
 async fn submit(
     broker: &Broker,
     stream: &StreamView,
@@ -29,7 +29,7 @@ async fn submit(
     let count = items.len();
     for (tag, (shard, batch, stamp)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
-        // What waits in the source is not gathered.
+        // The source's pending scheduled messages are never copied.
         let instructions = of_accepted(stream, &batch, false);
         let access = accesses.get(shard).ok_or("the stream has changed")?;
         let item = Item {
@@ -43,7 +43,7 @@ async fn submit(
                 instructions,
                 ..Wishes::default()
             },
-            permit: permit.ok_or("this node's memory for publishes is used up")?,
+            permit: permit.ok_or("this node's publish buffer is full")?,
             relayed: false,
             until: None,
             reply: ReplyTo {
@@ -64,7 +64,7 @@ async fn submit(
     Ok(outcomes)
 }
 
-/// For each shard of the stream: up to where the source was added to it.
+/// Returns each destination shard's position in the source.
 pub(super) async fn positions(
     broker: &Broker,
     stream: &StreamView,
@@ -81,12 +81,14 @@ pub(super) async fn positions(
     let next = answers.into_iter().map(|answer| match answer? {
         ItemOutcome::Refused(Refusal::SourceAt { next }) => Ok(next),
         ItemOutcome::Refused(refusal) => Err(refusal.to_string()),
-        ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Err("the shard gave an unexpected answer".to_owned()),
+        ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => {
+            Err("the shard returned an unexpected response".to_owned())
+        }
     });
     next.collect()
 }
 
-/// Stores what was gathered, and notes it in `next`. Returns the messages that the stream cannot take.
+/// Stores the batches and advances the positions in `next`. Returns the messages that the stream permanently rejects.
 pub(super) async fn store(
     broker: &Broker,
     stream: &StreamView,
@@ -106,7 +108,8 @@ pub(super) async fn store(
     let outcomes = submit(broker, stream, accesses, gathered.iter().map(item).collect()).await?;
     let mut skipped = Vec::new();
     for (outcome, part) in outcomes.into_iter().zip(gathered) {
-        // A batch behind one that was refused for now is out of order: everything is asked for again.
+        // After a temporary rejection, later batches are out of order. Fail, so that reading restarts from the stored
+        // positions.
         match outcome? {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
             ItemOutcome::Refused(refusal) if refusal.retry() == RetryClass::CannotWork => {
@@ -120,7 +123,7 @@ pub(super) async fn store(
     Ok(skipped)
 }
 
-/// Stores the messages of a batch that the shard never takes as a whole, except those that it never takes at all.
+/// Stores a permanently rejected batch one message at a time, and skips the messages that are rejected on their own.
 async fn one_by_one(
     broker: &Broker,
     stream: &StreamView,
@@ -142,7 +145,7 @@ async fn one_by_one(
         for batch in [single, Bytes::new()] {
             let is_message = !batch.is_empty();
             let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)]).await?;
-            match stored.into_iter().next().ok_or("no answer")?? {
+            match stored.into_iter().next().ok_or("the shard did not respond")?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
                 ItemOutcome::Refused(refusal) if is_message && refusal.retry() == RetryClass::CannotWork => {
                     skipped.push(Skipped {
