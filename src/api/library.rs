@@ -1,4 +1,5 @@
-//! Gives errors of the gRPC library, such as a request that it cannot decode, the same form as the node's own errors.
+//! Converts errors raised by the gRPC library, such as an undecodable request, to the same form as the node's own
+//! errors.
 
 use http::HeaderMap;
 use tonic::{Code, Status};
@@ -9,37 +10,37 @@ use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::Refusal;
 use crate::wire::code_name;
 
-/// Adds details to an error in headers or trailers, if it has none.
+/// Adds error details to the status in headers or trailers, if it has none.
 pub fn explain(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else {
         return;
     };
     if status.code() != Code::Ok && status.details().is_empty() {
-        // Details that cannot be written as a header are left out.
+        // If the details cannot be encoded as a header, omit them.
         let _ = Refusal::of_library(&status).into_status().add_header(headers);
     }
 }
 
 impl Refusal {
-    /// The meaning of the library's own error to a client. Most of them differ only in their text.
+    /// Classifies an error from the gRPC library. Most can be told apart only by their message.
     pub fn of_library(status: &Status) -> Self {
         let text = status.message();
         let is = |part: &str| text.contains(part);
         let (reason, message) = if is("decoded message length too large") || is("while decompressing message") {
             let what =
-                format!("a request has {GRPC_MESSAGE_BYTES_MAX} bytes at the most; send less at a time ({text})");
+                format!("a request may have at most {GRPC_MESSAGE_BYTES_MAX} bytes; send less at a time ({text})");
             (reason::REQUEST_TOO_LARGE, what)
         } else if is("encoded message length too large") {
-            let what = format!("the answer would be larger than it may be; ask for less at a time ({text})");
+            let what = format!("the response would exceed the size limit; request less at a time ({text})");
             (reason::ANSWER_TOO_LARGE, what)
         } else if is("Content is compressed with") {
             let what = format!("{text}: compress with gzip or deflate, or not at all");
             (reason::COMPRESSION_UNKNOWN, what)
         } else if is("failed to decode Protobuf") || is("Error decompressing") || is("protocol error: received message")
         {
-            (reason::BAD_REQUEST, format!("the request cannot be read: {text}"))
+            (reason::BAD_REQUEST, format!("malformed request: {text}"))
         } else if status.code() == Code::Unimplemented && text.is_empty() {
-            let what = "there is no such method here; the server may be older than the client";
+            let what = "unknown method; the server may be older than the client";
             (reason::METHOD_UNKNOWN, what.to_owned())
         } else {
             (of_code(status.code()), text.to_owned())
@@ -48,7 +49,7 @@ impl Refusal {
     }
 }
 
-/// For an error that has only its code.
+/// Returns the reason for an error that has only a status code.
 fn of_code(code: Code) -> Reason {
     Reason {
         word: code_name(code),

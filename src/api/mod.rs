@@ -1,4 +1,4 @@
-//! The gRPC edge. It only translates: requests into calls of [`Service`], and results into messages and statuses.
+//! The gRPC frontend. Translates requests into calls to [`Service`], and results into responses and statuses.
 
 pub mod library;
 mod status;
@@ -24,11 +24,11 @@ use v1::read_service_server::{ReadService, ReadServiceServer};
 use v1::server_service_server::{ServerService, ServerServiceServer};
 use v1::stream_service_server::{StreamService, StreamServiceServer};
 
-/// Every gRPC service of a node.
+/// Implements all gRPC services of a node.
 #[derive(Clone)]
 struct Grpc(Arc<Service>);
 
-/// The frames that a session sends.
+/// The response stream of a session.
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 fn frames<T>(session: impl Stream<Item = Result<T, Refusal>> + Send + 'static) -> Response<Frames<T>> {
@@ -40,7 +40,7 @@ fn input<T: Send + 'static>(request: Request<Streaming<T>>) -> Input<T> {
     Input::new(frames.map(|frame| frame.map_err(|status| Refusal::of_library(&status))))
 }
 
-/// A response that holds memory until it is sent.
+/// Builds a response that holds `memory` until it has been sent.
 fn holding<T>(answer: T, memory: Option<BytePermit>) -> Response<T> {
     let mut response = Response::new(answer);
     if let Some(memory) = memory {
@@ -49,8 +49,8 @@ fn holding<T>(answer: T, memory: Option<BytePermit>) -> Response<T> {
     response
 }
 
-/// Implements a gRPC service by forwarding its calls to those of [`Service`] with the same names; other calls are
-/// written out.
+/// Implements a gRPC service by forwarding the listed methods to the [`Service`] methods of the same name. Any other
+/// methods follow the list.
 macro_rules! grpc {
     ($service:ident { $($call:ident: $request:ident -> $response:ident;)* } $($other:tt)*) => {
         #[tonic::async_trait]
@@ -65,10 +65,10 @@ macro_rules! grpc {
     };
 }
 
-/// Implements the stream service. Each call names the field of its response that holds streams.
+/// Implements the stream service. Each method names the field of its response that contains streams.
 ///
-/// Clients get the default of `duplicate_ids_max` filled in, like every other default. Another cluster gets the spec as it
-/// is stored: if it runs an earlier version, it would reject the value when it creates a mirror.
+/// For clients, the default of `duplicate_ids_max` is filled in, like every other default. A linked cluster receives
+/// the spec as it is stored, because an earlier version would reject the value when it creates a mirror.
 macro_rules! stream_service {
     ($($call:ident: $request:ident -> $response:ident.$streams:ident;)*) => {
         #[tonic::async_trait]
@@ -215,8 +215,9 @@ impl ServerService for Grpc {
     }
 }
 
-/// A service with the common settings: message limits, compression of requests, and the check of the cluster id.
-/// Responses are not compressed: most libraries announce that they accept it, whether or not it is wanted.
+/// Wraps a service with the common settings: message size limits, request compression and the cluster ID check.
+///
+/// Responses are never compressed, because most libraries advertise support whether or not the application wants it.
 macro_rules! served {
     ($server:ident, $grpc:expr) => {
         tonic::service::interceptor::InterceptedService::new(
@@ -230,7 +231,7 @@ macro_rules! served {
     };
 }
 
-/// The services, to be added to a tonic server.
+/// Returns the routes of all gRPC services, for a tonic server.
 pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
     let grpc = Grpc(service);
     tonic::service::Routes::new(served!(PublishServiceServer, grpc))
@@ -242,15 +243,17 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
         .add_service(served!(ServerServiceServer, grpc))
 }
 
-/// Refuses requests for another cluster. A client that learned this address from its cluster sends that cluster's id:
-/// from the client's network, an announced address may lead to another server.
+/// Rejects requests that are meant for another cluster.
+///
+/// A client that learned this address from its cluster sends that cluster's ID, because an advertised address may lead
+/// to a different server from the client's network.
 #[derive(Clone)]
 struct ForCluster(Arc<Service>);
 
 impl Interceptor for ForCluster {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(wanted) = request.metadata().get(CLUSTER_ID_HEADER) {
-            // A node that does not know its cluster yet returns its own error.
+            // A node that does not know its cluster yet fails the request later with its own error.
             let own = self.0.broker.view().cluster();
             if let Some(own) = own.filter(|own| wanted.as_bytes() != own.cluster_id.as_bytes()) {
                 return Err(Refusal::other_cluster(&own.cluster_name).into_status());

@@ -1,4 +1,4 @@
-//! The only place where an error becomes a gRPC status.
+//! Converts errors to gRPC statuses. No other module does this.
 
 use std::collections::HashMap;
 
@@ -11,10 +11,10 @@ use crate::service::{Refusal, VALUE_BYTES, brief};
 const DOMAIN: &str = "mainstem.dev";
 
 impl Refusal {
-    /// As a gRPC status with `google.rpc.ErrorInfo`.
+    /// Converts the error to a gRPC status with `google.rpc.ErrorInfo`.
     pub fn into_status(self) -> Status {
         let mut metadata = HashMap::from([("retry".to_owned(), self.retry.as_str().to_owned())]);
-        // A truncated address is useless.
+        // Omit an oversized address, which would be useless if truncated.
         if let Some(leader) = self.leader.filter(|leader| leader.len() <= VALUE_BYTES) {
             metadata.insert("leader".to_owned(), leader.into());
         }

@@ -1,9 +1,10 @@
-//! The HTTP edge: health, readiness, metrics, reports. Plain HTTP, read only, for monitoring systems and people.
+//! The read-only HTTP endpoints for monitoring.
 //!
-//! `/healthz`: 200 while the process can do its work, 503 with the reason when only a restart or a repair can help.
-//! `/readyz`: 200 while the node serves, 503 with the reason when it is starting, draining or unhealthy.
-//! `/metrics`: the Prometheus text format. `/v1/status`: a JSON report. `/v1/gateways`, also as `/gatewayz`: this node's
-//! links to other clusters.
+//! - `/healthz`: 200 while the process works, or 503 with the reason if it needs a restart or repair.
+//! - `/readyz`: 200 while the node serves clients, or 503 with the reason if it is starting, draining or unhealthy.
+//! - `/metrics`: metrics in the Prometheus text format.
+//! - `/v1/status`: a JSON status report.
+//! - `/v1/gateways` and `/gatewayz`: this node's links to other clusters.
 
 pub mod recorder;
 pub mod status;
@@ -27,22 +28,22 @@ pub use recorder::Recorder;
 use status::{AlarmReport, ClockReport};
 pub use status::{CopyReport, DataStatus, LinkReport, Report, SpaceStatus, StatusSource};
 
-/// Connections a monitor listener keeps at a time.
+/// Maximum number of concurrent connections per listener.
 pub const CONNECTIONS_MAX: usize = 64;
 /// A connection without traffic for this long is closed.
 pub const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// The phase of the node's life.
+/// The lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Opening its data, not yet serving.
+    /// The node is opening its data and does not serve clients yet.
     Starting,
     Serving,
-    /// Stopping; asks its clients to leave.
+    /// The node is shutting down and asks its clients to disconnect.
     Draining,
 }
 
-/// What the routes report. Clones share it.
+/// The state behind the monitoring endpoints. Clones share it.
 #[derive(Clone)]
 pub struct Monitor {
     inner: Arc<Inner>,
@@ -58,12 +59,12 @@ struct Inner {
     started_us: u64,
     started_monotonic_us: u64,
     source: RwLock<Option<Arc<dyn StatusSource>>>,
-    /// As the metrics reported them last.
+    /// The mirrors and sourcing streams in the last scrape.
     copies: Mutex<Vec<CopyReport>>,
 }
 
 impl Monitor {
-    /// The monitor of a node that is starting.
+    /// Creates the monitor for a node in [`Phase::Starting`].
     pub fn new(cluster: &str, node: &str, clock: Clock, alarms: Alarms, recorder: Recorder) -> Self {
         let (started_us, started_monotonic_us) = (clock.now_us(), clock.monotonic_us());
         metrics::gauge!(names::NODE_START_TIME_SECONDS).set(started_us as f64 / 1e6);
@@ -82,27 +83,25 @@ impl Monitor {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Sets the source of the data's status.
+    /// Sets the source of the data and link status.
     pub fn set_source(&self, source: Arc<dyn StatusSource>) {
         *self.inner.source.write() = Some(source);
     }
 
-    /// Sets the phase.
     pub fn set_phase(&self, phase: Phase) {
         self.inner.phase.send_replace(phase);
     }
 
-    /// The current phase.
     pub fn phase(&self) -> Phase {
         *self.inner.phase.borrow()
     }
 
-    /// When the node started, in microseconds since the Unix epoch.
+    /// Returns the node's start time, in microseconds since the Unix epoch.
     pub fn started_us(&self) -> u64 {
         self.inner.started_us
     }
 
-    /// Why the node is unhealthy; none if it is healthy.
+    /// Returns the reason that the node is unhealthy, or `None` if it is healthy.
     pub fn unhealthy(&self) -> Option<String> {
         self.inner.alarms.fatal().map(|alarm| {
             let subject = if alarm.subject.is_empty() {
@@ -114,21 +113,19 @@ impl Monitor {
         })
     }
 
-    /// Why the node does not serve; none if it is ready.
+    /// Returns the reason that the node is not ready, or `None` if it is ready.
     pub fn unready(&self) -> Option<String> {
         self.unhealthy().or_else(|| match self.phase() {
-            Phase::Starting => {
-                Some("starting: the store is being opened, or the other nodes are looked for; the log says more".into())
-            }
+            Phase::Starting => Some("starting: opening the store or connecting to the other nodes; see the log".into()),
             Phase::Serving => {
                 let removed = self.inner.alarms.removed().map(|alarm| alarm.reason);
                 removed.or_else(|| self.source().and_then(|source| source.unready()))
             }
-            Phase::Draining => Some("draining: the node was told to stop".into()),
+            Phase::Draining => Some("draining: the node is shutting down".into()),
         })
     }
 
-    /// The report of `/v1/status`.
+    /// Returns the report for `/v1/status`.
     pub fn report(&self) -> Report {
         let inner = &*self.inner;
         let (state, judgement) = (inner.clock.check(), inner.clock.judgement());
@@ -172,7 +169,7 @@ impl Monitor {
         self.source().map(|source| source.data())
     }
 
-    /// The metrics, in the Prometheus text format.
+    /// Renders the metrics in the Prometheus text format.
     pub fn metrics(&self) -> String {
         let state = self.inner.clock.check();
         metrics::gauge!(names::NODE_CLOCK_DISAGREEMENT_SECONDS).set(state.behind_us() as f64 / 1e6);
@@ -196,7 +193,8 @@ impl Monitor {
         self.inner.recorder.render()
     }
 
-    /// A stream that is not copied here any more counts as 0: another node tells how it is.
+    /// Updates the lag gauges of mirrors and sources. A stream that this node no longer replicates is set to 0, because
+    /// another node now reports it.
     fn note_copies(&self) {
         let copies = self.source().map(|source| source.copies()).unwrap_or_default();
         let mut noted = self.inner.copies.lock();
@@ -219,7 +217,7 @@ impl Monitor {
         *noted = copies;
     }
 
-    /// The routes of the monitor listener; with `/metrics` where no other listener serves them.
+    /// Returns the routes of the monitor listener. Set `with_metrics` if no separate listener serves `/metrics`.
     pub fn routes(&self, with_metrics: bool) -> Router {
         let mut router = Router::new()
             .route("/healthz", get(healthz))
@@ -233,7 +231,7 @@ impl Monitor {
         router.fallback(not_found).with_state(self.clone())
     }
 
-    /// The routes of the Prometheus listener.
+    /// Returns the routes of the Prometheus listener.
     pub fn metrics_routes(&self) -> Router {
         Router::new()
             .route("/metrics", get(metrics_text))
@@ -278,25 +276,25 @@ async fn metrics_text(State(monitor): State<Monitor>) -> Response {
 async fn not_found() -> Response {
     (
         StatusCode::NOT_FOUND,
-        "there are /healthz, /readyz, /metrics, /v1/status and /v1/gateways\n",
+        "not found; the endpoints are /healthz, /readyz, /metrics, /v1/status and /v1/gateways\n",
     )
         .into_response()
 }
 
-/// Listens for HTTP.
+/// Binds an HTTP listener with the monitor's connection limits.
 pub async fn bind(address: SocketAddr) -> std::io::Result<BoundedListener> {
     Ok(BoundedListener::bind(address, CONNECTIONS_MAX)
         .await?
         .silence_max(SILENCE_MAX))
 }
 
-/// Serves `routes` until `stop` completes. Requests in flight are answered.
+/// Serves `routes` until `stop` completes, then finishes the requests in flight.
 pub async fn serve(listener: BoundedListener, routes: Router, stop: impl Future<Output = ()> + Send + 'static) {
     let served = axum::serve(HttpListener(listener), routes)
         .with_graceful_shutdown(stop)
         .await;
     if let Err(error) = served {
-        tracing::error!(%error, "the monitor listener ended");
+        tracing::error!(%error, "the monitor listener failed");
     }
 }
 

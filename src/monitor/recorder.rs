@@ -7,15 +7,15 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
 use crate::base::metric_names::PREFIX;
 
-/// How often [`Recorder::tend`] should be called.
+/// Interval at which [`Recorder::run_upkeep`] should be called.
 pub const TEND_EVERY: Duration = Duration::from_secs(5);
 
-/// Histogram buckets of durations, in seconds: from 50 µs (a sync on a quick disk) to a minute.
+/// Histogram buckets for durations, in seconds: from 50 µs (an fsync on a fast disk) to a minute.
 const SECONDS: &[f64] = &[
     0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
     60.0,
 ];
-/// Histogram buckets of sizes and counts.
+/// Histogram buckets for sizes and counts.
 const COUNTS: &[f64] = &[
     1.0,
     4.0,
@@ -39,8 +39,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// The recorder of this process, installed at the first call. To be called before any metric is registered: earlier
-    /// ones are lost.
+    /// Returns the process's recorder, installing it on the first call. Call this before registering any metric,
+    /// because earlier ones are lost.
     pub fn install() -> Self {
         static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
         let handle = HANDLE.get_or_init(|| {
@@ -59,18 +59,18 @@ impl Recorder {
         Self { handle: handle.clone() }
     }
 
-    /// In the Prometheus text format, each metric under its name and its former one.
+    /// Renders the metrics in the Prometheus text format, each under both its prefixed and its legacy name.
     pub fn render(&self) -> String {
         under_both_names(&self.handle.render())
     }
 
-    /// Aggregates the samples of histograms, so that memory stays bounded without scrapes.
+    /// Aggregates histogram samples, so that memory stays bounded without scrapes.
     pub fn tend(&self) {
         self.handle.run_upkeep();
     }
 }
 
-/// The code uses the former names, which lack the prefix.
+/// Prepends a copy of each metric with the prefix added. The code registers the legacy names, which have no prefix.
 fn under_both_names(former: &str) -> String {
     let mut text = String::with_capacity(2 * former.len() + PREFIX.len() * former.lines().count());
     for line in former.lines() {

@@ -1,82 +1,81 @@
-//! The status report of a node in `/v1/status`.
+//! The JSON reports of the monitoring endpoints.
 
 use serde::Serialize;
 
-/// The source of the data's status, from the layers below. Called for every request for metrics or status, so it must
-/// be cheap: no scan.
+/// Provides the status of the lower layers. It is called for every metrics or status request, so it must not scan data.
 pub trait StatusSource: Send + Sync + 'static {
-    /// The data at this moment.
+    /// Returns the current status of the node's data.
     fn data(&self) -> DataStatus;
 
-    /// The node's links to other clusters.
+    /// Returns the node's links to other clusters.
     fn links(&self) -> Vec<LinkReport> {
         Vec::new()
     }
 
-    /// What this node copies from other clusters and streams.
+    /// Returns the lag of the mirrors and sourcing streams that this node replicates.
     fn copies(&self) -> Vec<CopyReport> {
         Vec::new()
     }
 
-    /// Why the node is useless to clients although it answers them; none if it is not.
+    /// Returns the reason that the running node cannot serve clients, or `None` if it can.
     fn unready(&self) -> Option<String> {
         None
     }
 }
 
-/// A stream that depends on others.
+/// The lag of a mirror or of a stream with sources.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CopyReport {
     pub stream: String,
-    /// A mirror: for how many seconds it is behind its origin, or has not heard it; infinite if it never has.
+    /// For a mirror, its lag or the time since it last reached its origin, in seconds. Infinite if it never has.
     pub behind: Option<f64>,
-    /// A stream with sources: their messages that were not looked at yet.
+    /// For a stream with sources, the number of source messages not yet examined.
     pub missing: Option<u64>,
 }
 
-/// A link of this node to another cluster, at `/v1/gateways`.
+/// A link from this node to another cluster, as reported at `/v1/gateways`.
 #[derive(Debug, Clone, Serialize)]
 pub struct LinkReport {
     pub cluster: String,
-    /// up, down, refused, paused, or not_called.
+    /// One of `up`, `down`, `refused`, `paused` and `not_called`.
     pub state: &'static str,
-    /// Why it is not up.
+    /// The reason that the link is not up.
     pub reason: String,
-    /// The node there that this one is connected to.
+    /// Address of the connected node in the other cluster.
     pub address: String,
     pub round_trip_us: u64,
-    /// Since when it has been in this state.
+    /// Time at which the link entered this state.
     pub since_us: u64,
-    /// How often it came up since the node started.
+    /// Number of times that the link has connected since the node started.
     pub connects: u64,
-    /// Requests forwarded over it, and those in flight.
+    /// Number of requests forwarded over the link.
     pub forwarded: u64,
     pub in_flight: u32,
 }
 
-/// The data of a node.
+/// A summary of a node's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct DataStatus {
     pub cluster_id: String,
     pub node_id: u64,
     pub incarnation: u64,
-    /// Number of streams, without removed ones.
+    /// Number of streams, excluding removed ones.
     pub streams: u64,
     /// Number of retained messages in all shards.
     pub messages: u64,
-    /// Of these messages, before compression.
+    /// Size of the retained messages before compression.
     pub bytes: u64,
     pub space: SpaceStatus,
 }
 
-/// The disk.
+/// Disk usage of the data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct SpaceStatus {
     /// Bytes that the data directory occupies.
     pub used_bytes: u64,
     /// Free bytes of its file system.
     pub free_bytes: u64,
-    /// Publishes are refused because space is low.
+    /// Publishes are rejected because disk space is low.
     pub low: bool,
 }
 
@@ -102,19 +101,20 @@ pub struct Report {
 
 #[derive(Debug, Clone, Serialize)]
 pub struct ClockReport {
-    /// Whether the wall clock agrees with the time that the node has kept since its start, and that time with the other
-    /// nodes'; nothing expires otherwise.
+    /// Whether the wall clock agrees with the node's own clock, and that clock agrees with the other nodes. Nothing
+    /// expires otherwise.
     pub agrees: bool,
-    /// How far the wall clock is ahead of the time kept (negative: behind), in microseconds.
+    /// Offset of the wall clock from the node's own clock, in microseconds. Positive if the wall clock is ahead.
     pub wall_ahead_us: i64,
-    /// How far the time kept is ahead of the other nodes' (negative: behind), in microseconds; 0 while they agree.
+    /// Offset of the node's clock from the other nodes, in microseconds. Positive if it is ahead, and 0 while they
+    /// agree.
     pub off_us: i64,
 }
 
 #[derive(Debug, Clone, Serialize)]
 pub struct AlarmReport {
     pub name: &'static str,
-    /// What is affected; empty for the node as a whole.
+    /// The affected resource, or empty for the whole node.
     pub subject: String,
     pub reason: String,
     pub since_us: u64,

@@ -1,9 +1,9 @@
-//! The acks of publish sessions.
+//! Builds the acks of publish sessions.
 
 use crate::machine::{DuplicateItem, StoredItem};
 use crate::wire::v1;
 
-/// Of a batch of which something was stored.
+/// Returns the ack for a batch of which at least one message was stored.
 pub(super) fn of_stored(shard: u32, producer_sequence: u64, stored: &StoredItem) -> v1::BatchAck {
     v1::BatchAck {
         shard,
@@ -19,7 +19,7 @@ pub(super) fn of_stored(shard: u32, producer_sequence: u64, stored: &StoredItem)
     }
 }
 
-/// Of a batch whose messages were all known by their ids.
+/// Returns the ack for a batch whose message IDs were all duplicates.
 pub(super) fn of_duplicates(shard: u32, producer_sequence: u64, item: &DuplicateItem) -> v1::BatchAck {
     v1::BatchAck {
         shard,

@@ -1,6 +1,8 @@
-//! Whether a shard may know a session's producer. If the session itself assigned the producer's id, nothing was sent
-//! before. If then all its batches were refused as not processed, a batch whose producer the shard does not know was
-//! never stored: there is only a gap before it.
+//! Tracks which shards may know a session's producer.
+//!
+//! If the session assigned the producer ID, nothing was sent under that ID before. If all its batches to a shard were
+//! then rejected as not processed, "unknown producer" from that shard only means that there is a gap in the sequences,
+//! and not that the shard has forgotten stored batches.
 
 use std::collections::HashSet;
 
@@ -10,9 +12,9 @@ use crate::machine::{ItemOutcome, Refusal};
 
 #[derive(Debug)]
 pub(super) struct Begun {
-    /// This session assigned the producer's id.
+    /// This session assigned the producer ID.
     is_new: bool,
-    /// Shards that may have used up a sequence of the producer.
+    /// Shards that may have consumed one of the producer's sequences.
     shards: HashSet<u32>,
 }
 
@@ -22,8 +24,8 @@ impl Begun {
         Self { is_new, shards }
     }
 
-    /// Adapts an outcome for this session's client. `is_first`: everything that it sent to the shard before is
-    /// answered.
+    /// Records an outcome, and maps "unknown producer" to "out of order" if the shard cannot have stored anything from
+    /// the producer. `is_first` means that all earlier batches to the shard have an outcome.
     pub fn weigh(&mut self, shard: u32, outcome: Outcome, is_first: bool) -> Outcome {
         let retry = match &outcome {
             Ok(ItemOutcome::Refused(Refusal::UnknownProducer))
@@ -42,7 +44,7 @@ impl Begun {
     }
 }
 
-/// Whether a batch with this answer has used up its sequence.
+/// Returns `true` if a batch with this outcome has consumed its producer sequence.
 pub(super) fn uses_up(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,
@@ -59,7 +61,7 @@ mod tests {
     use crate::model::GroupId;
     use crate::raft::ProposeError;
 
-    /// The answer to a batch with an unknown producer, after another batch ended like this.
+    /// Returns the error for an unknown producer after an earlier batch had the outcome `before`.
     fn answer_after(is_new: bool, before: Outcome) -> (Reason, RetryClass) {
         let mut begun = Begun::new(is_new);
         let _ = begun.weigh(3, before, true);
@@ -95,9 +97,12 @@ mod tests {
         let is_kept = |outcome| matches!(outcome, Ok(ItemOutcome::Refused(Refusal::UnknownProducer)));
         assert!(
             is_kept(begun.weigh(0, unknown(), false)),
-            "what is before it is still open"
+            "an earlier batch is still in flight"
         );
         assert!(is_kept(begun.weigh(0, unknown(), true)));
-        assert!(!is_kept(begun.weigh(1, unknown(), true)), "each shard for itself");
+        assert!(
+            !is_kept(begun.weigh(1, unknown(), true)),
+            "shards are tracked separately"
+        );
     }
 }

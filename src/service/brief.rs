@@ -1,15 +1,16 @@
-//! Limits the length of error texts. A text is sent in the trailers of the response, and twice: percent-encoded as the
-//! message, and in base64 in the details. Clients refuse trailers of more than 8 KiB, and then show nothing of the
-//! error.
+//! Limits the length of error messages.
+//!
+//! A message is sent twice in the response trailers: percent-encoded, and in base64 in the details. Clients reject
+//! trailers over 8 KiB and then show no error at all.
 
-/// Limit of a text's bytes in the trailers, both copies together.
+/// Maximum encoded size of a message in the trailers, for both copies together.
 const TEXT_BYTES: usize = 5 << 10;
-/// Limit of a value in the details, which is sent once.
+/// Maximum size of a value in the error details, which is sent once.
 pub const VALUE_BYTES: usize = 256;
-/// Bytes reserved for the mark that replaces the middle of a shortened text.
+/// Bytes reserved for the note that replaces the middle of a truncated message.
 const GAP_BYTES: usize = 100;
 
-/// The size of a character in thirds of a byte: its share of base64, and three for each byte that is percent-encoded.
+/// Returns the encoded size of a character in both copies, in thirds of a byte.
 fn thirds(c: char) -> usize {
     let encoded = match c {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | ',' | ':' | ';' | '-' | '_' | '/' | '=' | '(' | ')' => 1,
@@ -18,7 +19,7 @@ fn thirds(c: char) -> usize {
     encoded * 3 + c.len_utf8() * 4
 }
 
-/// How many bytes of these characters fit.
+/// Returns the length in bytes of the longest prefix whose encoding fits in `bytes_max`.
 fn fitting(characters: impl Iterator<Item = char>, bytes_max: usize) -> usize {
     let mut left = bytes_max * 3;
     let mut bytes = 0;
@@ -30,7 +31,8 @@ fn fitting(characters: impl Iterator<Item = char>, bytes_max: usize) -> usize {
     bytes
 }
 
-/// Shortens a text to fit an answer. The middle is left out: the beginning says what is wrong, and the end what to do.
+/// Truncates an error message to fit in a response. Removes the middle, because the start names the problem and the end
+/// names the remedy.
 pub fn brief(text: String) -> String {
     if fitting(text.chars(), TEXT_BYTES) == text.len() {
         return text;

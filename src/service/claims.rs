@@ -1,7 +1,8 @@
-//! Ensures that only the session that was opened last can publish for a producer at this node. Batches of an earlier
-//! session that are still in its connection are no longer accepted, so that the last sequence reported to the new
-//! session stays the last. If the later one is a reconnection and ends without a batch, the earlier one goes on: an `open` that its
-//! client has given up may arrive after the one that replaced it.
+//! Ensures that only a producer's most recently opened session on this node can publish.
+//!
+//! Batches that an earlier session still has in its connection are rejected, so the last sequence reported to the new
+//! session remains correct. If the later session is a reconnect and ends without publishing, the earlier one becomes
+//! valid again, because an `open` that the client abandoned may arrive after its replacement.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,24 +12,24 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::StreamId;
 
-/// A stream with a producer's id and epoch.
+/// Stream, producer ID and epoch.
 type Producer = (StreamId, u64, u64);
 
 /// The sessions of each producer, in the order in which they were opened.
 #[derive(Debug, Default)]
 pub(super) struct Claims(Mutex<HashMap<Producer, Vec<Arc<Mutex<bool>>>>>);
 
-/// A session's claim to its producer. Another session may take it over.
+/// A session's exclusive right to publish for a producer. A later session may take it over.
 pub(super) struct Claim {
     claims: Arc<Claims>,
     producer: Producer,
-    /// Whether the claim is still valid. Locked while a batch is handed over.
+    /// Whether the claim is still valid. Locked while a batch is submitted.
     speaks: Arc<Mutex<bool>>,
     is_used: AtomicBool,
 }
 
 impl Claims {
-    /// When this returns, the earlier session of this producer can hand over nothing more.
+    /// Claims a producer for a new session. Once this returns, earlier sessions cannot submit any more batches.
     pub fn take_over(self: &Arc<Self>, producer: Producer) -> Claim {
         let speaks = Arc::new(Mutex::new(true));
         let mut claims = self.0.lock();
@@ -47,7 +48,7 @@ impl Claims {
 }
 
 impl Claim {
-    /// No other session can take over while this guard is held; `None` if one has.
+    /// Returns a guard that blocks a takeover, or `None` if another session has taken over.
     pub fn hold(&self) -> Option<MutexGuard<'_, bool>> {
         let held = Some(self.speaks.lock()).filter(|speaks| **speaks)?;
         self.is_used.store(true, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The administration of the cluster.
+//! Cluster administration: status, events, node management and settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::{internal as pb, v1};
 
 const PAGE: u32 = PAGE_SIZE_MAX;
-/// Clients may request this many, for compatibility, but a page never has more than the limit.
+/// Largest page size that a client may request, for compatibility. The page is still capped at `PAGE_SIZE_MAX`.
 const PAGE_ASKED_MAX: u32 = 10_000;
-/// Maximum number of events that a client has not received.
+/// Maximum number of events buffered for one client.
 const EVENTS_MAX: usize = 256;
 const INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Changes are evaluated after this pause, so that an election is one event.
+/// Delay between a change and its evaluation, so that a leader election is reported as one event.
 const SETTLE: Duration = Duration::from_millis(30);
 
 fn bad(message: impl Into<String>) -> Refusal {
@@ -36,7 +36,7 @@ fn timeout(requested: Option<u64>) -> Result<Duration, Refusal> {
         None => Ok(TIMEOUT),
         Some(requested) if requested <= TIMEOUT_MAX => Ok(requested),
         Some(requested) => Err(bad(format!(
-            "patience_us is at most {} s, not {} s",
+            "patience_us must be at most {} s, not {} s",
             TIMEOUT_MAX.as_secs(),
             requested.as_secs()
         ))),
@@ -45,18 +45,17 @@ fn timeout(requested: Option<u64>) -> Result<Duration, Refusal> {
 
 fn node_named(node: &str) -> Result<(), Refusal> {
     if node.is_empty() {
-        return Err(bad(
-            "name a node, by its name or its id: `mainstem cluster nodes` lists them",
-        ));
+        return Err(bad("specify a node by name or ID; `mainstem cluster nodes` lists them"));
     }
     Ok(())
 }
 
 fn no_target() -> Refusal {
-    bad("name a shard (stream and index) or a group")
+    bad("specify a shard (stream and index) or a group")
 }
 
-/// Compares the state at each interval and sends the differences, until the client or the node stops.
+/// Compares the cluster state at each interval and sends the differences, until the client disconnects or the node
+/// stops.
 async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<Result<v1::ClusterEvent, Refusal>>) {
     let mut draining = service.draining.clone();
     let mut changes = service.broker.view().watch();
@@ -103,14 +102,14 @@ async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<R
     tokio::select! {
         () = looked => {}
         () = drained(&mut draining) => {
-            // The client may be gone, or not reading.
+            // The client may have disconnected or stopped reading.
             let _ = output.try_send(Err(Refusal::stopping()));
         }
     }
 }
 
 impl Service {
-    /// The events of the cluster from now on.
+    /// Streams the cluster's events from now on.
     pub fn watch_events(
         self: &Arc<Self>,
         request: &v1::WatchEventsRequest,
@@ -118,7 +117,7 @@ impl Service {
         let interval = request.interval_us.map_or(INTERVAL, Duration::from_micros);
         if !(INTERVAL_MIN..=INTERVAL_MAX).contains(&interval) {
             return Err(bad(format!(
-                "interval_us is {} ms to {} s, not {} ms",
+                "interval_us must be {} ms to {} s, not {} ms",
                 INTERVAL_MIN.as_millis(),
                 INTERVAL_MAX.as_secs(),
                 interval.as_millis()
@@ -150,7 +149,7 @@ impl Service {
     pub async fn get_report(&self, request: v1::GetReportRequest) -> Result<v1::GetReportResponse, Refusal> {
         self.belongs()?;
         if request.stream.is_empty() && !request.shards.is_empty() {
-            return Err(bad("shards are numbered within a stream: name it"));
+            return Err(bad("shard indexes require a stream name"));
         }
         let query = ReportQuery {
             stream: (!request.stream.is_empty())
@@ -249,7 +248,7 @@ impl Service {
             moves_per_node_max: request.moves_per_node_max,
         };
         if update == pb::UpdateSettings::default() {
-            return Err(bad("name a setting that is to be changed"));
+            return Err(bad("specify at least one setting to change"));
         }
         let id = known_as(request.request_id)?;
         let settings = self.operations.update_settings(update, id).await;

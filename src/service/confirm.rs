@@ -1,4 +1,4 @@
-//! Asks the leaders whether a reader has everything there is, while it reads and not only at the start.
+//! Confirms with the shard leaders that a reader has really reached the tail, throughout its session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,31 +11,32 @@ use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;
 
-/// Minimum time between two queries of the leaders, for a reader that catches up again and again.
+/// Minimum interval between two checks, for a reader that catches up repeatedly.
 const CONFIRM_EVERY: Duration = Duration::from_millis(100);
-/// For how long an answer of the leaders is valid: a reader that reads what arrived meanwhile need not ask again.
+/// Time for which a confirmation stays valid. A reader that is delivering the messages that arrived meanwhile need not
+/// check again.
 pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(1);
-/// A query that took longer is repeated: the process may have been suspended after the answer arrived.
+/// A check that takes longer is repeated, because the process may have been paused after the response arrived.
 const ANSWERED_IN: Duration = Duration::from_secs(10);
-/// The pause after a failed query.
+/// Delay after a failed check.
 const CONFIRM_AGAIN: Duration = Duration::from_secs(1);
-/// How long a heartbeat waits for the leaders, so that it carries their tails.
+/// Time that a heartbeat waits for a check, so that it can report the leaders' tails.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(2);
 
-/// Asks the leaders of all shards whether there is more than the local replicas have: otherwise a replica that was
-/// partitioned, or suspended, would take its own tail for the end.
+/// Runs read barriers on all shards of a session. Without them, a partitioned or paused replica would report its own
+/// tail as the end of the shard.
 pub(super) struct Confirm {
     consistency: Consistency,
     asking: Option<BoxFuture<'static, Result<(), ReadError>>>,
-    /// When the leaders answered. Everything that was acknowledged before the query is here: the query was made after
-    /// the session started, and after the last "caught up", however long the answer took.
+    /// Time of the last successful check. The check started after the session opened and after the last "caught up"
+    /// frame, and the replicas have everything that was acknowledged before it.
     confirmed: Option<tokio::time::Instant>,
     not_before: tokio::time::Instant,
-    /// Heartbeats since then.
+    /// Number of heartbeats since the last successful check.
     unconfirmed: u32,
-    /// Queries that have failed since then.
+    /// Number of failed checks since the last successful one.
     failed: u32,
-    /// When the last query ended.
+    /// Time at which the last check ended.
     ended: tokio::time::Instant,
 }
 
@@ -52,27 +53,26 @@ impl Confirm {
         }
     }
 
-    /// The leaders have answered recently, and the replicas have what they had then. So a reader at the tail has caught
-    /// up.
+    /// Returns `true` if a recent check succeeded, so that a reader at the tail has caught up.
     pub(super) fn is_confirmed(&self) -> bool {
         self.consistency == Consistency::Local || self.confirmed.is_some_and(|at| at.elapsed() <= CONFIRMED_FOR)
     }
 
-    /// "Caught up" was sent: the next time needs a new confirmation.
+    /// Consumes the confirmation after a "caught up" frame was sent. The next frame needs a new one.
     pub(super) fn used(&mut self) {
         self.confirmed = None;
         self.asking = None;
         self.not_before = tokio::time::Instant::now() + CONFIRM_EVERY;
     }
 
-    /// Takes the answer if it has arrived. A reader that is busy delivering calls this, because an answer counts from when it
-    /// is taken, and must not be old by then.
+    /// Collects the result of the check if it is ready. A busy reader calls this regularly, because the age of a
+    /// confirmation counts from when it is collected.
     fn take_answer(&mut self) {
-        // An error is not lost: the reader asks again when it reaches the tail.
+        // The error can be ignored, because the reader checks again when it reaches the tail.
         let _ = self.wait().now_or_never();
     }
 
-    /// Starts a query, unless one is in flight.
+    /// Starts a check unless one is in flight.
     pub(super) fn begin(&mut self, service: &Arc<Service>, accesses: Result<Vec<ShardAccess>, ReadError>) {
         let service = service.clone();
         self.ask(async move { service.broker.barriers(&accesses?).await });
@@ -94,9 +94,9 @@ impl Confirm {
         }));
     }
 
-    /// Queries the leaders for a heartbeat. Returns how many consecutive heartbeats were not confirmed, including this
-    /// one. A local read needs no confirmation, and a node without peers has no other to ask. Fails if the stream is
-    /// removed.
+    /// Runs a check for a heartbeat, and returns the number of consecutive unconfirmed heartbeats, including this one.
+    ///
+    /// Local reads and standalone nodes need no check. Fails if the stream was removed.
     pub(super) async fn for_heartbeat(
         &mut self,
         service: &Arc<Service>,
@@ -107,15 +107,17 @@ impl Confirm {
         }
         self.unconfirmed += 1;
         self.begin(service, accesses);
-        // A later answer counts as well.
+        // On timeout the check keeps running, and a late result still counts.
         match tokio::time::timeout(HEARTBEAT_WAIT, self.wait()).await {
             Ok(Err(e)) if matches!(e, ReadError::Removed) => Err(e),
             Ok(Ok(()) | Err(_)) | Err(_) => Ok(self.unconfirmed),
         }
     }
 
-    /// For a reader that gets no heartbeats, because one shard keeps it busy: another one may be out of reach. Queries the leaders this
-    /// often, without waiting for them. Returns how many consecutive queries have failed.
+    /// Runs a check in the background at the given interval, and returns the number of consecutive failures.
+    ///
+    /// This is for a reader that gets no heartbeats because one shard keeps it busy, while another shard may be
+    /// unreachable.
     pub(super) fn while_busy(
         &mut self,
         every: Duration,
@@ -130,7 +132,7 @@ impl Confirm {
         self.failed
     }
 
-    /// Waits for the answer; for ever, if there is no query. Safe to cancel.
+    /// Waits for the result of the check. Never completes if no check is in flight. Cancel safe.
     pub(super) async fn wait(&mut self) -> Result<(), ReadError> {
         let Some(asking) = &mut self.asking else {
             return std::future::pending().await;
@@ -145,7 +147,7 @@ impl Confirm {
                 Ok(())
             }
             Err(e) => {
-                // If a replica has left, or is behind, another one is read by then.
+                // An unavailable replica is not a failure: the reader switches to another one before the next check.
                 let has_left = matches!(e, ReadError::Left);
                 let pause = if has_left { CONFIRM_EVERY } else { CONFIRM_AGAIN };
                 self.failed += u32::from(!has_left);
@@ -171,7 +173,7 @@ mod tests {
         assert!(confirm.wait().await.is_ok());
         assert!(confirm.is_confirmed());
         tokio::time::advance(CONFIRMED_FOR * 2).await;
-        assert!(!confirm.is_confirmed(), "it is old by now");
+        assert!(!confirm.is_confirmed(), "the confirmation has expired");
     }
 
     #[tokio::test(start_paused = true)]
@@ -183,7 +185,7 @@ mod tests {
         });
         assert!(
             matches!(confirm.wait().await, Err(ReadError::Left)),
-            "it is asked again"
+            "the check must be repeated"
         );
         assert!(!confirm.is_confirmed());
     }
@@ -196,7 +198,7 @@ mod tests {
         confirm.ask(async { Ok(()) });
         confirm.used();
         let wait = tokio::time::timeout(CONFIRMED_FOR, confirm.wait());
-        assert!(wait.await.is_err(), "nothing is asked");
+        assert!(wait.await.is_err(), "no check is in flight");
         assert!(!confirm.is_confirmed());
     }
 }

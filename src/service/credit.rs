@@ -1,4 +1,4 @@
-//! The credit of a reader.
+//! Credit-based flow control for read sessions.
 
 use std::time::Duration;
 
@@ -6,21 +6,23 @@ use tokio::time::Instant;
 
 use crate::wire::v1;
 
-/// A client may return its credit message by message. If it were used immediately, each message would need a frame of
-/// its own, cut from its batch again. So credit that arrives after it was used up is collected: for at most this time …
+/// Maximum time to accumulate credit after it was exhausted.
+///
+/// A client may return credit one message at a time. Using it immediately would slice each message into a frame of its
+/// own.
 const GATHER: Duration = Duration::from_millis(5);
-/// … or until it is this fraction of the largest credit that the client has granted at a time.
+/// Accumulation ends early once the credit reaches the peak credit divided by this number.
 const PART: u64 = 4;
 
 /// The credit of one session.
 #[derive(Debug)]
 pub(super) struct Credit {
     left: v1::ReadCredit,
-    /// The largest credit left at any time, for each kind.
+    /// The highest credit so far, in messages and in bytes.
     most: v1::ReadCredit,
-    /// The credit was used up, and too little has arrived since.
+    /// The credit was exhausted, and too little has been granted since.
     is_scarce: bool,
-    /// When that little is used anyway.
+    /// Time at which scarce credit is used anyway.
     gathered: Option<Instant>,
 }
 
@@ -61,7 +63,7 @@ impl Credit {
         self.gathered = None;
     }
 
-    /// There will be no more credit.
+    /// Records that the client will grant no more credit.
     pub(super) fn close(&mut self) {
         self.is_scarce = false;
     }
@@ -70,12 +72,12 @@ impl Credit {
         self.left.messages == 0 || self.left.bytes == 0
     }
 
-    /// Whether anything may be sent now.
+    /// Returns `true` if messages may be sent now.
     pub(super) fn may_send(&self) -> bool {
         !self.is_used_up() && self.gathering_until().is_none()
     }
 
-    /// When something may be sent if the client grants no more until then.
+    /// Returns the time at which sending resumes even without more credit, if credit is being accumulated.
     pub(super) fn gathering_until(&self) -> Option<Instant> {
         let gathered = self.gathered.filter(|_| self.is_scarce && !self.is_used_up());
         gathered.filter(|at| *at > Instant::now())
@@ -91,7 +93,7 @@ mod tests {
         v1::ReadCredit { messages, bytes }
     }
 
-    /// Returned one by one, credit for a thousand messages leads to few frames, and no message waits for long.
+    /// Credit that is returned one message at a time results in few frames, and no message waits long.
     #[tokio::test(start_paused = true)]
     async fn small_credits_are_gathered() {
         let mut of = Credit::new(credit(1_000));
@@ -110,7 +112,7 @@ mod tests {
         assert_eq!(frames, 4);
         of.grant(credit(1));
         assert!(!of.may_send());
-        tokio::time::sleep_until(of.gathering_until().expect("it gathers")).await;
+        tokio::time::sleep_until(of.gathering_until().expect("credit is being coalesced")).await;
         assert!(of.may_send(), "one message is sent when no more credit comes");
     }
 

@@ -1,4 +1,4 @@
-//! Streams that other clusters write or have: where a client has to go instead.
+//! Checks whether this cluster may serve or write a stream, and redirects clients to the cluster that does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::broker::lookup::Consistency;
 use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 
-/// How long a producer's session waits for the end of a hand-over before the producer is told of it.
+/// Time that a publish waits for a planned region failover to finish before it is rejected.
 const HAND_OVER: Duration = Duration::from_secs(1);
-/// How long an order waits for shards to learn that another cluster writes their stream.
+/// Time that an admin request waits for shards to learn that another cluster writes their stream.
 const SETTLE: Duration = Duration::from_secs(15);
 
-/// Whether it is being decided which cluster writes the stream next.
+/// Returns `true` if a planned region failover of the stream is in progress.
 fn is_on_its_way(stream: &StreamView) -> bool {
     let copy = stream.copy.as_ref();
     copy.is_some_and(|copy| match copy.role() {
@@ -27,7 +27,7 @@ fn is_on_its_way(stream: &StreamView) -> bool {
     })
 }
 
-/// The refusal of a copy in this role, which names this cluster.
+/// Returns the error for a write to a copy in `role`. The error redirects to `cluster`.
 fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), Refusal> {
     let there = |message: String| {
         Err(Refusal {
@@ -41,16 +41,17 @@ fn check_role(name: &str, role: CopyRole, cluster: &str) -> Result<(), Refusal> 
             "stream {name:?} is a mirror here; cluster {cluster:?} writes it"
         )),
         CopyRole::Fenced => there(format!("cluster {cluster:?} has taken over stream {name:?}")),
-        CopyRole::Aside => there(format!("stream {name:?} keeps what was set aside, and takes nothing")),
+        CopyRole::Aside => there(format!("stream {name:?} holds quarantined messages and is read-only")),
         CopyRole::HandingOver => {
             let message =
-                format!("stream {name:?} is being handed over to cluster {cluster:?}; nothing was stored, try again");
+                format!("stream {name:?} is failing over to cluster {cluster:?}; nothing was stored, try again");
             Err(Refusal::new(reason::HANDING_OVER, message))
         }
     }
 }
 
-/// A token that is cancelled when a read with this consistency must stop using this cluster's copy of the stream.
+/// Returns a token that is cancelled when a read with this consistency must stop using this cluster's copy of the
+/// stream.
 pub(super) fn outdated(stream: &StreamView, consistency: Consistency) -> CancellationToken {
     match consistency {
         Consistency::Linearizable => stream.takeover.clone(),
@@ -59,8 +60,8 @@ pub(super) fn outdated(stream: &StreamView, consistency: Consistency) -> Cancell
 }
 
 impl Service {
-    /// Refuses to serve a copy that another cluster has taken over. The refusal names that cluster, and clients repeat reads
-    /// there. Only local state is consulted, so that no read ever waits for another cluster.
+    /// Rejects reads of a copy that another cluster has taken over. The error names that cluster, and clients retry
+    /// there. Only local state is consulted, so a read never waits for another cluster.
     pub(super) fn check_current(&self, stream: &StreamView) -> Result<(), Refusal> {
         let writer = stream.taken_over_by().map(str::to_owned);
         let Some(writer) = writer.or_else(|| self.operations.taken_over_by(stream)) else {
@@ -77,7 +78,8 @@ impl Service {
         })
     }
 
-    /// Finds a stream for a read. Only a local read, which accepts stale data, may use a copy that was taken over.
+    /// Looks up a stream for a read. Only a read with local consistency, which accepts stale data, may use a copy that
+    /// was taken over.
     pub(super) async fn stream_to_read(
         &self,
         namespace: &str,
@@ -91,7 +93,8 @@ impl Service {
         Ok(stream)
     }
 
-    /// Completes, with the refusal of [`check_current`](Self::check_current), when another cluster takes the stream over.
+    /// Waits until another cluster takes over the stream, and returns the error from
+    /// [`check_current`](Self::check_current).
     pub(super) async fn taken_over(&self, stream: &StreamView) -> Refusal {
         let mut takeover = stream.takeover.clone();
         loop {
@@ -107,7 +110,7 @@ impl Service {
         }
     }
 
-    /// Refuses to change the messages of a stream that this cluster does not write.
+    /// Rejects changes to the messages of a stream that this cluster does not write.
     pub(super) fn check_writes(&self, stream: &StreamView) -> Result<(), Refusal> {
         let name = &stream.spec.name;
         if let Some(copy) = stream.written_elsewhere() {
@@ -119,23 +122,23 @@ impl Service {
         }
     }
 
-    /// The stream as it is now. If it is being handed over, that is waited for, for a moment: a producer that was sent away
-    /// before it would have to find out by itself when it is over.
+    /// Returns the current view of a stream, after waiting briefly for a planned region failover to finish. A producer
+    /// that was rejected earlier would have to poll for the result.
     pub(super) async fn decided(&self, stream: &Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let decided = view.stream_when(stream.id, HAND_OVER, |stream| !is_on_its_way(stream));
         decided.await.unwrap_or_else(|| stream.clone())
     }
 
-    /// The stream once its shards act as the catalog says, or after a timeout. In a region that has just started, the catalog
-    /// may hear of a take-over before the shards have leaders.
+    /// Waits until the stream's shards have applied its role from the catalog, or a timeout expires. In a region that
+    /// has just started, the catalog may learn of a takeover before the shards have leaders.
     pub(super) async fn with_copy_settled(&self, stream: Arc<StreamView>) -> Arc<StreamView> {
         let view = self.broker.view();
         let settled = view.stream_when(stream.id, SETTLE, StreamView::is_copy_settled);
         settled.await.unwrap_or(stream)
     }
 
-    /// The next frame of a producer's session. While its stream is being handed over, none is taken.
+    /// Returns the next frame of a publish session. Waits briefly first if the stream is failing over.
     pub(super) async fn next_frame<T>(
         &self,
         stream: &Arc<StreamView>,
@@ -145,7 +148,7 @@ impl Service {
         input.message().await
     }
 
-    /// Adds to the error for a stream that is not here which linked clusters have one of that name.
+    /// Extends a "stream not found" error with the linked clusters that have a stream of that name.
     pub(super) fn with_whereabouts(&self, refusal: Refusal, namespace: &str, name: &str) -> Refusal {
         if refusal.reason != reason::STREAM_NOT_FOUND {
             return refusal;
@@ -154,11 +157,11 @@ impl Service {
         let message = match found.as_slice() {
             [] => return refusal,
             [one] => format!(
-                "{}; cluster {one:?} has one of that name: use --cluster {one}",
+                "{}; cluster {one:?} has a stream of that name: use --cluster {one}",
                 refusal.message
             ),
             several => format!(
-                "{}; these clusters have one of that name: {}. Name one with --cluster",
+                "{}; these clusters have a stream of that name: {}. Select one with --cluster",
                 refusal.message,
                 several.join(", ")
             ),

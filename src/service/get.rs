@@ -1,4 +1,4 @@
-//! Single messages, one at a time or several.
+//! Point reads of one or several messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,22 +20,22 @@ use crate::wire::v1::{self, get_request::By, get_result};
 
 /// Memory that a read reserves before it knows the size of its result.
 const GET_BYTES: usize = 64 << 10;
-/// Messages of one request.
+/// Maximum number of messages in one request.
 const GET_MANY_MAX: usize = 1_000;
-/// Shards of one request that are read at a time.
+/// Maximum number of shards that one request reads concurrently.
 const SHARDS_TOGETHER: usize = 8;
-/// Bytes of an answer besides its messages.
+/// Size of a response without its results.
 const OVERHEAD: usize = 1 << 10;
-/// Bytes of a result besides its message.
+/// Size of a result without its message.
 const RESULT_BYTES: usize = 16;
 
 fn none_named() -> Refusal {
-    let what = "say which message: sequence, last_by_subject, first_at_time or next_by_subject";
+    let what = "specify a message by sequence, last_by_subject, first_at_time or next_by_subject";
     Refusal::new(reason::BAD_REQUEST, what)
 }
 
 impl Service {
-    /// One message, and the memory that it holds until it is sent.
+    /// Reads one message. Hold the returned permit until the response has been sent.
     pub async fn get(&self, request: v1::GetRequest) -> Result<(v1::GetResponse, BytePermit), Refusal> {
         self.accepting()?;
         let mut memory = self.memory(GET_BYTES)?;
@@ -70,7 +70,7 @@ impl Service {
         })
     }
 
-    /// Several messages, and the memory that they hold until they are sent.
+    /// Reads several messages. Hold the returned permit until the response has been sent.
     pub async fn get_many(&self, request: v1::GetManyRequest) -> Result<(v1::GetManyResponse, BytePermit), Refusal> {
         self.accepting()?;
         if request.messages.is_empty() || request.messages.len() > GET_MANY_MAX {
@@ -92,7 +92,7 @@ impl Service {
             left = left.saturating_sub(bytes);
             fits
         });
-        // One always fits, like the message of a single read.
+        // Always return at least one message, as a single read would.
         let fitting = fitting.count().max(1);
         answer.results.truncate(fitting);
         let bytes = answer.encoded_len();
@@ -106,7 +106,7 @@ impl Service {
         let stream = self
             .stream_to_read(&request.namespace, &request.stream, consistency)
             .await?;
-        // By shard, with the places in the answer.
+        // Group the selectors by shard, with their positions in the response.
         let mut shards = BTreeMap::new();
         let mut results = vec![v1::GetResult::default(); request.messages.len()];
         for (at, by) in request.messages.iter().enumerate() {
@@ -120,7 +120,8 @@ impl Service {
                 Err(refusal) => results[at] = missing(refusal)?,
             }
         }
-        // Little more is read than an answer holds: each shard has its share of that, and those with the first messages come first.
+        // Avoid reading much more than fits in the response: give each shard a share of the size, and read the shards
+        // of the first messages first.
         let mut shards: Vec<_> = shards.into_values().collect();
         shards.sort_by_key(|(_, places, _)| places.first().copied());
         let shards = shards.into_iter().map(async |(access, places, wanted)| {
@@ -148,7 +149,7 @@ impl Service {
                 results[at] = result;
             }
         }
-        // The client asks for the rest again.
+        // Return only a prefix. The client requests the rest again.
         results.truncate(results.iter().take_while(|result| result.result.is_some()).count());
         Ok(v1::GetManyResponse {
             results,
@@ -158,7 +159,7 @@ impl Service {
         })
     }
 
-    /// The shard that has the message.
+    /// Converts a selector, and resolves the shard that it refers to.
     fn wanted(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, Wanted), Refusal> {
         let broker = &self.broker;
         Ok(match by {
@@ -193,7 +194,7 @@ fn present(found: Found) -> v1::GetResult {
     }
 }
 
-/// There is no such message. Anything else may be over in a moment, and is an error of the whole request.
+/// Converts a permanent error into a "missing" result. Any other error may be temporary, and fails the whole request.
 fn missing(refusal: Refusal) -> Result<v1::GetResult, Refusal> {
     if refusal.retry != RetryClass::CannotWork {
         return Err(refusal);

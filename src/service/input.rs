@@ -10,12 +10,12 @@ use super::Refusal;
 pub struct Input<T>(Pin<Box<dyn Stream<Item = Result<T, Refusal>> + Send>>);
 
 impl<T> Input<T> {
-    /// An error, such as an unreadable frame, is the last item.
+    /// Wraps a stream of frames. An error, such as a malformed frame, must be the last item.
     pub fn new(frames: impl Stream<Item = Result<T, Refusal>> + Send + 'static) -> Self {
         Self(Box::pin(frames))
     }
 
-    /// The next frame; `None` if the client has closed its side. Safe to cancel.
+    /// Returns the next frame, or `None` if the client has closed its side. Cancel safe.
     pub(super) async fn message(&mut self) -> Result<Option<T>, Refusal> {
         self.0.next().await.transpose()
     }

@@ -1,4 +1,4 @@
-//! Mirrors of other clusters' streams.
+//! Mirror administration: create, list, promote, rejoin and detach.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 use crate::wire::{internal as pb, spec, v1};
 
-/// How long a promotion waits for its effect.
+/// Time to wait for a promotion to take effect.
 const PROMOTION: Duration = Duration::from_secs(30);
-/// How long it waits for a mirror that is not up to date.
+/// Time that a planned promotion waits for a lagging mirror.
 const UP_TO_DATE: Duration = Duration::from_secs(4);
-/// More epochs than a rescue can have forgotten.
+/// Number of epochs that a forced promotion skips after a rescue. It exceeds the number that a rescue can have lost.
 const EPOCHS_SKIPPED: u64 = 1_000;
-/// A mirror that is further behind is not handed a stream: nobody could write it until the mirror has caught up.
+/// Maximum lag for a planned promotion. The stream cannot be written until the mirror has caught up.
 const BEHIND_US_MAX: u64 = 5_000_000;
 
 fn failed(why: impl Into<String>) -> Refusal {
@@ -51,7 +51,7 @@ impl Service {
         })?;
         let Some(wanted) = theirs.spec else {
             return Err(failed(format!(
-                "cluster {:?} does not describe its stream",
+                "cluster {:?} did not return the stream's settings",
                 request.cluster
             )));
         };
@@ -137,7 +137,7 @@ impl Service {
                     index: shard.index,
                     tail: shard.tail,
                     problem: match is_followed {
-                        true => "no node follows it yet: its leader is not known".into(),
+                        true => "replication has not started: the shard's leader is unknown".into(),
                         false => String::new(),
                     },
                     ..v1::MirrorShard::default()
@@ -194,7 +194,7 @@ impl Service {
                     .into(),
             ));
         }
-        // Other clusters may know epochs of this one that a rescue has forgotten.
+        // Other clusters may know epochs of this cluster that the rescue has lost.
         let skipped = if stream.rescued_revision == 0 {
             0
         } else {
@@ -214,13 +214,13 @@ impl Service {
             .map_err(Refusal::from)?;
         decided.map_err(cannot)?;
         let stream = self.promoted(&stream).await?;
-        tracing::warn!(stream = %stream.spec.name, forced = request.force, "the stream is written in this cluster from now on");
+        tracing::warn!(stream = %stream.spec.name, forced = request.force, "the stream is now written in this cluster");
         Ok(v1::PromoteMirrorResponse {
             mirror: Some(self.mirror(&stream).await),
         })
     }
 
-    /// Waits for a moment until a mirror has everything but what is on its way.
+    /// Waits briefly until a mirror lags by at most `LAG_US_MAX`.
     async fn is_up_to_date(&self, stream: &Arc<StreamView>) -> Result<(), Refusal> {
         let begun = Instant::now();
         let is_late = |shard: &v1::MirrorShard| {
@@ -240,14 +240,14 @@ impl Service {
                 false => late.problem,
             };
             return Err(failed(format!(
-                "shard {} of stream {:?} is not up to date: {why}. Wait until it is; or use force, which leaves what is not here in \
-                 the other cluster",
+                "shard {} of stream {:?} is not up to date: {why}. Wait for it to catch up, or use force, which \
+                 leaves the unreplicated messages in the other cluster",
                 late.index, stream.spec.name
             )));
         }
     }
 
-    /// Waits until producers can write a stream here.
+    /// Waits until the stream is writable in this cluster.
     async fn promoted(&self, stream: &StreamView) -> Result<Arc<StreamView>, Refusal> {
         let view = self.broker.view();
         let mut changes = view.watch();
@@ -262,7 +262,7 @@ impl Service {
                     CopyRole::Writer if now.is_copy_settled() => return Ok(now),
                     CopyRole::Mirror if copy.hand_over == 0 => {
                         return Err(failed(format!(
-                            "the other cluster does not hand it over: {}",
+                            "the other cluster rejected the failover: {}",
                             copy.refused
                         )));
                     }
@@ -280,7 +280,8 @@ impl Service {
         let timeout = tokio::time::timeout(PROMOTION, wait).await;
         timeout.unwrap_or_else(|_| {
             let message = format!(
-                "the promotion did not take effect within {} s; it goes on, and `mainstem mirror status` shows how far it is",
+                "the promotion did not take effect within {} s; it continues in the background, and `mainstem mirror \
+                 status` shows its progress",
                 PROMOTION.as_secs()
             );
             Err(Refusal::new(reason::NOT_SETTLED, message))
@@ -307,10 +308,10 @@ impl Service {
         let aside_from = aside_from.map(|(shard, (_, common))| (shard, common.get())).collect();
         let (stream, aside) = match own_messages {
             0 => {
-                // What was compared counts: since then this copy may have been written again.
+                // The comparison is valid only if the copy has not changed since.
                 let changed = self.control.change_copy(stream.id, |now| match *now == own {
                     true => Ok(Some(next.clone())),
-                    false => Err("it has changed meanwhile: try again".to_owned()),
+                    false => Err("it was changed concurrently: try again".to_owned()),
                 });
                 let changed = changed.await.map_err(Refusal::from)?.map_err(cannot)?;
                 (changed.unwrap_or(stream), String::new())
@@ -324,7 +325,7 @@ impl Service {
                 (set.map_err(Refusal::from)?, aside)
             }
         };
-        tracing::warn!(stream = %stream.spec.name, cluster = own.cluster, aside, "the stream follows another cluster from now on");
+        tracing::warn!(stream = %stream.spec.name, cluster = own.cluster, aside, "the stream now mirrors another cluster");
         Ok(v1::RejoinMirrorResponse {
             mirror: Some(self.mirror(&stream).await),
             aside,
@@ -345,7 +346,7 @@ impl Service {
             .map_err(Refusal::from)?;
         detached.map_err(|why| failed(format!("stream {:?} cannot be detached: {why}", request.name)))?;
         let stream = self.promoted(&stream).await?;
-        tracing::warn!(stream = %stream.spec.name, "the mirror is a stream of its own from now on");
+        tracing::warn!(stream = %stream.spec.name, "the mirror is now an independent stream");
         Ok(v1::DetachMirrorResponse {
             mirror: Some(self.mirror(&stream).await),
         })

@@ -1,7 +1,8 @@
-//! Everything that a node does for its clients, independent of any protocol: admission, validation, finding the leader,
-//! and errors. A protocol only translates: its requests into calls of [`Service`], and the answers back.
+//! The client-facing operations of a node, independent of any protocol: admission, validation, leader lookup and
+//! errors.
 //!
-//! Admission is decided here: shutdown, number of sessions, memory, disk space.
+//! A protocol frontend only translates its requests into calls to [`Service`], and the results back. This layer decides
+//! admission: shutdown, session limit, memory and disk space.
 
 mod acks;
 mod begun;
@@ -55,20 +56,20 @@ pub use input::Input;
 pub use outgoing::Frames;
 pub use refusal::Refusal;
 
-/// How long a session may take to send its first frame.
+/// Time that a client has to send the first frame of a session.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a call looks up its stream again. Each time the stream must have changed at that very moment.
+/// Maximum number of times that a request looks up its stream again after a concurrent change.
 const LOOKS_MAX: u32 = 3;
 
-/// Returns once the node is shutting down.
+/// Waits until the node starts shutting down.
 pub async fn drained(draining: &mut watch::Receiver<bool>) {
-    // The sender lives as long as the node; an error means that the node is gone already.
+    // The sender lives as long as the node, so an error means that the node has already stopped.
     let _ = draining.wait_for(|d| *d).await;
 }
 
-/// Waits for something that may take long when other nodes do not answer, such as those that have removed this one. `None`: the node is
-/// shutting down.
+/// Runs `wait`, or returns `None` if the node starts shutting down first. Use it for operations that block while other
+/// nodes do not respond, for example after they have removed this node.
 async fn unless_drained<T>(draining: &watch::Receiver<bool>, wait: impl Future<Output = T>) -> Option<T> {
     let mut draining = draining.clone();
     tokio::select! {
@@ -78,7 +79,7 @@ async fn unless_drained<T>(draining: &watch::Receiver<bool>, wait: impl Future<O
     }
 }
 
-/// The contents of `GetServerInfo`.
+/// Static information returned by `GetServerInfo`.
 #[derive(Debug, Clone)]
 pub struct ServerFacts {
     pub node_name: String,
@@ -87,8 +88,8 @@ pub struct ServerFacts {
     pub started_us: u64,
 }
 
-/// Errors that may disappear with a newer view than this node's. The cursor may belong to a stream that has replaced
-/// the one in the view.
+/// Errors that may be caused by a stale view of the catalog. For example, a cursor may belong to a stream that has
+/// replaced the one in the view.
 const IS_OF_VIEW: [Reason; 5] = [
     reason::HEADER_NOT_ALLOWED,
     reason::SUBJECT_NOT_IN_STREAM,
@@ -97,22 +98,22 @@ const IS_OF_VIEW: [Reason; 5] = [
     reason::STREAM_IS_MIRROR,
 ];
 
-/// The limits of a node's sessions and answers.
+/// Limits on a node's sessions and responses.
 pub struct Bounds {
     pub sessions_max: usize,
     /// Memory for messages that were read for clients and not yet sent.
     pub read_memory: ByteBudget,
 }
 
-/// The service for a node's clients.
+/// The operations that a node offers to its clients.
 pub struct Service {
     pub broker: Arc<Broker>,
     pub control: Arc<Control>,
     pub operations: Arc<Operations>,
     pub alarms: Alarms,
-    /// Sessions are tasks of this group; they end when it is drained.
+    /// The task group that runs the sessions.
     pub tasks: Tasks,
-    /// True once the node is shutting down: clients are asked to leave.
+    /// Becomes `true` when the node starts shutting down and asks clients to disconnect.
     pub draining: watch::Receiver<bool>,
     pub sessions_max: usize,
     /// Memory for messages that were read for clients and not yet sent.
@@ -122,7 +123,6 @@ pub struct Service {
     claims: Arc<claims::Claims>,
 }
 
-/// The kind of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SessionKind {
     Publish,
@@ -142,7 +142,7 @@ impl SessionKind {
     }
 }
 
-/// A place among the open sessions; released when dropped.
+/// One of the node's limited session slots. Dropping it releases the slot.
 pub struct SessionPlace {
     sessions: Arc<AtomicUsize>,
     open: metrics::Gauge,
@@ -165,8 +165,8 @@ impl Drop for SessionPlace {
     }
 }
 
-/// The frames of a session, with its place: while a client has not received all frames of an ended session, that still
-/// counts as open.
+/// The response stream of a session, together with its permit. A session counts as open until its client has received
+/// all frames.
 pub struct Placed<S> {
     answers: S,
     _place: SessionPlace,
@@ -181,7 +181,6 @@ impl<S: Stream + Unpin> Stream for Placed<S> {
 }
 
 impl Service {
-    /// See the fields.
     pub fn new(
         broker: Arc<Broker>,
         operations: Arc<Operations>,
@@ -206,7 +205,7 @@ impl Service {
         })
     }
 
-    /// Refuses new work once the node is shutting down.
+    /// Rejects new requests if the node is shutting down or was removed from its cluster.
     fn accepting(&self) -> Result<(), Refusal> {
         if *self.draining.borrow() {
             return Err(Refusal::stopping());
@@ -214,24 +213,25 @@ impl Service {
         self.belongs()
     }
 
-    /// The same for a change. It may have waited here while the process was suspended: its client may have sent it to another node
-    /// since, and its request id or message ids may be forgotten.
+    /// Like [`ensure_accepting`](Self::ensure_accepting), but also rejects changes right after a process pause. The
+    /// client may have retried on another node during the pause, and its request ID or message IDs may have left the
+    /// deduplication window.
     fn accepting_changes(&self) -> Result<(), Refusal> {
         self.accepting()?;
         if self.broker.clock().has_just_resumed() {
-            let message = "the node has stood still for a while; nothing was done, try again";
+            let message = "the node has just resumed from a pause; nothing was done, try again";
             return Err(Refusal::new(reason::STOPPING, message));
         }
         Ok(())
     }
 
-    /// Refuses everything once the node was removed from its cluster: its data is outdated.
+    /// Fails if the node was removed from its cluster, because its data is stale.
     fn belongs(&self) -> Result<(), Refusal> {
         let removed = self.alarms.removed();
         removed.map_or(Ok(()), |alarm| Err(Refusal::removed(alarm.reason)))
     }
 
-    /// A stream that can be used. "Not found" is returned only if this node has the whole catalog.
+    /// Looks up an active stream. Catches up with the catalog before it reports that the stream does not exist.
     async fn stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, Refusal> {
         match self.broker.stream(namespace, name) {
             Err(StreamError::NotFound { .. }) => self.control.catch_up().await?,
@@ -241,7 +241,7 @@ impl Service {
         found.map_err(|refusal| self.with_whereabouts(refusal, namespace_or_default(namespace), name))
     }
 
-    /// As [`stream`](Self::stream), for the stream that accepts a subject.
+    /// Like [`stream`](Self::stream), but finds the stream that accepts `subject`.
     async fn stream_by_subject(&self, namespace: &str, subject: &str) -> Result<Arc<StreamView>, Refusal> {
         match self.broker.stream_by_subject(namespace, subject) {
             Err(StreamError::NoStreamForSubject { .. }) => self.control.catch_up().await?,
@@ -250,8 +250,8 @@ impl Service {
         Ok(self.broker.stream_by_subject(namespace, subject)?)
     }
 
-    /// After a refusal by a shard that knows more of its stream than this node's view: catches up, so that the stream
-    /// can be looked up again. Any other refusal is returned.
+    /// Catches up with the catalog if the error may be caused by a stale view, so that the caller can retry. Otherwise
+    /// returns the error.
     async fn look_again(&self, refusal: Refusal, looks: &mut u32) -> Result<(), Refusal> {
         let looks_max = match refusal.reason {
             reason::STREAM_CHANGED | reason::STREAM_REMOVED => LOOKS_MAX,
@@ -265,7 +265,7 @@ impl Service {
         Ok(self.control.catch_up().await?)
     }
 
-    /// Every node that was not removed.
+    /// Returns all nodes that have not been removed.
     fn nodes(&self) -> Vec<v1::ServerNode> {
         let nodes = self.broker.view().nodes().into_iter();
         nodes
@@ -279,7 +279,7 @@ impl Service {
             .collect()
     }
 
-    /// The leader of a shard and its client address; `None` if it is not known.
+    /// Returns the leader of a shard and its client address, if known.
     fn leader_of(&self, place: &ShardPlace) -> Option<v1::ShardLeader> {
         let node = self.broker.leader_of(place.group)?;
         Some(v1::ShardLeader {
@@ -289,7 +289,7 @@ impl Service {
         })
     }
 
-    /// The leader of a shard, if it is another node.
+    /// Returns the leader of a shard if it is another node.
     fn other_leader_of(&self, place: &ShardPlace) -> Option<v1::ShardLeader> {
         let node = self.broker.leader_of(place.group)?;
         if node.get() == self.facts.node_id {
@@ -298,7 +298,7 @@ impl Service {
         self.leader_of(place)
     }
 
-    /// Client addresses of the other nodes, starting with those that lead most of these shards.
+    /// Returns the client addresses of the other nodes, ordered by how many of these shards they lead.
     fn other_addresses(&self, places: &[ShardPlace]) -> Vec<String> {
         let view = self.broker.view();
         let nodes = view.nodes().into_iter().filter(|node| {
@@ -315,7 +315,7 @@ impl Service {
         nodes.into_iter().map(|node| node.client_address).collect()
     }
 
-    /// How recent the data of a shard is, for a local read.
+    /// Returns the freshness of the replica that serves a read with local consistency.
     fn freshness(&self, access: &ShardAccess) -> Option<v1::Freshness> {
         let (node, fresh) = self.broker.freshness(access)?;
         Some(v1::Freshness {

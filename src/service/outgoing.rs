@@ -1,11 +1,13 @@
-//! The frames of a read session on their way to its client. Every frame with messages holds a permit of the node's read
-//! memory, from before it is read until the transport requests the next one: only then has it been sent. So a client
-//! that does not read holds the memory of what was sent before it stopped, and no more.
+//! The outgoing frame queue of read and consumer sessions, with memory accounting.
 //!
-//! Memory is granted first come, first served, in smaller steps the scarcer it is ([`Step`]), so that clients that do
-//! not read leave room for those that do. A session whose client accepts nothing for [`STALLED`] while others wait
-//! loses its memory, and ends. What it leaves in the transport, one frame, is bounded by the number of sessions, among
-//! which it counts until its client is gone.
+//! Each frame with messages holds a permit for the node's read memory, from before its messages are read until the
+//! transport polls for the next frame. A client that stops reading therefore holds only the memory of the frames
+//! already queued.
+//!
+//! Memory is granted in FIFO order. Frames get smaller as memory gets scarce ([`FrameSize`]), so that slow clients
+//! leave memory for the others. If a client reads nothing for [`STALL_TIMEOUT`] while others wait, its session ends and
+//! releases its memory. One frame may remain in the transport. The session limit bounds that memory, because a session
+//! counts as open until its client disconnects.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,24 +23,24 @@ use tokio::time::Instant;
 use super::SessionPlace;
 use crate::base::budget::{ByteBudget, BytePermit};
 
-/// Frames that wait to be sent to one client.
+/// Maximum number of frames queued for one client.
 const FRAMES: usize = 4;
-/// Limit of the bytes in flight to one client: a frame is started while half of this is free or, if memory is scarce,
-/// all of it.
+/// Limit on the bytes in flight to one client. A new frame needs half of this to be free, or all of it if memory is
+/// scarce.
 const SESSION_BYTES: u32 = 2 << 20;
 const SESSION_STEP: u32 = SESSION_BYTES / 2;
 
-/// The default limit of gRPC clients for one message. Only an answer with a single message may be larger.
+/// The default message size limit of gRPC clients. Only a response with a single message may be larger.
 pub(super) const ANSWER_BYTES: usize = 4 << 20;
 
-/// The size limit of a frame: beyond that a stored batch is cut, though never a message.
+/// Size limit of a frame. A larger batch is sliced, but a message is never split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// As much as any client accepts, while this stays within half of the memory.
+    /// The largest frame that every client accepts. Used while at most half of the memory is in use.
     Large = ANSWER_BYTES as isize - FRAME_OVERHEAD as isize,
-    /// Up to three quarters of the memory; one frame in flight.
+    /// Used while at most three quarters of the memory is in use. One frame is in flight per session.
     Small = 1 << 20,
-    /// Beyond that; one frame in flight.
+    /// Used when memory is nearly exhausted. One frame is in flight per session.
     Least = 64 << 10,
 }
 
@@ -54,24 +56,24 @@ impl Step {
         }
     }
 
-    /// Including the frame's other content.
+    /// Returns the size including the frame's overhead.
     fn bytes(self) -> usize {
         self as usize + FRAME_OVERHEAD
     }
 }
-/// Bytes of a frame besides its batch: mostly a cursor.
+/// Size of a frame without its batch, which is mostly the cursor.
 const FRAME_OVERHEAD: usize = 64 << 10;
-/// How long a client may accept nothing while others wait for memory.
+/// Time that a client may read nothing while other sessions wait for memory.
 pub(super) const STALLED: Duration = Duration::from_secs(30);
 
-/// Memory for a frame that is about to be read.
+/// Memory reserved for one frame.
 pub(super) struct Room {
     node: BytePermit,
     own: OwnedSemaphorePermit,
 }
 
 impl Room {
-    /// Bytes available for a batch. A single message may need more: see [`Sender::fit`].
+    /// Returns the bytes available for a batch. A single message may need more: see [`Sender::fit`].
     pub(super) fn bytes(&self) -> u64 {
         self.node.bytes().saturating_sub(FRAME_OVERHEAD) as u64
     }
@@ -81,11 +83,11 @@ struct State<T> {
     queue: VecDeque<(T, Option<Room>)>,
     /// Memory of the frame that the transport took last.
     sending: Option<Room>,
-    /// When the transport last took a frame, or the first one was queued.
+    /// Time at which the transport last took a frame, or a frame was added to the empty queue.
     taken: Instant,
     /// No frame will follow.
     ended: bool,
-    /// The client is gone.
+    /// The client has disconnected.
     gone: bool,
     waker: Option<Waker>,
 }
@@ -96,21 +98,21 @@ struct Shared<T> {
     gone: Notify,
 }
 
-/// The session's side.
+/// The session's end of the queue.
 pub(super) struct Sender<T> {
     shared: Arc<Shared<T>>,
     memory: ByteBudget,
     own: Arc<Semaphore>,
 }
 
-/// The client's side: the body of the response. It keeps the session's place, because the memory that it holds is
-/// bounded only by the number of places.
+/// The client's end of the queue, which is the response body. It holds the session permit, because only the session
+/// limit bounds the memory of frames in the transport.
 pub struct Frames<T> {
     shared: Arc<Shared<T>>,
     _place: SessionPlace,
 }
 
-/// The client is gone.
+/// The client has disconnected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Gone;
 
@@ -136,8 +138,8 @@ pub(super) fn outgoing<T>(memory: ByteBudget, place: SessionPlace) -> (Sender<T>
 }
 
 impl<T> Sender<T> {
-    /// Waits until the session's earlier frames were sent and the node has memory for another. Safe to cancel. A frame
-    /// that is sent with this room finds a place in the queue.
+    /// Reserves memory for a frame, waiting until earlier frames have been sent and the node has memory. The queue then
+    /// has a free slot for the frame. Cancel safe.
     pub(super) async fn room(&self) -> Result<Room, Gone> {
         let wait = async {
             until(&self.shared.taken, || self.has_place().then_some(())).await;
@@ -146,7 +148,7 @@ impl<T> Sender<T> {
                 own.merge(self.share(SESSION_BYTES - SESSION_STEP).await);
             }
             let step = Step::of(&self.memory);
-            // Nothing is free while others wait.
+            // `free` reports zero while others are waiting.
             if self.memory.free() >= step.bytes()
                 && let Some(node) = self.memory.try_acquire(step.bytes())
             {
@@ -172,11 +174,11 @@ impl<T> Sender<T> {
     async fn take(&self, bytes: usize) -> BytePermit {
         let bytes = bytes.min(self.memory.limit());
         let permit = self.memory.acquire(bytes).await;
-        permit.expect("no more than there is was asked for")
+        permit.expect("the request is within the budget's limit")
     }
 
-    /// Adjusts the room to the size of the frame that was read, which is usually smaller. A larger one, with a single
-    /// large message, waits for its memory.
+    /// Resizes a permit to the actual size of the frame, which is usually smaller. A frame with a single large message
+    /// waits for more memory.
     pub(super) async fn fit(&self, room: Room, bytes: usize) -> Result<Room, Gone> {
         let Room { mut node, mut own } = room;
         let size = u32::try_from(bytes).unwrap_or(u32::MAX).min(SESSION_BYTES);
@@ -190,7 +192,7 @@ impl<T> Sender<T> {
             node.shrink_to(bytes);
             return Ok(Room { node, own });
         }
-        // Holds nothing during the wait.
+        // Hold no memory while waiting.
         drop(node);
         tokio::select! {
             node = self.take(bytes) => Ok(Room { node, own }),
@@ -198,7 +200,7 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Queues a frame as soon as there is a place.
+    /// Queues a frame, waiting for a free slot.
     pub(super) async fn send(&self, frame: T, room: Option<Room>) -> Result<(), Gone> {
         let mut frame = Some((frame, room));
         let place = || {
@@ -219,12 +221,12 @@ impl<T> Sender<T> {
         until(&self.shared.taken, place).await
     }
 
-    /// Whether [`send`](Self::send) finds a place immediately.
+    /// Returns `true` if [`send`](Self::send) would not wait.
     pub(super) fn has_place(&self) -> bool {
         self.shared.state.lock().queue.len() < FRAMES
     }
 
-    /// Queues the last frame, even without a place.
+    /// Queues the last frame, even if the queue is full.
     pub(super) fn send_last(&self, frame: T) {
         let mut state = self.shared.state.lock();
         state.queue.push_back((frame, None));
@@ -232,7 +234,8 @@ impl<T> Sender<T> {
         wake(state);
     }
 
-    /// Whether the client has accepted nothing for [`STALLED`], while others wait for the memory that it holds.
+    /// Returns `true` if the client has read nothing for [`STALL_TIMEOUT`] and holds memory that other sessions are
+    /// waiting for.
     pub(super) fn is_stalled(&self) -> bool {
         let state = self.shared.state.lock();
         let holds = state.sending.is_some() || state.queue.iter().any(|(_, room)| room.is_some());
@@ -247,13 +250,13 @@ impl<T> Sender<T> {
         drop(left);
     }
 
-    /// Completes when the client is gone.
+    /// Waits until the client disconnects.
     pub(super) async fn closed(&self) {
         until(&self.shared.gone, || self.shared.state.lock().gone.then_some(())).await;
     }
 }
 
-/// Looks again after each notification, until there is a result. Any number of tasks may wait.
+/// Calls `check` after each notification until it returns a result. Any number of tasks may wait.
 async fn until<R>(changed: &Notify, mut look: impl FnMut() -> Option<R>) -> R {
     loop {
         let mut notified = std::pin::pin!(changed.notified());
@@ -286,8 +289,7 @@ impl<T> Stream for Frames<T> {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut state = self.shared.state.lock();
-        // A request for another frame means that the one before was sent, except for what still fits the client's
-        // window.
+        // A poll means that the previous frame has been sent, as far as the client's flow control window allows.
         let sent = state.sending.take();
         let polled = match state.queue.pop_front() {
             Some((frame, room)) => {
@@ -387,7 +389,7 @@ mod tests {
         assert_eq!(small.bytes(), Step::Small as u64);
         let small = to.fit(small, 1_000).await.expect("open");
         to.send(1, Some(small)).await.expect("open");
-        assert!(to.room().now_or_never().is_none(), "one frame on its way");
+        assert!(to.room().now_or_never().is_none(), "only one frame may be in flight");
         let (to, _from) = open(&memory);
         let most = memory.try_acquire(10 * MIB).expect("free");
         assert_eq!(to.room().await.expect("open").bytes(), Step::Least as u64);
@@ -397,7 +399,7 @@ mod tests {
         assert_eq!(memory.waiting(), 1);
         drop(rest);
         assert!(waiting.await.is_ok());
-        // A message larger than its room waits without holding any memory.
+        // A message that exceeds its permit waits without holding any memory.
         let room = to.room().await.expect("open");
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut fitting = Box::pin(to.fit(room, 3 * MIB));
@@ -414,14 +416,14 @@ mod tests {
         push(&to, 2, 1_000).await;
         assert_eq!(from.next().await, Some(1));
         tokio::time::advance(STALLED * 2).await;
-        assert!(!to.is_stalled(), "nobody waits");
+        assert!(!to.is_stalled(), "no other session is waiting");
         let rest = memory.try_acquire(memory.free()).expect("free");
         let mut other = Box::pin(memory.acquire(1_500));
         assert!(futures_util::poll!(&mut other).is_pending());
         assert!(to.is_stalled());
         to.clear();
         to.send_last(7);
-        assert!(!to.is_stalled(), "it holds nothing but the last word");
+        assert!(!to.is_stalled(), "the last frame holds no memory");
         assert!(other.await.is_ok(), "its memory was enough");
         drop(rest);
         assert_eq!(from.next().await, Some(7));

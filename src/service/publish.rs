@@ -1,4 +1,4 @@
-//! Publishes of single messages, and the opening of publish sessions.
+//! Unary publishes, and the entry point of publish sessions.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordError, RecordFi
 use crate::model::limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
 use crate::wire::{internal as pb, v1};
 
-/// Frames waiting to be sent to one client.
+/// Maximum number of frames queued for one client.
 const FRAMES: usize = 64;
-/// How long a message may take to its shard, in microseconds.
+/// Time allowed for a message to reach its shard, in microseconds.
 const ON_THE_WAY_US: u64 = 10_000_000;
 
 impl Service {
-    /// Stores messages. The answer is sent when a quorum has them on disk.
+    /// Stores messages, and returns once a quorum has written them to disk.
     pub async fn publish(&self, request: v1::PublishRequest) -> Result<v1::PublishResponse, Refusal> {
         let (received, mut looks) = (Instant::now(), 0);
         loop {
@@ -42,7 +42,7 @@ impl Service {
         }
     }
 
-    /// Opens a producer's session.
+    /// Opens a publish session.
     pub fn publish_session(
         self: &Arc<Self>,
         input: Input<v1::PublishSessionRequest>,
@@ -58,14 +58,14 @@ impl Service {
     }
 }
 
-/// Messages of one shard, with their positions in the request.
+/// The messages of a request that go to one shard, with their positions in the request.
 struct Part {
     shard: u32,
     places: Vec<usize>,
     builder: BatchBuilder,
 }
 
-/// A part that is ready to be handed to its shard.
+/// A validated part with its memory reserved.
 struct Ready {
     shard: u32,
     places: Vec<usize>,
@@ -95,7 +95,7 @@ impl Service {
             return Err(Refusal::new(
                 reason::TOO_MANY_MESSAGES,
                 format!(
-                    "a publish takes 1 to {PUBLISH_MESSAGES_MAX} messages, it has {}; use PublishSession for more",
+                    "a publish accepts 1 to {PUBLISH_MESSAGES_MAX} messages, it has {}; use PublishSession for more",
                     request.messages.len()
                 ),
             ));
@@ -113,10 +113,10 @@ impl Service {
             None => stream,
         };
         self.check_writes(&stream)?;
-        // From here on, the shard's worker looks for a standstill.
+        // After this point, the shard's worker detects process pauses.
         let checked = Instant::now();
         if self.broker.clock().stood_still_since(received) {
-            let why = "the node has stood still for a while, and takes nothing of what was sent before: try again";
+            let why = "the node has just resumed from a pause and rejects requests received before it: try again";
             return Err(Refusal::new(reason::STOPPING, why));
         }
         let until = check_repetition(&stream, request, received)?;
@@ -126,7 +126,7 @@ impl Service {
         }
         if request.atomic && parts.len() > 1 {
             let what = format!(
-                "the messages go to {} shards of stream {:?}, and only those of one can be stored together",
+                "the messages go to {} shards of stream {:?}, but an atomic publish must stay within one shard",
                 parts.len(),
                 stream.spec.name
             );
@@ -136,7 +136,7 @@ impl Service {
             return Err(Refusal::new(
                 reason::BAD_EXPECTATION,
                 format!(
-                    "an expectation needs all messages in one shard, these go to {}",
+                    "an expectation requires all messages to be in one shard, but these go to {}",
                     parts.len()
                 ),
             ));
@@ -149,7 +149,7 @@ impl Service {
         let (tx, mut rx) = mpsc::channel(ready.len());
         let submitted = self.submit_all(ready, stream.revision, (request, checked, until), &tx);
         let places = submitted.map_err(counted)?;
-        // From here on messages may be stored: no early return. A missing reply ends the channel.
+        // Messages may be stored from here on, so do not return early. The channel closes if a reply is lost.
         drop(tx);
         let mut acks = vec![v1::MessageAck::default(); request.messages.len()];
         let mut stored = 0;
@@ -194,8 +194,8 @@ impl Service {
         })
     }
 
-    /// Checks every part and reserves its memory before any part is handed over: a request that is refused here did not
-    /// happen.
+    /// Validates every part and reserves its memory before any is submitted, so that an error here means that nothing
+    /// was stored.
     fn prepare(
         &self,
         stream: &StreamView,
@@ -245,7 +245,8 @@ impl Service {
         Ok(ready)
     }
 
-    /// Hands over all parts or, if a shard has no room, none. Returns each part's shard and positions, by tag.
+    /// Submits all parts, or none if a shard's mailbox is full. Returns each part's shard and positions, indexed by
+    /// tag.
     fn submit_all(
         &self,
         ready: Vec<Ready>,
@@ -295,8 +296,8 @@ impl Service {
     }
 }
 
-/// Refuses to repeat a publish that may be stored already, if the stream may have forgotten its message ids. Returns until when the
-/// messages have to be in the log; `None`: they may wait.
+/// Rejects a retry whose first attempt may be stored if its message IDs may have left the deduplication window. Returns
+/// the deadline for proposing the messages, or `None` for a first attempt.
 fn check_repetition(
     stream: &StreamView,
     request: &v1::PublishRequest,
@@ -313,19 +314,20 @@ fn check_repetition(
         return Ok(received.checked_add(left));
     }
     let message = format!(
-        "an earlier attempt may have been stored, and stream {:?} remembers message ids for {} s only: nothing was stored now",
+        "an earlier attempt may have been stored, and stream {:?} keeps message IDs for only {} s; this attempt \
+         stored nothing",
         stream.spec.name,
         window / 1_000_000
     );
     Err(Refusal::new(reason::TOO_LATE_TO_REPEAT, message))
 }
 
-/// Whether there are conditions that nodes of cluster version 1 do not know.
+/// Returns `true` if the expectation has conditions that nodes of cluster version 1 do not support.
 pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
     expect.is_some_and(|expect| !expect.subjects.is_empty())
 }
 
-/// Names the one of several subjects whose last sequence is not the expected one.
+/// Describes which of several subject expectations failed.
 fn missed(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
     let PublishError::Refused(machine::Refusal::OneOfSubjects { index, actual }) = error else {
         return None;
@@ -343,9 +345,10 @@ fn lost_outcome() -> PublishError {
     })
 }
 
-/// The error of a publish of which these parts failed; `None` if there are none. A part that requires a change of the
-/// request takes precedence. If another part was stored, or may have been, only a retry with the same message ids is
-/// safe, whatever the reported part's own error allows.
+/// Combines the failures of a publish's parts into one error, or returns `None` if there are none.
+///
+/// A permanent error takes precedence. If any part was or may have been stored, the result is "may have happened", so
+/// that the client retries only with the same message IDs.
 fn refusal_of(failures: Vec<PublishError>, stored: bool) -> Option<Refusal> {
     let unknown = failures.iter().any(|e| e.retry_class() == RetryClass::MayHaveHappened);
     let worst = failures.into_iter().min_by_key(|e| match e.retry_class() {
@@ -355,9 +358,9 @@ fn refusal_of(failures: Vec<PublishError>, stored: bool) -> Option<Refusal> {
     })?;
     let mut refusal = Refusal::from(worst);
     if stored {
-        refusal.message = format!("part of the messages was stored, but: {}", refusal.message);
+        refusal.message = format!("some of the messages were stored, but: {}", refusal.message);
     } else if unknown && refusal.retry != RetryClass::MayHaveHappened {
-        refusal.message = format!("part of the messages may have been stored, but: {}", refusal.message);
+        refusal.message = format!("some of the messages may have been stored, but: {}", refusal.message);
     }
     if stored || unknown {
         refusal.retry = RetryClass::MayHaveHappened;
@@ -365,7 +368,7 @@ fn refusal_of(failures: Vec<PublishError>, stored: bool) -> Option<Refusal> {
     Some(refusal)
 }
 
-/// The error of one message. If the request has several, the error names the message by its position.
+/// Converts the error of one message, adding its position if the request has several.
 fn of_message(place: usize, count: usize, error: PublishError) -> Refusal {
     let mut refusal = Refusal::from(error);
     if count > 1 {
@@ -422,8 +425,8 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ref
                 BuildError::Full { .. } => Refusal::new(
                     reason::BATCH_TOO_LARGE,
                     format!(
-                        "the messages of a publish that go to one shard are stored together, and have {BATCH_BYTES_MAX} bytes at \
-                         the most; message {place} is beyond that: publish fewer at a time"
+                        "the messages of a publish that go to one shard are stored as one batch of at most \
+                         {BATCH_BYTES_MAX} bytes; message {place} exceeds that limit: publish fewer at a time"
                     ),
                 ),
             })?;
@@ -431,7 +434,7 @@ fn split(stream: &StreamView, messages: &[v1::Message]) -> Result<Vec<Part>, Ref
     Ok(parts)
 }
 
-/// One ack per message of a part.
+/// Returns one ack for each message of a part.
 fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(usize, v1::MessageAck)>, PublishError> {
     let (mut next, tail, term, append_time, duplicates, totals) = match outcome? {
         ItemOutcome::Stored(stored) => (
@@ -485,8 +488,8 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
 mod tests {
     use super::*;
 
-    /// A part that may be stored is reported as such, whatever the order of the answers and even if another part
-    /// certainly failed.
+    /// A part that may be stored is reported as such, in any order of outcomes and even if another part certainly
+    /// failed.
     #[test]
     fn a_part_that_may_be_stored_is_never_reported_as_not_happened() {
         let full = || PublishError::Overloaded { what: "a test" };

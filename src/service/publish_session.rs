@@ -1,5 +1,6 @@
-//! One publish session: batches in, acks out, in order per shard, within a window. The session never holds more than
-//! its window; while a client does not read its acks, nothing more is read from it.
+//! A publish session: receives batches and returns acks, in order per shard.
+//!
+//! The session never holds more than its window. If the client stops reading acks, the session stops reading batches.
 
 mod open;
 
@@ -34,11 +35,12 @@ use crate::wire::v1;
 use crate::wire::v1::publish_session_request::Frame as In;
 use crate::wire::v1::publish_session_response::Frame as Out;
 
-/// How many unanswered batches a client may have.
+/// Maximum number of unacknowledged batches per session.
 pub const WINDOW_BATCHES: usize = SESSION_WINDOW_BATCHES_MAX;
-/// How many bytes of encoded batches they may have.
+/// Maximum encoded size of the unacknowledged batches of a session.
 pub const WINDOW_BYTES: u64 = 16 << 20;
-/// For how long after `go_away` batches that were already in flight are accepted.
+/// Time after `go_away` during which the session still accepts batches that were in flight. Later batches are never
+/// read and get no response.
 const LINGER: Duration = Duration::from_millis(500);
 
 type Output = mpsc::Sender<Result<v1::PublishSessionResponse, Refusal>>;
@@ -54,7 +56,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
         }
         Ok(None) => return,
         Err(refusal) => {
-            // If the client is gone, the error is not needed.
+            // Ignore the error if the client has disconnected.
             let _ = output.send(Err(refusal)).await;
             return;
         }
@@ -100,10 +102,10 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
             }
             () = until(deadline), if reading => reading = false,
             frame = service.next_frame(&session.stream, &mut input), if reading => match frame {
-                // The client may have sent it again to another node, where it was stored, and the shard may have
-                // forgotten its ids since.
+                // During the pause, the client may have resent the batch to another node, and its message IDs may have
+                // left the deduplication window.
                 Ok(Some(_)) if service.broker.clock().standstills() != standstills => {
-                    let message = "the node has stood still for a while, and takes nothing of what was sent before: open a session again";
+                    let message = "the node has just resumed from a pause and rejects batches sent before it: open a new session";
                     let _ = output.send(Err(Refusal::new(reason::STOPPING, message))).await;
                     return;
                 }
@@ -112,7 +114,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
                     is_done = false;
                     let (shard, sequence) = (batch.shard, batch.producer_sequence);
                     if let Err(refusal) = session.receive(batch, &reply_tx).await {
-                        // The client goes on where the stream is written now.
+                        // End the session, so that the client reconnects to the cluster that now writes the stream.
                         if refusal.reason == reason::STREAM_IS_MIRROR {
                             let _ = output.send(Err(refusal)).await;
                             return;
@@ -139,7 +141,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
                     return;
                 }
                 Ok(None) => reading = false,
-                // For example a frame that is too large. Everything before it is answered first.
+                // For example, an oversized frame. Respond to all earlier batches first.
                 Err(refusal) => {
                     reading = false;
                     broken = Some(refusal);
@@ -151,7 +153,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::PublishSessionReque
         session.close();
     }
     if let Some(refusal) = broken {
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = output.send(Err(refusal)).await;
     }
 }
@@ -178,33 +180,33 @@ struct Session {
     claim: Arc<Claim>,
     shards: HashMap<u32, ShardAccess>,
     next_tag: u64,
-    /// By tag: shard, producer sequence, bytes.
+    /// Shard, producer sequence and size of each in-flight batch, by tag.
     in_flight: BTreeMap<u64, (u32, u64, u64)>,
     bytes_in_flight: u64,
-    /// Why a batch was refused that was handed over as an empty one.
+    /// Errors of the rejected batches that were submitted as empty placeholders, by tag.
     refused_as_empty: HashMap<u64, Refusal>,
-    /// The records to which the present refusal applies, if the batch can be divided.
+    /// Positions of the invalid records in the current batch, if it can be split.
     unfit: Vec<u32>,
-    /// The present batch and its expectation as they are stored, if they differ from what was sent.
+    /// The current batch and its expectation after the subject transform, if that changed them.
     renamed: Option<(Bytes, Option<v1::Expectation>)>,
-    /// By shard: the last sequence that was used up.
+    /// The last consumed producer sequence, by shard.
     used: BTreeMap<u32, u64>,
     begun: Begun,
-    /// By shard: the last term in which a batch was stored, and the leader's node as last sent to the client.
+    /// The term of the last stored batch and the leader last sent to the client, by shard.
     leaders: HashMap<u32, (u64, u64)>,
-    /// A new leader that the client does not know yet.
+    /// A leader change that has not been sent to the client yet.
     new_leader: Option<v1::ShardLeader>,
-    /// A shard has refused a batch because its stream has changed: this node's view is outdated.
+    /// This node's view is stale: a shard has rejected a batch because its stream has changed.
     is_behind: bool,
-    /// When the last batch came: after a standstill since then, its shard does not take it.
+    /// Arrival time of the current batch. The worker rejects the batch if the process pauses after this time.
     received: Instant,
-    /// The stream was removed, according to the newest view.
+    /// The stream has been removed, according to an up-to-date view.
     is_removed: bool,
 }
 
 impl Session {
-    /// Ensures that the next batch is not checked, or refused, by a view that is known to be outdated, nor refused as
-    /// "removed" by one that may be.
+    /// Catches up with the catalog if the view is known to be stale, or before a batch is first rejected because the
+    /// stream was removed.
     async fn catch_up(&mut self) -> Result<(), Refusal> {
         let view = self.service.broker.view().clone();
         let is_removed = || {
@@ -221,7 +223,8 @@ impl Session {
         Ok(())
     }
 
-    /// Accepts a batch. One that the stream refuses according to this node's view is checked again with the newest one.
+    /// Handles a batch from the client. If validation fails in a way that a stale view could explain, catches up with
+    /// the catalog and validates again.
     async fn receive(
         &mut self,
         batch: v1::PublishBatch,
@@ -236,17 +239,17 @@ impl Session {
             return Ok(());
         };
         self.is_behind = true;
-        // If the catalog does not answer, this node's view has to do: for the next batches, too.
+        // If the catalog is unreachable, use the current view for this batch and the following ones.
         let _ = self.catch_up().await;
         self.is_behind = false;
         self.take(batch, replies, true).map(drop)
     }
 
-    /// Checks a batch and hands it to its shard. A batch that is refused here was not processed. Returns a batch that
-    /// may have been refused only because the view is outdated, unless `is_newest`.
+    /// Validates a batch and submits it to its shard. An error means that the batch was not processed. Unless
+    /// `is_newest` is set, returns the batch if it may have failed only because of a stale view.
     ///
-    /// A batch that is permanently refused uses up its producer sequence, so that those behind it can continue: it goes
-    /// through the log as an empty one, and its answer is the refusal.
+    /// A permanently rejected batch must still consume its producer sequence, so that later batches can proceed. It is
+    /// submitted as an empty placeholder, and the client receives the original error.
     fn take(
         &mut self,
         mut batch: v1::PublishBatch,
@@ -271,8 +274,8 @@ impl Session {
             Err(refusal) if refusal.retry == RetryClass::CannotWork && batch.producer_sequence > 0 => {
                 let sent = std::mem::replace(&mut batch.batch, Bytes::new());
                 batch.expect = None;
-                // A batch that is refused now may have been stored before the stream was changed: the digest identifies
-                // it.
+                // The batch may have been stored before the stream's settings changed. The digest lets the shard
+                // recognize it.
                 (Some(refusal), Some(machine::batch_digest(&sent)))
             }
             Err(refusal) => return Err(refusal),
@@ -284,7 +287,8 @@ impl Session {
                 Ok(None)
             }
             (Ok(_), None) => Ok(None),
-            // Its sequence is not used up, and an earlier attempt may be stored: only the shard can tell.
+            // The sequence was not consumed, and an earlier attempt may be stored. Only the shard can decide, so the
+            // client must retry.
             (Err(e), Some(_)) if e.retry == RetryClass::DidNotHappen => Err(e),
             (Err(_), Some(refusal)) => Err(refusal),
             (Err(e), None) => Err(e),
@@ -299,7 +303,7 @@ impl Session {
         if bytes > BATCH_BYTES_MAX as u64 {
             return Err(Refusal::new(
                 reason::BATCH_TOO_LARGE,
-                format!("an encoded batch of {bytes} bytes is larger than the {BATCH_BYTES_MAX} that are allowed"),
+                format!("an encoded batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX}"),
             ));
         }
         if self.in_flight.len() >= WINDOW_BATCHES
@@ -351,7 +355,7 @@ impl Session {
             ));
         }
         let renamed = renamed(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
-            // It has grown too large: a part of it fits.
+            // The transform made the batch too large. Ask the client to split it.
             true => PublishError::Refused(machine::Refusal::StreamFull),
             false => error,
         });
@@ -359,7 +363,7 @@ impl Session {
         let stored = renamed.as_ref().unwrap_or(&batch.batch);
         let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
         if batch.divisible && has_several && (is_larger_than_stream(&self.stream, stored) || is_too_much_work()) {
-            // A part of it may fit.
+            // Ask the client to split the batch, because a part of it may fit.
             return Err(PublishError::Refused(machine::Refusal::StreamFull).into());
         }
         self.renamed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
@@ -432,7 +436,7 @@ impl Session {
         Ok(tag)
     }
 
-    /// A new term may mean a new leader, which the client should know. Nothing is looked up while the term stays.
+    /// Queues a leader hint for the client if the shard's term has changed and another node now leads it.
     fn stored_in(&mut self, shard: u32, term: u64) {
         let known = self.leaders.entry(shard).or_default();
         if known.0 == term {
@@ -448,7 +452,7 @@ impl Session {
         }
     }
 
-    /// The client has closed and has every answer: its producer need not be remembered for long.
+    /// Tells the shards that the producer closed cleanly after receiving every response, so they can forget it sooner.
     fn close(&self) {
         let Some(_speaks) = self.claim.hold() else { return };
         for (shard, &sequence) in &self.used {
@@ -463,13 +467,13 @@ impl Session {
         }
     }
 
-    /// Whether this node's view of the stream is at least as new as this revision.
+    /// Returns `true` if this node's view of the stream is at least at `revision`.
     fn knows(&self, revision: u64) -> bool {
         let stream = self.service.broker.view().stream_by_id(self.stream.id);
         stream.is_none_or(|stream| stream.revision.get() >= revision)
     }
 
-    /// The frame that answers a batch.
+    /// Builds the response frame for the outcome of a batch.
     fn answer(&mut self, tag: u64, outcome: Outcome) -> Out {
         let (shard, producer_sequence, bytes) = self.in_flight.remove(&tag).unwrap_or_default();
         self.bytes_in_flight -= bytes;
@@ -498,11 +502,12 @@ impl Session {
                 {
                     return Out::Error(refusal.into_frame(shard, producer_sequence));
                 }
-                // It was valid here, so this is the answer to an earlier batch with its sequence.
+                // This batch passed validation, so the shard is repeating its result for an earlier batch with the same
+                // sequence.
                 (machine::Refusal::BadBatch, None) => {
                     let refusal = Refusal {
-                        message: "the producer's sequence was used up by a batch that was refused, and nothing of this one was \
-                                  stored: send it under the next sequence"
+                        message: "the producer sequence was already used by a rejected batch, and this batch was not \
+                            stored: resend it with the next sequence"
                             .into(),
                         ..PublishError::Refused(machine::Refusal::ProducerSequenceReused).into()
                     };

@@ -1,4 +1,4 @@
-//! Reads of single messages and pages, and the opening of read sessions.
+//! Paged reads (`Fetch`), start positions, and the entry point of read sessions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,15 +26,15 @@ const FETCH_MESSAGES: u32 = 100;
 const FETCH_MESSAGES_MAX: u32 = 1_000;
 const FETCH_BYTES: usize = 1 << 20;
 const FETCH_WAIT_MAX: Duration = Duration::from_secs(30);
-/// A page ends after this time in any case: a filter may match nothing for longer than the client waits.
+/// Time limit for filling a page. A filter may match nothing for longer than the client is willing to wait.
 const FETCH_SCAN: Duration = Duration::from_secs(1);
-/// Bytes of an answer besides its messages: its own fields, and for each shard its place in the cursor, its freshness
-/// and a gap.
+/// Size of a response without its messages. Each shard adds `SHARD_OVERHEAD` for its cursor position, freshness and
+/// gap.
 const PAGE_OVERHEAD: usize = 1 << 10;
 const SHARD_OVERHEAD: usize = 128;
 
 impl Service {
-    /// A page of messages, and the memory that it holds until it is sent.
+    /// Reads a page of messages. Hold the returned permit until the response has been sent.
     pub async fn fetch(&self, request: v1::FetchRequest) -> Result<(v1::FetchResponse, Option<BytePermit>), Refusal> {
         self.accepting()?;
         let mut looks = 0;
@@ -46,7 +46,7 @@ impl Service {
         }
     }
 
-    /// A reader's session.
+    /// Opens a read session.
     pub fn read_session(
         self: &Arc<Self>,
         input: Input<v1::ReadSessionRequest>,
@@ -80,14 +80,14 @@ pub fn message_of(shard: u32, sequence: Sequence, append_time: TimeUs, record: O
     }
 }
 
-/// Filters of a request; none means everything.
+/// Parses the filters of a request. Returns `None` if they match every subject.
 pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, Refusal> {
     if filters.is_empty() {
         return Ok(None);
     }
     if filters.len() > READ_FILTERS_MAX {
         let what = format!(
-            "a read has {READ_FILTERS_MAX} filters at the most, not {}",
+            "a read may have at most {READ_FILTERS_MAX} filters, not {}",
             filters.len()
         );
         return Err(Refusal::new(reason::BAD_FILTER, what));
@@ -96,19 +96,19 @@ pub fn filters_of(filters: &[String]) -> Result<Option<FilterSet>, Refusal> {
     Ok((!set.is_all()).then_some(set))
 }
 
-/// The consistency of a request; the default is linearizable.
+/// Parses the consistency of a request. The default is linearizable.
 pub fn consistency_of(requested: i32) -> Result<Consistency, Refusal> {
     match v1::Consistency::try_from(requested) {
         Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Ok(Consistency::Linearizable),
         Ok(v1::Consistency::Local) => Ok(Consistency::Local),
         Err(_) => Err(Refusal::new(
             reason::BAD_REQUEST,
-            format!("consistency {requested} is not known: there are linearizable (1) and local (2)"),
+            format!("unknown consistency {requested}: expected linearizable (1) or local (2)"),
         )),
     }
 }
 
-/// The first sequence to read in each shard.
+/// Prepares the shards for reading, and resolves a start position to the first sequence in each.
 pub async fn begin(
     service: &Service,
     stream: &StreamView,
@@ -128,13 +128,13 @@ pub async fn begin(
             let cursor = Cursor::decode(&raw).map_err(|e| ReadError::BadCursor(e.to_owned()))?;
             if cursor.stream != stream.id || cursor.epoch != stream.epoch {
                 return Err(ReadError::BadCursor(format!(
-                    "it is of stream id {} epoch {}, stream {:?} has id {} epoch {} (was it created again?)",
+                    "it belongs to stream id {} epoch {}, but stream {:?} has id {} epoch {} (was it created again?)",
                     cursor.stream, cursor.epoch, stream.spec.name, stream.id, stream.epoch
                 ))
                 .into());
             }
             check_epochs(service, stream, accesses, &cursor).await?;
-            // A shard that the cursor does not know starts at its floor.
+            // A shard that is not in the cursor starts at its floor.
             return Ok(accesses
                 .iter()
                 .map(|access| {
@@ -150,7 +150,7 @@ pub async fn begin(
     let mut out = Vec::with_capacity(accesses.len());
     for access in accesses {
         out.push(service.broker.start_of(access, start, consistency).await?);
-        // A cursor names the epoch of what is before it, and another node tells the epochs only with what is fetched there.
+        // A cursor needs the epoch before its position, and a remote replica reports epochs only with a fetch.
         if stream.copy.is_some() {
             service.broker.epochs_of(access).await?;
         }
@@ -158,7 +158,8 @@ pub async fn begin(
     Ok(out)
 }
 
-/// For a reader that has read more in another cluster than is here: the mark of the epoch in which it has read that.
+/// Returns the cursor's epoch token if its position is beyond the local tail, which happens after reading in another
+/// cluster.
 pub fn read_ahead(start: Option<&v1::StartPosition>, access: &ShardAccess, next: Sequence) -> Option<u64> {
     let Some(v1::start_position::At::Cursor(raw)) = start?.at.as_ref() else {
         return None;
@@ -169,8 +170,8 @@ pub fn read_ahead(start: Option<&v1::StartPosition>, access: &ShardAccess, next:
     (next > access.positions().tail).then_some(mark)
 }
 
-/// Refuses a cursor of a reader that has read what another cluster did not have when it went on with the stream: it would miss
-/// what that one has written in its place.
+/// Rejects a cursor that is past the point at which another cluster was promoted. The reader would miss the messages
+/// that the new writer stored at those sequences.
 async fn check_epochs(
     service: &Service,
     stream: &StreamView,
@@ -189,8 +190,8 @@ async fn check_epochs(
         let epochs = service.broker.epochs_of(access).await?;
         if !epochs.continues(*next, mark) {
             return Err(ReadError::BadCursor(format!(
-                "it stands at {next} of shard {index}, behind messages that this copy of stream {:?} does not have: another cluster \
-                 has taken it over before. Start from a time before the promotion",
+                "its position {next} in shard {index} is after messages that this copy of stream {:?} does not have, \
+                 because another cluster was promoted at an earlier sequence. Start from a time before the promotion",
                 stream.spec.name
             ))
             .into());
@@ -200,13 +201,13 @@ async fn check_epochs(
 }
 
 impl Service {
-    /// Reserves memory for an answer, or refuses the request.
+    /// Reserves read memory for a response, or rejects the request.
     pub(super) fn memory(&self, bytes: usize) -> Result<BytePermit, Refusal> {
         let permit = self.read_memory.try_acquire(bytes);
         permit.ok_or_else(|| ReadError::NoMemory.into())
     }
 
-    /// Adjusts the reserved memory to the size of the answer.
+    /// Resizes a permit to the actual size of the response.
     pub(super) fn fit(&self, memory: &mut BytePermit, bytes: usize) -> Result<(), Refusal> {
         match bytes.checked_sub(memory.bytes()) {
             None => memory.shrink_to(bytes),
@@ -254,7 +255,7 @@ impl Service {
             .collect();
         let first = readers.iter().position(|(place, _)| Some(place.index) == turn);
         readers.rotate_left(first.unwrap_or(0));
-        // Reserved only while there is something to read: a reader that waits for messages holds no memory.
+        // Reserve memory only while there is something to read, so that a waiting reader holds none.
         let mut memory = None;
         let deadline = Instant::now() + wait;
         let mut page = Page::new(messages_max, bytes_max);
@@ -289,7 +290,7 @@ impl Service {
             }
         }
         if caught_up && consistency == Consistency::Linearizable && confirmed.elapsed() > CONFIRMED_FOR {
-            // After a long wait, the tail of the beginning must not be taken for the end.
+            // After a long wait, confirm the tail again before reporting it as the end.
             let again = tokio::time::timeout(READ_TIMEOUT, self.confirm(&readers)).await;
             caught_up = matches!(again, Ok(Ok(()))) && has_all(&readers);
         }
@@ -323,7 +324,7 @@ impl Service {
         Ok((answer, memory))
     }
 
-    /// After this, the replicas that are read have everything that was acknowledged before.
+    /// Runs a read barrier on each replica that is being read.
     async fn confirm(&self, readers: &[(ShardPlace, ShardReader)]) -> Result<(), ReadError> {
         let accesses: Result<Vec<ShardAccess>, ReadError> = readers.iter().map(|(place, r)| r.access(*place)).collect();
         self.broker.barriers(&accesses?).await
@@ -334,7 +335,7 @@ fn has_all(readers: &[(ShardPlace, ShardReader)]) -> bool {
     readers.iter().all(|(_, r)| r.next() >= r.positions().tail)
 }
 
-/// The shard with which a page starts: the previous page's cursor lists it first.
+/// Returns the shard that a page starts with, which is the first one in the previous page's cursor.
 fn turn_of(start: Option<&v1::StartPosition>) -> Option<u32> {
     match start?.at.as_ref()? {
         v1::start_position::At::Cursor(raw) => Some(Cursor::decode(raw).ok()?.next.first()?.0),
@@ -346,12 +347,12 @@ fn turn_of(start: Option<&v1::StartPosition>) -> Option<u32> {
     }
 }
 
-/// The answer to `Fetch` while it is filled.
+/// A `Fetch` response under construction.
 struct Page {
     messages: Vec<v1::StoredMessage>,
     truncated: Vec<v1::Truncated>,
     messages_max: usize,
-    /// Bytes left for encoded messages. Only a message that is alone may exceed them.
+    /// Bytes left for encoded messages. Only the first message of a page may exceed this.
     room: usize,
     /// The next message does not fit.
     is_full: bool,
@@ -368,7 +369,7 @@ impl Page {
         }
     }
 
-    /// Adds a message, if there is room for it.
+    /// Adds a message if it fits, and returns whether it did.
     fn take(&mut self, message: v1::StoredMessage) -> bool {
         let bytes = message.encoded_len();
         let bytes = 1 + length_delimiter_len(bytes) + bytes;
@@ -381,8 +382,8 @@ impl Page {
         true
     }
 
-    /// Adds messages until the page is full or the time has passed. The shards take turns of one step each; the one
-    /// whose turn is next is then listed first.
+    /// Adds messages until the page is full or `until` has passed. The shards take one step each in round-robin order.
+    /// On return, the next shard to be read is first in `readers`.
     async fn fill(
         &mut self,
         broker: &Broker,
@@ -408,7 +409,7 @@ impl Page {
                             break;
                         }
                     }
-                    // A shard whose message did not fit keeps its turn, or it would never have one beside a busy shard.
+                    // A shard whose message did not fit keeps its turn. Otherwise a busy shard could starve it.
                     if self.is_full && self.messages.len() == before {
                         break;
                     }

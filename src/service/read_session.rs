@@ -1,5 +1,7 @@
-//! One read session: credit in, batches out. It takes the next step only if there is credit, the frames before have
-//! been sent and the node has memory for another. So nothing is read ahead for a client that does not read.
+//! A read session: receives credit and sends batches.
+//!
+//! The session reads only if it has credit, its earlier frames have been sent, and the node has memory for another
+//! frame. Nothing is read ahead for a client that has stopped reading.
 
 mod linger;
 
@@ -29,9 +31,9 @@ use crate::wire::v1::read_session_request::Frame as In;
 use crate::wire::v1::read_session_response::Frame as Out;
 
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// After this many consecutive heartbeats without confirmation by a leader, the client is sent to another node.
+/// Number of consecutive unconfirmed heartbeats after which the client is sent to another node.
 const UNCONFIRMED_MAX: u32 = 2;
-/// A session that waits for its client or for memory for this long drops what it has read ahead.
+/// A session that waits this long for its client or for memory drops its read-ahead.
 const IDLE: Duration = Duration::from_secs(1);
 const STOPPING: &str = "the node is stopping";
 
@@ -44,22 +46,22 @@ struct Session {
     places: Vec<ShardPlace>,
     /// One reader for each shard.
     readers: Vec<(u32, ShardReader)>,
-    /// The reader with which the next round starts, so that no shard starves another.
+    /// Index of the reader that starts the next round, so that no shard is starved.
     turn: usize,
     credit: Credit,
     stop_at_tail: bool,
     keep_open: bool,
-    /// The client has closed its side: there will be no more credit.
+    /// The client has closed its side and will grant no more credit.
     input_ended: bool,
-    /// When a frame was last sent to the client, or a heartbeat last had no place in the queue.
+    /// Time of the last frame sent, or of the last heartbeat skipped because the queue was full.
     last_sent: Instant,
-    /// Memory for the batches that the readers have read ahead.
+    /// Memory held for the readers' read-ahead.
     ahead: Option<BytePermit>,
 }
 
-/// Why a session ended.
+/// The reason that a session ended.
 enum End {
-    /// The client is gone or has received everything.
+    /// The client has disconnected or has received everything.
     Quiet,
     GoAway(v1::ReadGoAway),
     Refused(Box<Refusal>),
@@ -77,7 +79,7 @@ pub async fn run(service: Arc<Service>, mut input: Input<v1::ReadSessionRequest>
         Ok(mut session) => (session.serve(&mut input, &output).await, session.keep_open),
         Err(end) => (end, false),
     };
-    // If the client is gone, the last frame is not needed.
+    // The last frame is dropped if the client has disconnected.
     match end {
         End::Quiet if keep_open => linger::until_closed(&service, &mut input, &output, None).await,
         End::Quiet => {}
@@ -95,7 +97,7 @@ async fn send(output: &Output, frame: Out) -> Result<(), End> {
     unless_stalled(output, output.send(Ok(response(frame)), None)).await
 }
 
-/// Waits for the client or for memory, but not for a client that accepts nothing while others wait.
+/// Waits for queue capacity or memory, but ends the session if its client stalls.
 async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<T, Gone>>) -> Result<T, End> {
     let mut waited = std::pin::pin!(waited);
     loop {
@@ -107,7 +109,7 @@ async fn unless_stalled<T>(output: &Output, waited: impl Future<Output = Result<
     }
 }
 
-/// Ends the session of a client that accepts nothing while others wait for the memory that it holds.
+/// Ends the session if its client has stopped reading while other sessions wait for its memory.
 fn end_if_stalled(output: &Output) -> Result<(), End> {
     if !output.is_stalled() {
         return Ok(());
@@ -127,7 +129,11 @@ async fn open(
         Ok(Ok(None)) => return Err(End::Quiet),
         Ok(Err(refusal)) => return Err(refusal.into()),
         Err(_) => {
-            return Err(Refusal::new(reason::NO_OPEN, "the session's first frame, `open`, did not come").into());
+            return Err(Refusal::new(
+                reason::NO_OPEN,
+                "timed out waiting for the session's first frame, `open`",
+            )
+            .into());
         }
     };
     let Some(In::Open(open)) = first.frame else {
@@ -189,7 +195,7 @@ async fn open(
     Ok(session)
 }
 
-/// Where the snapshot of a watch ends in a shard that is read from `next` on.
+/// Returns the end of a watch's snapshot in a shard that is read from `next`.
 fn snapshot_end(
     watch: &v1::ReadWatch,
     start: Option<&v1::StartPosition>,
@@ -236,8 +242,7 @@ impl Session {
             if removal.is_cancelled() {
                 return Err(Refusal::from(ReadError::Removed).into());
             }
-            // A reader with much to read never reaches the wait below. There is no waiting for a client that accepts
-            // nothing.
+            // Check here too, because a busy reader never reaches the `select!` below. Do not block on a full queue.
             if output.has_place() && addresses.has_changed().is_ok_and(|changed| changed) {
                 addresses.mark_unchanged();
                 self.send_nodes(output).await?;
@@ -250,11 +255,11 @@ impl Session {
                 reported_caught_up = false;
                 let failed = confirm.while_busy(HEARTBEAT, &self.service, || self.accesses());
                 self.leave_if_cut_off(failed)?;
-                // New credit must be used before everything stored is sent.
+                // Pick up new credit and errors even while there is more to send.
                 self.take_what_came(input)?;
                 continue;
             }
-            // "Caught up" refers to the replica that is read from now on, also without credit to read it.
+            // "Caught up" must refer to the replica that will be read next, even if there is no credit to read it.
             self.find_replicas().await?;
             for (_, reader) in &mut self.readers {
                 reader.settle().await;
@@ -275,7 +280,7 @@ impl Session {
             }
             if self.credit.is_used_up() && self.input_ended && !(caught_up && self.stop_at_tail) {
                 return Err(End::GoAway(v1::ReadGoAway {
-                    reason: "the credit is used up, and the client has closed its side: no more can come".into(),
+                    reason: "the credit is used up, and the client has closed its side and cannot grant more".into(),
                     addresses: Vec::new(),
                     cursor: self.cursor(),
                 }));
@@ -291,11 +296,11 @@ impl Session {
                 _ = changes.next(), if may_send => {}
                 result = confirm.wait() => {
                     drop(changes);
-                    // A client that only follows continues and is informed later; one that stops at the tail must know
-                    // that this is it. The shards know that the stream is removed before this node's view does.
+                    // A following reader continues and is notified later, but one that stops at the tail must get the
+                    // error. A removal is always reported, because the shards learn of it before this node's view does.
                     if let Err(e) = result
                         && (self.stop_at_tail || matches!(e, ReadError::Removed))
-                        // Its reader continues at another node.
+                        // The reader switches to another replica.
                         && !matches!(e, ReadError::Left)
                     {
                         return Err(Refusal::from(e).into());
@@ -319,12 +324,12 @@ impl Session {
         }
     }
 
-    /// Checks that client and leaders are still reachable, and sends the tails to the client.
+    /// Checks that the client and the leaders are still reachable, and sends the tails to the client.
     async fn send_heartbeat(&mut self, confirm: &mut Confirm, output: &Output) -> Result<(), End> {
         end_if_stalled(output)?;
         let confirmed = confirm.for_heartbeat(&self.service, self.accesses()).await;
         self.leave_if_cut_off(confirmed.map_err(Refusal::from)?)?;
-        // There is no waiting for a client that accepts nothing; it is checked again next time.
+        // Skip the heartbeat if the queue is full. The next one checks for a stall again.
         if output.has_place() {
             let frame = v1::Heartbeat {
                 tails: self.tails(),
@@ -339,12 +344,12 @@ impl Session {
 
     fn leave_if_cut_off(&self, unconfirmed: u32) -> Result<(), End> {
         match unconfirmed >= UNCONFIRMED_MAX && !self.other_addresses().is_empty() {
-            true => Err(self.go_away("this node does not reach the leaders of the stream")),
+            true => Err(self.go_away("this node cannot reach the leaders of the stream")),
             false => Ok(()),
         }
     }
 
-    /// The shards as they are read now.
+    /// Returns the shards with the replicas that are currently read.
     fn accesses(&self) -> Result<Vec<ShardAccess>, ReadError> {
         let readers = self.places.iter().zip(&self.readers);
         readers.map(|(place, (_, reader))| reader.access(*place)).collect()
@@ -361,7 +366,7 @@ impl Session {
         Ok(())
     }
 
-    /// For a removed stream, any error may follow from the removal.
+    /// Converts a read error. If the stream was removed, reports that instead, because it is the likely cause.
     fn failed(&self, e: ReadError) -> End {
         let e = match self.stream.removal.is_cancelled() {
             true => ReadError::Removed,
@@ -380,7 +385,7 @@ impl Session {
     }
 
     fn caught_up(&self) -> v1::CaughtUp {
-        // The tail at the time of catching up: messages may have arrived since that were not sent.
+        // Report no tail beyond the reader's position, because newer messages have not been sent.
         let tail = |r: &ShardReader| r.positions().tail.min(r.next());
         v1::CaughtUp {
             tails: self.readers.iter().map(|(s, r)| position(*s, tail(r))).collect(),
@@ -389,7 +394,7 @@ impl Session {
         }
     }
 
-    /// The freshness of a local read.
+    /// Returns the freshness of each replica, for reads with local consistency.
     fn freshness(&self) -> Vec<v1::Freshness> {
         match self.consistency {
             Consistency::Linearizable => Vec::new(),
@@ -413,13 +418,13 @@ impl Session {
     fn take_input(&mut self, frame: Result<Option<v1::ReadSessionRequest>, Refusal>) -> Result<(), End> {
         match frame {
             Ok(Some(frame)) => self.take(frame),
-            // It may still want messages for the credit it has granted.
+            // The client may still expect messages for the credit that it has granted.
             Ok(None) => {
                 self.input_ended = true;
                 self.credit.close();
                 Ok(())
             }
-            // For example an unreadable frame. The client may also be gone.
+            // For example, a malformed frame or a disconnect.
             Err(refusal) => Err(refusal.into()),
         }
     }
@@ -453,7 +458,7 @@ impl Session {
         })
     }
 
-    /// Waits for a frame's memory, without holding any during a long wait.
+    /// Reserves memory for a frame. Drops the read-ahead during a long wait.
     async fn room(&mut self, output: &Output) -> Result<Room, End> {
         let mut draining = self.service.draining.clone();
         let mut room = std::pin::pin!(output.room());
@@ -477,7 +482,8 @@ impl Session {
         self.ahead = None;
     }
 
-    /// Batches stay read ahead only while more than half of the memory is free.
+    /// Charges the read-ahead to the node's read memory, or drops it if that would leave less than half of the memory
+    /// free.
     fn account_ahead(&mut self) {
         let frugal = self.service.read_memory.free() < self.service.read_memory.limit() / 2;
         for (_, reader) in &mut self.readers {
@@ -504,7 +510,7 @@ impl Session {
         }
     }
 
-    /// Runs one step of each shard. Returns true if anything was sent or skipped.
+    /// Runs one step in each shard. Returns `true` if any reader advanced.
     async fn round(&mut self, output: &Output) -> Result<bool, End> {
         let mut moved = false;
         let count = self.readers.len();

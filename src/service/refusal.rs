@@ -1,4 +1,4 @@
-//! Why a request was refused, independent of the protocol.
+//! The protocol-independent error that clients receive.
 
 use super::brief::brief;
 use crate::base::RetryClass;
@@ -8,7 +8,7 @@ use crate::control::AdminError;
 use crate::control::operations::OrderError;
 use crate::wire::v1;
 
-/// An error as clients receive it.
+/// An error from a [`Service`](super::Service) operation.
 #[derive(Debug, Clone)]
 pub struct Refusal {
     pub reason: Reason,
@@ -16,7 +16,7 @@ pub struct Refusal {
     pub message: String,
     pub leader: Option<Box<str>>,
     pub actual: Option<u64>,
-    /// The linked cluster to go to instead.
+    /// The linked cluster that the client should use instead.
     pub cluster: Option<Box<str>>,
 }
 
@@ -32,21 +32,22 @@ impl Refusal {
         }
     }
 
-    /// The error of a request that was partly done: sending it again may repeat that part.
+    /// Marks the request as partly applied, so that the client knows that a retry may repeat that part.
     #[must_use]
     pub fn half_done(self) -> Self {
         match self.retry {
             RetryClass::MayHaveHappened => self,
             RetryClass::DidNotHappen | RetryClass::CannotWork => Self::new(
                 reason::OUTCOME_UNKNOWN,
-                format!("a part of it was done, then: {}", self.message),
+                format!("the request was partly applied, then failed: {}", self.message),
             ),
         }
     }
 
     /// Another session has taken over the producer.
     pub fn replaced() -> Self {
-        let message = "a later session was opened for this producer id and epoch: this one takes nothing any more";
+        let message =
+            "a later session was opened for this producer id and epoch, so this session accepts no more batches";
         Self::new(reason::SESSION_REPLACED, message)
     }
 
@@ -58,7 +59,7 @@ impl Refusal {
         )
     }
 
-    /// The client got this address from another cluster.
+    /// The client expected this address to belong to another cluster.
     pub fn other_cluster(own: &str) -> Self {
         let message = format!(
             "the address was announced by another cluster; this is a node of cluster {own:?}. Nothing was done: use another address"
@@ -66,23 +67,23 @@ impl Refusal {
         Self::new(reason::NOT_THIS_CLUSTER, message)
     }
 
-    /// The client's certificate is valid but has no name, so that no permission could ever be granted to it.
+    /// The client's certificate is valid but has no name, so no permission can be granted to it.
     pub fn nameless() -> Self {
-        let message = "the client certificate has neither a common name nor another name";
+        let message = "the client certificate has neither a common name nor an alternative name";
         Self::new(reason::NAMELESS_CERTIFICATE, message)
     }
 
-    /// The deadline of the client's call has passed.
+    /// The request's deadline has passed.
     pub fn expired() -> Self {
-        let message = "the time that the client gave the call was over before it was done";
+        let message = "the request's deadline passed before it completed";
         Self::new(reason::TIMED_OUT, message)
     }
 
-    /// The connection is above the limit, and gets only this answer.
+    /// The connection exceeds the connection limit. It receives only this error.
     pub fn too_many_connections(max: u32) -> Self {
         let message = format!(
-            "the node has {max} client connections, as many as limits.connections_max allows; nothing was done: use another \
-             node, share connections, or raise the limit"
+            "the node has reached its limit of {max} client connections (limits.connections_max); nothing was done: \
+             use another node, share connections, or raise the limit"
         );
         Self::new(reason::TOO_MANY_CONNECTIONS, message)
     }
@@ -92,7 +93,7 @@ impl Refusal {
         Self::new(reason::STOPPING, format!("{reason}; connect to another node"))
     }
 
-    /// As a frame of a publish session.
+    /// Converts the error to a frame of a publish session.
     pub fn into_frame(self, shard: u32, producer_sequence: u64) -> v1::BatchError {
         v1::BatchError {
             shard,

@@ -1,4 +1,4 @@
-//! Links to other clusters.
+//! Administration of links to other clusters.
 
 use super::streams::known_as;
 use super::{Refusal, Service};
@@ -10,7 +10,7 @@ impl Service {
         self.accepting_changes()?;
         let remote = request
             .remote
-            .ok_or_else(|| Refusal::new(reason::BAD_REQUEST, "name the cluster that is to be linked"))?;
+            .ok_or_else(|| Refusal::new(reason::BAD_REQUEST, "specify the cluster to link"))?;
         let id = known_as(request.request_id)?;
         let remote = self.operations.set_remote(remote, request.renew, id).await?;
         Ok(v1::SetRemoteResponse { remote: Some(remote) })

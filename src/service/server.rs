@@ -1,4 +1,4 @@
-//! The information that a server gives about itself.
+//! Server information and feature checks.
 
 use super::{Refusal, Service};
 use crate::base::reason;
@@ -6,13 +6,14 @@ use crate::model::limits::LIMITS;
 use crate::wire::{LINKED_CLUSTERS, VERSION_2, VERSION_3, v1};
 
 impl Service {
-    /// Refuses a request of which some node would ignore a part.
+    /// Rejects a request that needs cluster version 2 while older nodes, which would ignore part of it, are still
+    /// present.
     pub(super) fn needs_version_2(&self, what: &str) -> Result<(), Refusal> {
         if self.broker.view().feature_level() >= 2 {
             return Ok(());
         }
         let message =
-            format!("{what} needs every node to run this version: `mainstem cluster info` names those that do not");
+            format!("{what} needs every node to run this version; `mainstem cluster info` lists the nodes to upgrade");
         Err(Refusal::new(reason::NOT_READY, message))
     }
 

@@ -1,4 +1,4 @@
-//! The administration of streams.
+//! Stream administration: create, describe, list, update, delete and purge.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::wire::{spec, v1};
 
 const PAGE: u32 = PAGE_SIZE_DEFAULT;
 const PAGE_MAX: u32 = PAGE_SIZE_MAX;
-/// Bytes of a page besides its streams: the token of the next one.
+/// Size of a page without its streams, which is mostly the next page token.
 const PAGE_OVERHEAD: usize = 1 << 10;
 
 impl Service {
-    /// The shards of the stream that has the name now, even if this node's view is outdated, each with its tail. What is
-    /// published from then on stays, however late the purge comes.
+    /// Returns the shards to purge, each with its tail after a read barrier. The barrier detects a stale view of the
+    /// stream's name. Messages after the tail are kept, however late the purge is applied.
     async fn shards_to_purge(&self, request: &v1::PurgeStreamRequest) -> Result<Vec<(ShardAccess, Sequence)>, Refusal> {
         let broker = &self.broker;
         let standstills = broker.clock().standstills();
@@ -36,7 +36,10 @@ impl Service {
             let stream = self.stream(&request.namespace, &request.name).await?;
             let id = stream.id.to_string();
             if !meant.is_empty() && meant != id {
-                let message = format!("another stream is called {:?} now; nothing was purged", request.name);
+                let message = format!(
+                    "the name {:?} now belongs to another stream; nothing was purged",
+                    request.name
+                );
                 return Err(Refusal::new(reason::STREAM_NOT_FOUND, message));
             }
             meant = id;
@@ -46,9 +49,9 @@ impl Service {
                 .iter()
                 .map(|shard| broker.ready(shard, Consistency::Linearizable));
             match try_join_all(barriers).await {
-                // The client may have repeated the purge at another node, and published since.
+                // During the pause, the client may have repeated the purge on another node and then published.
                 Ok(_) if broker.clock().standstills() != standstills => {
-                    let message = "the node has stood still for a while; nothing was purged, try again";
+                    let message = "the node has just resumed from a pause; nothing was purged, try again";
                     return Err(Refusal::new(reason::STOPPING, message));
                 }
                 Ok(shards) => {
@@ -63,7 +66,8 @@ impl Service {
         }
     }
 
-    /// A shard reports that it was removed also if another cluster has just become the writer of its stream.
+    /// Converts a purge error. A shard also reports "removed" if another cluster has just become the writer of its
+    /// stream.
     fn purge_refusal(&self, access: &ShardAccess, error: PublishError) -> Refusal {
         if matches!(error, PublishError::Removed)
             && let Some(stream) = self.broker.view().stream_of(access.place.shard)
@@ -75,13 +79,14 @@ impl Service {
         error.into()
     }
 
-    /// A stream with the figures of its shards.
+    /// Describes a stream, including the statistics of its shards.
     async fn describe(&self, stream: &StreamView) -> v1::Stream {
         let described = self.describe_all(&[stream]).await;
         described.into_iter().next().unwrap_or_default()
     }
 
-    /// Streams with the figures of their shards: from their leaders, or else from any replica that answers soon.
+    /// Describes several streams. Shard statistics come from the leaders, or else from any replica that responds in
+    /// time.
     pub(super) async fn describe_all(&self, streams: &[&StreamView]) -> Vec<v1::Stream> {
         let operations = &self.operations;
         let places: Vec<_> = streams.iter().flat_map(|s| s.shards.iter().copied()).collect();
@@ -97,8 +102,8 @@ impl Service {
 }
 
 impl Service {
-    /// A page of at most `size` of these streams, and no larger than any client accepts in one answer. If there are
-    /// more than `size`, there is another page.
+    /// Builds a page of at most `size` streams that fits in one response. Sets the next page token if any of `found`
+    /// are left over.
     async fn page(
         &self,
         found: &mut Vec<Arc<StreamView>>,
@@ -117,7 +122,7 @@ impl Service {
     }
 }
 
-/// How many messages, from the first on, fit into this many bytes; at least one.
+/// Returns how many leading messages fit in `bytes_max`, but at least one.
 fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fits = |message: &&M| {
@@ -243,7 +248,7 @@ impl Service {
         let namespace = namespace_or_default(&request.namespace);
         let view = self.broker.view();
         if request.include_removed {
-            // Removed streams have no name index: there are few, and they are sorted into the same list as the others.
+            // Removed streams are not in the name index. There are few, so sort them together with the active streams.
             let mut all: Vec<_> = view
                 .all_streams()
                 .into_iter()
@@ -311,7 +316,7 @@ impl Service {
         {
             return Err(Refusal::new(
                 reason::BAD_REQUEST,
-                format!("{id:?} is no stream id: 32 hex digits"),
+                format!("{id:?} is not a stream id: expected 32 hex digits"),
             ));
         }
         let stream = self
@@ -342,7 +347,7 @@ impl Service {
         }
         let shards = self.shards_to_purge(&request).await?;
         if matches!(upto, PurgeUpto::Only(_)) && (shards.len() != 1 || !request.filter.is_empty()) {
-            let what = "a single message is named by its sequence and its shard alone: name one shard, and no filter";
+            let what = "to remove a single message, specify exactly one shard and no filter";
             return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
         let mut purged = 0;
@@ -353,7 +358,7 @@ impl Service {
             let result = purging.await.map_err(|error| self.purge_refusal(access, error));
             purged += result.map_err(|refusal| match done {
                 0 => refusal,
-                // Done again, it would take from the first shards what was published since.
+                // A retry would also purge the messages published to the earlier shards since.
                 _ => refusal.half_done(),
             })?;
         }
@@ -363,13 +368,13 @@ impl Service {
     }
 }
 
-/// Checks the length of a request id: it is kept in the catalog for a while.
+/// Checks the length of a request ID, which the catalog keeps for deduplication.
 pub(super) fn known_as(request_id: String) -> Result<String, Refusal> {
     if request_id.len() > REQUEST_ID_BYTES_MAX {
         return Err(Refusal::new(
             reason::BAD_REQUEST,
             format!(
-                "a request id has at most {REQUEST_ID_BYTES_MAX} bytes, not {}: a UUID will do",
+                "a request id may have at most {REQUEST_ID_BYTES_MAX} bytes, not {}; use a UUID, for example",
                 request_id.len()
             ),
         ));
@@ -406,6 +411,6 @@ mod tests {
         let bytes = whole.encoded_len();
         assert_eq!(fitting(&streams, bytes), 3);
         assert_eq!(fitting(&streams, bytes - 1), 2);
-        assert_eq!(fitting(&streams, 10), 1, "a single one is always sent");
+        assert_eq!(fitting(&streams, 10), 1, "at least one stream is always sent");
     }
 }

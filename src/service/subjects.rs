@@ -1,4 +1,4 @@
-//! The subjects of a stream, and how many messages each has.
+//! Lists the subjects of a stream with their message counts.
 
 use futures_util::future::try_join_all;
 
@@ -7,7 +7,7 @@ use super::{Refusal, Service};
 use crate::model::limits::PAGE_SIZE_MAX;
 use crate::wire::v1;
 
-/// A shard tells at least so many at a time, however many shards there are.
+/// Minimum number of subjects requested from each shard, regardless of the number of shards.
 const OF_SHARD_MIN: u32 = 16;
 
 impl Service {
@@ -43,12 +43,12 @@ impl Service {
             .iter()
             .map(|access| self.broker.subjects(access, &filters, &request.after, of_shard));
         let pages = try_join_all(pages).await?;
-        // Up to here, every shard has reported all.
+        // The merged list is complete only up to the earliest end of any shard's page.
         let mut upto = pages.iter().filter_map(|page| page.upto.clone()).min();
         let mut subjects: Vec<_> = pages.into_iter().flat_map(|page| page.subjects).collect();
         subjects.retain(|found| upto.as_ref().is_none_or(|upto| found.subject <= *upto));
         subjects.sort_by(|one, other| (&one.subject, one.shard).cmp(&(&other.subject, other.shard)));
-        // One that is in several shards is not divided.
+        // Do not split a subject that is in several shards across pages.
         if let Some(last) = subjects.get(max as usize - 1).map(|last| last.subject.clone())
             && subjects.last().is_some_and(|found| found.subject > last)
         {

@@ -1,5 +1,7 @@
-//! Claims messages of one shard for a client, and reads them. The shard's leader only knows sequences: what does not match the
-//! consumer's filters, or was removed meanwhile, is reported to it here.
+//! Claims messages from one shard's leader for a client, and reads them.
+//!
+//! The leader assigns only sequences. The claimer reports back those that do not match the consumer's filters or have
+//! been deleted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,26 +20,26 @@ use pb::SettledKind;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
-/// How many sequences are claimed for a consumer with filters: as long as it is not known how many match, and at most.
+/// Initial and maximum number of sequences per claim of a filtered consumer. The window adapts to the match rate.
 const WINDOW_MIN: u64 = 1_024;
 const WINDOW_MAX: u64 = 1 << 20;
-/// Claimed messages are read together if there are no more than this many between them.
+/// Claimed runs are read in one pass if the gap between them is at most this many sequences.
 const GAP_MAX: u64 = 4_096;
-/// How long the replica that is read here may take to have what its leader has given.
+/// Time to wait for the replica to apply the messages that the leader has assigned.
 const BEHIND: Duration = Duration::from_secs(5);
-/// How long it looks for messages that match among those that were claimed.
+/// Time limit for scanning a claim for matching messages.
 const LOOK_MAX: Duration = Duration::from_secs(3);
-/// A claim whose answer takes longer than this, and than a tenth of the ack wait, is made again: clients count the ack wait from
-/// the arrival of a message, with that margin.
+/// A claim that takes longer than both this and a tenth of the ack wait is returned and made again. Clients measure the
+/// ack wait from the arrival of a message, and allow only that much margin.
 const SLOW: Duration = Duration::from_secs(1);
 
 pub(super) enum TakeError {
-    /// The shard does not have the consumer any more.
+    /// The shard does not have the consumer.
     NoConsumer,
     Read(ReadError),
 }
 
-/// The shortest time after which a message that is not acknowledged goes to another client.
+/// Returns the shortest time after which an unacknowledged message is redelivered.
 pub(super) fn ack_wait(spec: &v1::ConsumerSpec) -> Duration {
     let waits = spec.backoff_us.iter().copied();
     let shortest = waits.min().or(spec.ack_wait_us).unwrap_or(ACK_WAIT_DEFAULT_US);
@@ -50,48 +52,50 @@ impl From<ReadError> for TakeError {
     }
 }
 
-/// Messages to deliver, and how often they were delivered, this time included.
+/// Messages to deliver, with their delivery count including this delivery.
 pub(super) struct Taken {
     pub delivery: Delivery,
     pub attempt: u32,
 }
 
-/// The messages of one shard for one client.
+/// Claims and reads the messages of one shard for one client.
 pub(super) struct Claimer {
     broker: Arc<Broker>,
     pub access: ShardAccess,
     reader: ShardReader,
     consumer: u64,
-    /// 0: of a single call.
+    /// The session ID, or 0 for a unary request.
     session: u64,
     number: u64,
     has_filters: bool,
     window: u64,
     claimed: VecDeque<Claimed>,
-    /// The ack wait of what was claimed last began no earlier.
+    /// Earliest time at which the ack wait of the last claim can have started.
     pub claimed_at: Instant,
     ack_wait: Duration,
-    /// After so many deliveries, a message is dead; 0: never. Without filters, the shard's leader decides that.
+    /// Number of deliveries after which a message becomes a dead letter, or 0 for no limit. Also 0 without filters,
+    /// because the leader then enforces the limit.
     max_deliver: u32,
-    /// Ranges that are not for the client, and dead letters, to be reported with the next claim.
+    /// Ranges that do not match, to be reported with the next claim together with the dead letters in `dead`.
     passed: Vec<u64>,
     dead: Vec<u64>,
-    /// What was not delivered, if the leader may not know that.
+    /// Ranges that were claimed but not delivered, until the leader confirms their return.
     unused: Vec<u64>,
-    /// So many messages of what was claimed may be delivered: with filters, more are claimed than the consumer's limit allows.
+    /// Number of messages of the current claim that may still be delivered. A filtered consumer claims more sequences
+    /// than `max_ack_pending` allows messages.
     left: u64,
     pending_max: u64,
-    /// A claim whose answer did not come: its generation, and when it was first made.
+    /// The generation and start time of a claim that got no response.
     unanswered: Option<(u64, Instant)>,
-    /// Of a consumer with a rate limit: how many bytes of what was claimed may still be sent. The last message may exceed it.
+    /// Bytes that the rate limit still allows for the current claim. The last message may exceed it.
     allowed: Option<i64>,
-    /// Of a session: when it gets messages that others want, too.
+    /// The session's priority, thresholds and credit.
     pub standing: Option<pb::Standing>,
-    /// What the leader said last.
+    /// The leader's last response.
     pub said: pb::RelayConsumed,
-    /// The consumer's revision at the last claim: what is said of those messages does not count after a reset.
+    /// The consumer's revision at the last claim. Acks for that claim are ignored after a reset.
     claimed_in: u64,
-    /// Calls since then that did not reach it.
+    /// Number of consecutive calls that did not reach the leader.
     pub unheard: u32,
 }
 
@@ -143,13 +147,13 @@ impl Claimer {
         })
     }
 
-    /// Reads ahead no more than one of so many.
+    /// Divides the read-ahead budget among `claimers` shards.
     pub fn among(mut self, claimers: usize) -> Self {
         self.reader = self.reader.among(claimers);
         self
     }
 
-    /// Limits what is delivered by its decompressed size.
+    /// Applies byte limits to the decompressed size of the messages.
     pub fn decoding(mut self) -> Self {
         self.reader = self.reader.decoding();
         self
@@ -161,7 +165,7 @@ impl Claimer {
         claim: Option<pb::Claim>,
         wait: Duration,
     ) -> Result<(), TakeError> {
-        // A wait claims nothing.
+        // A claim for zero messages only waits.
         let claims = claim.as_ref().is_some_and(|claim| claim.max > 0);
         let consume = pb::RelayConsume {
             unspent: self.allowed.take().unwrap_or_default(),
@@ -183,12 +187,12 @@ impl Claimer {
             }
             Answered::NoConsumer(_) => Err(TakeError::NoConsumer),
             Answered::Elsewhere(_) | Answered::Set(_) | Answered::Removed(_) | Answered::Consumers(_) => {
-                Err(ReadError::Unreachable("another node gives an unexpected answer".into()).into())
+                Err(ReadError::Unreachable("another node sent an unexpected response".into()).into())
             }
         }
     }
 
-    /// Waits until there may be something to claim, or the time is over.
+    /// Waits up to `wait` for messages to become available, and returns whether there may be some.
     pub async fn wait(&mut self, wait: Duration) -> Result<bool, TakeError> {
         let claim = pb::Claim {
             session: self.session,
@@ -199,7 +203,8 @@ impl Claimer {
         Ok(self.said.has_any)
     }
 
-    /// Claims messages for a client that takes so many. False: there were none within this time. `generation`: see [`pb::Claim`].
+    /// Claims up to `messages` messages, waiting up to `wait`. Returns `false` if there were none. See [`pb::Claim`]
+    /// for `generation`.
     pub async fn claim(&mut self, messages: u64, generation: u64, wait: Duration) -> Result<bool, TakeError> {
         if !self.claimed.is_empty() {
             return Ok(true);
@@ -217,7 +222,7 @@ impl Claimer {
         if !self.unused.is_empty() {
             self.give_back().await?;
         }
-        // A claim that failed is repeated under its number, and answered as it would have been.
+        // A failed claim is retried with the same number, so the shard returns the same result.
         let number = self.number + 1;
         let claim = pb::Claim {
             session: self.session,
@@ -251,27 +256,28 @@ impl Claimer {
         self.dead.clear();
     }
 
-    /// Whether it has messages that nobody else gets.
+    /// Returns `true` if there are undelivered messages whose ack wait has not expired.
     pub fn has_any(&self) -> bool {
         !self.claimed.is_empty() && !self.is_overdue()
     }
 
-    /// Whether the ack wait of the last claim is over.
+    /// Returns `true` if the ack wait of the last claim has expired.
     pub fn is_overdue(&self) -> bool {
         self.claimed_at.elapsed() >= self.ack_wait
     }
 
-    /// Drops what was claimed: it goes to another client.
+    /// Drops the claimed messages, which will be redelivered to another client.
     pub fn forget(&mut self) {
         self.claimed.clear();
     }
 
-    /// Drops what was claimed if its ack wait is over: another client may have it by now, or have acknowledged it. To be asked after every
-    /// wait.
+    /// Drops the claimed messages if their ack wait has expired, because another client may have received or
+    /// acknowledged them. Call this after every await.
     pub fn forget_if_overdue(&mut self) -> bool {
         let is_overdue = self.is_overdue();
         if is_overdue {
-            // The leader may count from later. It is told before the next claim, so that these come before newer ones.
+            // The leader's ack wait may have started later. Return the messages before the next claim, so that they are
+            // redelivered before newer ones.
             if self.session != 0 {
                 self.note_unused();
             }
@@ -291,7 +297,8 @@ impl Claimer {
             ranges,
             session: self.session,
             of_calls: self.session == 0,
-            // These are for whoever has the messages, also after a reset.
+            // Acks and dead letters apply regardless of who holds the message, so they carry the revision to be ignored
+            // after a reset.
             revision: match matches!(kind, SettledKind::Done | SettledKind::Dead) {
                 true => self.claimed_in,
                 false => 0,
@@ -300,7 +307,7 @@ impl Claimer {
         }
     }
 
-    /// The next claimed messages that can be read together.
+    /// Returns the next claimed ranges that can be read in one pass.
     fn together(&self) -> Vec<(Sequence, Sequence)> {
         let mut ranges: Vec<(Sequence, Sequence)> = Vec::new();
         let mut attempt = None;
@@ -317,7 +324,8 @@ impl Claimer {
         ranges
     }
 
-    /// Notes what of these ranges, up to `next`, is not for the client. Between them, there may be messages that it has.
+    /// Records the parts of `ranges` below `next` that were not delivered. Gaps between the ranges are left alone,
+    /// because the client may hold those messages.
     fn pass(&mut self, ranges: &[(Sequence, Sequence)], next: Sequence, delivered: &[(Sequence, Sequence)]) {
         let mut delivered = delivered.iter().copied().peekable();
         for (first, end) in ranges {
@@ -334,19 +342,19 @@ impl Claimer {
         }
     }
 
-    /// Whether the consumer's rate limit allows nothing more of what was claimed.
+    /// Returns `true` if the claim's share of the rate limit is used up.
     pub fn is_spent(&self) -> bool {
         matches!(self.allowed, Some(..=0))
     }
 
-    /// Notes that messages of this size are sent.
+    /// Charges sent bytes to the claim's share of the rate limit.
     pub fn sent(&mut self, bytes: u64) {
         if let Some(allowed) = &mut self.allowed {
             *allowed = allowed.saturating_sub_unsigned(bytes);
         }
     }
 
-    /// The next messages that were claimed. `None`: nothing is left of them, or they are too many for the consumer's rate limit.
+    /// Reads the next claimed messages. Returns `None` if none are left or the rate limit allows no more.
     pub async fn next(&mut self, messages: u64, bytes: u64) -> Result<Option<Taken>, TakeError> {
         self.forget_if_overdue();
         let bytes = match self.allowed {
@@ -368,7 +376,7 @@ impl Claimer {
                 Err(error) => {
                     let error = self.broker.record_damage(self.reader.shard(), error);
                     if matches!(error, ReadError::Unreachable(_)) {
-                        // Another node has the messages as well.
+                        // Another replica has the messages too.
                         self.reader.move_on().await?;
                     }
                     return Err(error.into());
@@ -383,9 +391,10 @@ impl Claimer {
                     self.pass(&ranges, next, &delivery.ranges());
                     self.advance(ranges.len(), next);
                     self.window = match next < end {
-                        // Twice as much as was needed.
+                        // Next time, claim twice the sequences that were needed.
                         true if self.has_filters => self.window.min(next.since(run.first) * 2),
-                        // What waits is behind it. What is claimed and not delivered would count as a delivery if this node died.
+                        // The reader is past the scheduled messages. Stop over-claiming: if this node failed, claimed
+                        // but unsent messages would count as delivered.
                         true => 0,
                         false => self.window,
                     };
@@ -404,14 +413,14 @@ impl Claimer {
                     self.pass(&ranges, next, &[]);
                     self.advance(ranges.len(), next);
                     if self.claimed_at.elapsed() >= LOOK_MAX.min(self.ack_wait / 2) {
-                        // The leader is told in time what is not for the client.
+                        // Report the skipped ranges before their ack wait expires.
                         self.window = (self.window / 2).max(WINDOW_MIN);
                         self.give_back().await?;
                         return Ok(None);
                     }
                     self.window = (self.window * 2).clamp(WINDOW_MIN, WINDOW_MAX);
                 }
-                // The leader has given more than the replica here has applied.
+                // The replica has not yet applied all the messages that the leader assigned.
                 Step::AtTail(_) => {
                     if tokio::time::timeout(BEHIND, self.reader.reached()).await.is_err() {
                         self.reader.move_on().await?;
@@ -422,7 +431,7 @@ impl Claimer {
         Ok(None)
     }
 
-    /// Of the first so many claimed runs, which are ascending, everything below `next` was read.
+    /// Removes everything below `next` from the first `runs` claimed runs, which are in ascending order.
     fn advance(&mut self, runs: usize, next: Sequence) {
         for _ in 0..runs {
             let Some(run) = self.claimed.front_mut().filter(|run| run.first < next) else {
@@ -437,7 +446,7 @@ impl Claimer {
         }
     }
 
-    /// Takes back messages from this one on, which were read and not delivered.
+    /// Puts messages that were read but not delivered back at the front of the claim.
     pub fn put_back(&mut self, first: Sequence, end: Sequence, attempt: u32) {
         self.claimed.push_front(Claimed {
             first,
@@ -446,17 +455,18 @@ impl Claimer {
         });
     }
 
-    /// Tells the leader what is not for the client, and returns what was not delivered.
+    /// Reports the skipped ranges to the leader, and returns the undelivered messages to it.
     pub async fn give_back(&mut self) -> Result<(), TakeError> {
         let mut settled = self.passed();
-        // They may go to another client although the answer does not come. Then the leader is told again before the next claim.
+        // Never deliver them after this point: the leader may reassign them even if its response is lost. In that case
+        // they are returned again before the next claim.
         self.note_unused();
         if !self.unused.is_empty() {
             settled.push(self.settled(SettledKind::Unused, self.unused.clone()));
         }
         if !settled.is_empty() {
             let returned = self.call(settled, None, Duration::ZERO).await;
-            // A single call has no name: said again, it could take them from another client.
+            // A unary request has no session ID, so a retry could take the messages away from another client.
             if returned.is_ok() || self.session == 0 {
                 self.unused.clear();
             }
@@ -466,18 +476,18 @@ impl Claimer {
         Ok(())
     }
 
-    /// The same, and these ranges have not reached the client after all.
+    /// Like [`give_back`](Self::give_back), but also returns `ranges`, which were read but never reached the client.
     pub async fn give_back_with(&mut self, ranges: Vec<u64>) -> Result<(), TakeError> {
         self.unused.extend(ranges);
         self.give_back().await
     }
 
-    /// Drops what was read ahead: nothing is claimed at present.
+    /// Drops the read-ahead while nothing is claimed.
     pub fn rest(&mut self) {
         self.reader.forget_ahead();
     }
 
-    /// Acknowledges what was delivered, for a consumer without acks.
+    /// Acknowledges delivered messages on behalf of a consumer whose ack policy is `none`.
     pub async fn acknowledge(&mut self, ranges: Vec<u64>) -> Result<(), TakeError> {
         let settled = self.settled(SettledKind::Done, ranges);
         let allowed = self.allowed.take();
@@ -489,7 +499,7 @@ impl Claimer {
     /// Returns everything that was claimed and not sent, including a claim whose response was lost.
     pub async fn return_unsent(&mut self) -> Result<(), TakeError> {
         if let Some((generation, _)) = self.unanswered {
-            // Repeated, it is answered as it would have been.
+            // Repeat the claim to learn its result.
             self.claim_once(1, generation, Duration::ZERO).await?;
         }
         self.give_back().await

@@ -1,4 +1,4 @@
-//! Consuming with single calls: acks in, messages out.
+//! The unary `Consume` request, which submits acks and returns messages without a session.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,12 +30,12 @@ use pb::relay_consumer_answer::Result as Answered;
 const MESSAGES_MAX: u32 = 1_000;
 const BYTES: usize = 1 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// A leader answers a call that waits within this time.
+/// Duration of one long poll to a leader.
 const WAIT: Duration = Duration::from_secs(2);
-/// Bytes of an answer besides its messages.
+/// Size of a response without its messages.
 const OVERHEAD: usize = 1 << 10;
 
-/// Acks as a shard's leader takes them, by shard.
+/// Validates a client's acks, and groups them by shard in the form that the leaders accept.
 pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap<u32, Vec<pb::Settled>>, Refusal> {
     let mut by_shard: BTreeMap<u32, Vec<pb::Settled>> = BTreeMap::new();
     for ack in acks {
@@ -46,16 +46,16 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
             Ok(AckKind::InProgress) => SettledKind::InProgress,
             Ok(AckKind::Dead) => SettledKind::Dead,
             Ok(AckKind::Unused) => SettledKind::Unused,
-            Err(_) => return bad(format!("the kind of an ack, {}, is not known", ack.kind)),
+            Err(_) => return bad(format!("unknown ack kind {}", ack.kind)),
         };
         if ack.shard as usize >= shards || ack.sequence == 0 {
             return bad(format!("there is no message {} in shard {}", ack.sequence, ack.shard));
         }
-        // Who has done the work, or gives it up, decides for whoever has the message now.
+        // An ack or a dead letter applies regardless of who holds the message now.
         let (session, attempt) = match kind {
             SettledKind::Dead | SettledKind::Done => (0, 0),
             SettledKind::Returned | SettledKind::InProgress | SettledKind::Unused => (ack.session, ack.attempt),
-            // No ack is of these kinds.
+            // Clients cannot send these kinds.
             SettledKind::Unspecified
             | SettledKind::Ended
             | SettledKind::Left
@@ -68,7 +68,7 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
         } else {
             String::new()
         };
-        // Cut, not refused: that would end the session, and the message would come again.
+        // Truncate the reason. Rejecting it would end the session and cause a redelivery.
         while reason.len() > DEAD_REASON_BYTES_MAX {
             reason.pop();
         }
@@ -97,9 +97,7 @@ pub(super) fn settled_from(acks: Vec<v1::Ack>, shards: usize) -> Result<BTreeMap
         }
     }
     if let Some((shard, _)) = by_shard.iter().find(|(_, settled)| weight(settled) > CALL_WEIGHT_MAX) {
-        let why = format!(
-            "the acks for shard {shard} are too many for one call or frame: send a million messages at a time, at most"
-        );
+        let why = format!("too many acks for shard {shard} in one call or frame: send at most a million at a time");
         return Err(Refusal::new(reason::BAD_REQUEST, why));
     }
     Ok(by_shard)
@@ -113,27 +111,28 @@ impl Known {
         }
     }
 
-    /// The same for an error of one shard. The first one decides which consumers there are, and the others are told soon.
+    /// Converts an error from one shard. Only the first shard is authoritative for whether the consumer exists; the
+    /// others catch up soon.
     pub(super) fn refusal_of(&self, shard: u32, error: TakeError) -> Refusal {
         match error {
             TakeError::NoConsumer if shard > 0 => Refusal::new(
                 reason::NOT_READY,
-                format!("shard {shard} does not have the consumer, or its last change, yet"),
+                format!("shard {shard} does not have the consumer or its latest change yet"),
             ),
             error @ (TakeError::NoConsumer | TakeError::Read(_)) => self.refusal(error),
         }
     }
 }
 
-/// How long a call looks for more, once it has a message.
+/// Time that a request keeps collecting messages after it has the first one.
 const MORE: Duration = Duration::from_secs(1);
 
-/// The answer while it is filled.
+/// A `Consume` response under construction.
 struct Page {
     deliveries: Vec<v1::Delivery>,
-    /// When its first message was claimed: the ack wait runs from then.
+    /// Time at which the first message was claimed, which starts its ack wait.
     claimed_at: Option<Instant>,
-    /// How long it is filled from then on.
+    /// Time after `claimed_at` at which the page is closed.
     more: Duration,
     messages_max: usize,
     room: usize,
@@ -149,7 +148,7 @@ impl Page {
         }
     }
 
-    /// Adds messages. Returns the first one that has no room, if there is one.
+    /// Adds messages to the page. Returns the sequence of the first one that does not fit, if any.
     fn add(
         &mut self,
         shard: u32,
@@ -179,7 +178,8 @@ impl Page {
     }
 }
 
-/// Those of a call. What they have claimed and not delivered is returned, also if the client gives up.
+/// The claimers of one request. Dropping this returns their undelivered messages, even if the client cancelled the
+/// request.
 struct Claimers<'a> {
     all: Vec<Claimer>,
     tasks: &'a Tasks,
@@ -188,19 +188,21 @@ struct Claimers<'a> {
 impl Drop for Claimers<'_> {
     fn drop(&mut self) {
         for mut claimer in std::mem::take(&mut self.all).into_iter().filter(Claimer::has_any) {
-            self.tasks.spawn("messages that a call returns", async move {
-                drop(claimer.give_back().await)
-            });
+            self.tasks.spawn(
+                "return undelivered messages",
+                async move { drop(claimer.give_back().await) },
+            );
         }
     }
 }
 
 impl Service {
-    /// Carries out acks. They are durable when this returns.
+    /// Commits acks. They are durable when this returns.
     async fn settle(&self, known: &Known, acks: Vec<v1::Ack>) -> Result<(), Refusal> {
         let settled = settled_from(acks, known.shards.len())?;
         let calls = settled.into_iter().filter_map(|(shard, mut settled)| {
-            // Repeated, it would take them from a session that has got them since: under the same attempt.
+            // Restrict the return to unary claims. A retry could otherwise take the messages from a session that has
+            // since received them with the same delivery count.
             let unused = settled.iter_mut().filter(|one| one.kind() == SettledKind::Unused);
             unused.for_each(|one| one.of_calls = one.session == 0);
             let access = known.shards.get(shard as usize)?;
@@ -223,14 +225,15 @@ impl Service {
         Ok(())
     }
 
-    /// Messages for a client that makes single calls, and the memory that they hold until they are sent.
+    /// Commits the request's acks and returns the next messages. Hold the returned permit until the response has been
+    /// sent.
     pub async fn consume(
         &self,
         request: v1::ConsumeRequest,
     ) -> Result<(v1::ConsumeResponse, Option<BytePermit>), Refusal> {
         self.accepting()?;
         if request.max_messages > MESSAGES_MAX {
-            let what = format!("max_messages is 0 to {MESSAGES_MAX}, not {}", request.max_messages);
+            let what = format!("max_messages must be 0 to {MESSAGES_MAX}, not {}", request.max_messages);
             return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
         let known = self
@@ -259,7 +262,7 @@ impl Service {
             tasks: &self.tasks,
         };
         let claimers = &mut claimers.all;
-        // No shard comes first every time.
+        // Start at a random shard, for fairness.
         let turn = rand::random_range(0..claimers.len().max(1));
         claimers.rotate_left(turn);
         let until = Instant::now() + Duration::from_micros(request.wait_us).min(WAIT_MAX);
@@ -279,16 +282,16 @@ impl Service {
         let ack_wait = ack_wait(&spec);
         let mut memory;
         loop {
-            // Before anything is claimed: what cannot be returned would count as delivered.
+            // Reserve memory before claiming, because claimed messages that cannot be returned count as delivered.
             memory = Some(self.memory(page.room)?);
             let mut failed = None;
             for (claimer, delivered) in claimers.iter_mut().zip(&mut delivered) {
-                // A shard without a leader must not use up the ack wait of what the others have given.
+                // A leaderless shard must not use up the ack wait of messages from other shards.
                 let used = page.claimed_at.map(|at| at.elapsed());
                 let left = used.map(|used| (ack_wait / 2).saturating_sub(used));
                 let filling = self.fill(&mut page, claimer, &known, delivered);
                 if let Ok(Err(error)) = tokio::time::timeout(left.unwrap_or(Duration::MAX), filling).await {
-                    // If this fails as well, the messages come again after the ack wait.
+                    // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back().await;
                     failed = Some(known.refusal_of(claimer.access.place.index, error));
                 }
@@ -331,24 +334,24 @@ impl Service {
             let bytes = answer.encoded_len();
             if let Err(refusal) = self.fit(memory, bytes) {
                 for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
-                    // If this fails as well, the messages come again after the ack wait.
+                    // If this fails too, the messages are redelivered after the ack wait.
                     let _ = claimer.give_back_with(delivered).await;
                 }
                 return Err(refusal);
             }
             self.broker.metrics().read(answer.deliveries.len() as u64, bytes as u64);
         }
-        // Last: after this the call must not be refused.
+        // Acknowledge last, because the request must not fail afterwards.
         for (claimer, delivered) in claimers.iter_mut().zip(delivered) {
             if spec.ack() == AckPolicy::None && !delivered.is_empty() {
-                // If it fails, the messages may come again.
+                // If this fails, the messages may be redelivered.
                 let _ = claimer.acknowledge(delivered).await;
             }
         }
         Ok((answer, memory))
     }
 
-    /// Adds the messages of one shard to the answer, and their ranges to `delivered`.
+    /// Adds the messages of one shard to the page, and their ranges to `delivered`.
     async fn fill(
         &self,
         page: &mut Page,
@@ -357,7 +360,7 @@ impl Service {
         delivered: &mut Vec<u64>,
     ) -> Result<(), TakeError> {
         let spec = known.spec();
-        // A busy shard in which nothing matches must not keep the others from their turn.
+        // Limit the time, so that a busy shard without matches does not starve the others.
         let begun = Instant::now();
         while page.left() > 0
             && begun.elapsed() < MORE
@@ -365,10 +368,11 @@ impl Service {
             && claimer.claim(page.left(), 0, Duration::ZERO).await?
         {
             if claimer.said.revision < known.consumer.reset_revision {
-                // The shard has not begun again yet: these would come again when it has, acknowledged or not.
+                // The shard has not applied the reset yet. It would redeliver these messages afterwards, even if they
+                // were acknowledged.
                 return Err(TakeError::NoConsumer);
             }
-            // A message that may have crashed a client gets a response of its own.
+            // A suspected poison message is delivered in a response of its own.
             let isolate = claimer.said.isolate;
             if isolate && !page.deliveries.is_empty() {
                 break;

@@ -1,4 +1,4 @@
-//! What a consumer's session still may send to its client, and which of the client's acks are on their way.
+//! Flow control of a consumer session: the client's credit, and the ack frames that await confirmation.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,19 +9,19 @@ use tokio::sync::Notify;
 
 use crate::wire::v1::{ConsumeAcked, ReadCredit};
 
-/// What the client takes at present.
+/// The credit that the client has granted, shared by all shards.
 #[derive(Default)]
 pub(super) struct Credit {
     left: Mutex<ReadCredit>,
-    /// The client wants nothing more.
+    /// The client has asked for no more messages.
     is_over: AtomicBool,
     more: Notify,
-    /// Shards wait in line, so that none of them takes all credit.
+    /// Queues the shards in FIFO order, so that none takes all the credit.
     line: tokio::sync::Mutex<()>,
 }
 
 impl Credit {
-    /// Ends the credit for good.
+    /// Stops delivery permanently.
     pub fn stop(&self) {
         self.is_over.store(true, Ordering::Relaxed);
     }
@@ -30,7 +30,7 @@ impl Credit {
         self.is_over.load(Ordering::Relaxed)
     }
 
-    /// How many messages the client takes now.
+    /// Returns the number of messages that the client accepts now.
     pub fn messages(&self) -> u64 {
         let left = self.left.lock();
         match left.bytes == 0 || self.is_over() {
@@ -47,7 +47,8 @@ impl Credit {
         self.more.notify_waiters();
     }
 
-    /// Takes a share of the messages, as soon as there is credit. The bytes are only looked at.
+    /// Waits for credit, and takes one shard's share of the message credit. The byte credit is returned but not
+    /// deducted.
     pub async fn take(&self, shards: u64) -> ReadCredit {
         let _first = self.line.lock().await;
         loop {
@@ -73,17 +74,17 @@ impl Credit {
 
 #[derive(Default)]
 struct Frames {
-    /// The client's number of each frame, and how many shards have not confirmed it. Oldest first.
+    /// The client's number for each frame, and the number of shards that have not confirmed it. Oldest first.
     open: VecDeque<(u64, usize)>,
-    /// The ticket of the oldest one.
+    /// The ticket of the oldest open frame.
     first: u64,
-    /// The client's number through which all frames are confirmed.
+    /// All frames up to this client number are confirmed.
     through: u64,
-    /// By shard: the number through which its acks are durable, if the client has not been told yet.
+    /// For each shard, the client number through which its acks are durable, if not yet reported to the client.
     by_shard: BTreeMap<u32, u64>,
 }
 
-/// The client's frames with acks that are on their way.
+/// Tracks the client's ack frames until every shard has committed them.
 #[derive(Default)]
 pub(super) struct Confirmations {
     frames: Mutex<Frames>,
@@ -92,14 +93,15 @@ pub(super) struct Confirmations {
 }
 
 impl Confirmations {
-    /// Adds a frame that so many shards have to confirm. Returns its ticket.
+    /// Adds a frame that `shards` shards must confirm, and returns its ticket.
     pub fn add(&self, number: u64, shards: usize) -> u64 {
         let mut frames = self.frames.lock();
         frames.open.push_back((number, shards));
         frames.first + frames.open.len() as u64 - 1
     }
 
-    /// A shard has confirmed these frames. Returns the client's number through which everything is confirmed, if that is news.
+    /// Records one shard's confirmation of these frames. Returns the client number through which all frames are
+    /// confirmed, if it has advanced.
     pub fn confirm(&self, tickets: &[u64]) -> Option<u64> {
         let mut frames = self.frames.lock();
         for ticket in tickets {
@@ -114,7 +116,7 @@ impl Confirmations {
         let done = frames.open.iter().take_while(|(_, shards)| *shards == 0).count();
         frames.first += done as u64;
         for (number, _) in frames.open.drain(..done) {
-            // Frames without a number want no answer.
+            // Frames without a number need no confirmation.
             through = Some(number).filter(|number| *number > 0).or(through);
         }
         frames.through = through.unwrap_or(frames.through);
@@ -147,7 +149,7 @@ impl Confirmations {
         ahead.map(acked).collect()
     }
 
-    /// Waits until everything is confirmed.
+    /// Waits until all frames are confirmed.
     pub async fn all(&self) {
         loop {
             let changed = self.changed.notified();

@@ -1,10 +1,10 @@
-//! Messages for clients that want their headers only.
+//! Strips payloads for consumers with `headers_only`.
 
 use crate::broker::error::ReadError;
 use crate::broker::reader::Delivery;
 use crate::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
 
-/// The same messages, without their payloads.
+/// Returns the same messages with empty payloads.
 pub(super) fn without_payloads(delivery: Delivery) -> Result<Delivery, ReadError> {
     let damaged = |error: String| ReadError::Damaged(error);
     let view = BatchView::trusted(delivery.batch.clone()).map_err(|error| damaged(error.to_string()))?;

@@ -1,5 +1,7 @@
-//! Dead letters: messages that were delivered as often as allowed, or given up by a client. They stay in the stream, as long as
-//! it keeps them, and each shard remembers which ones they are.
+//! Lists, replays and drops dead letters.
+//!
+//! A dead letter is a message that reached `max_deliver` or that a client rejected. It stays in the stream, subject to
+//! normal retention, and its shard records that it is dead.
 
 use std::collections::BTreeMap;
 
@@ -26,11 +28,11 @@ use pb::relay_consumer_answer::Result as Answered;
 const LETTERS: u32 = 100;
 const LETTERS_MAX: u32 = 1_000;
 const NAMED_MAX: usize = 100_000;
-/// More than a letter has besides its message.
+/// Upper bound on the size of a dead letter without its message.
 const LETTER_OVERHEAD: usize = DEAD_REASON_BYTES_MAX + 64;
 
 impl Service {
-    /// The first dead letters of a shard from a sequence on, with the reasons that clients gave.
+    /// Returns one page of a shard's dead letters at or after `from`, with the reasons that clients gave.
     async fn letters(&self, known: &Known, access: &ShardAccess, from: u64) -> Result<pb::RelayConsumers, Refusal> {
         let look = pb::RelayConsumerLook {
             name: known.spec().name,
@@ -50,7 +52,7 @@ impl Service {
             0 => LETTERS,
             max if max <= LETTERS_MAX => max,
             max => {
-                let what = format!("max_messages is 1 to {LETTERS_MAX} (0 means {LETTERS}), not {max}");
+                let what = format!("max_messages must be 1 to {LETTERS_MAX} (0 means {LETTERS}), not {max}");
                 return Err(Refusal::new(reason::BAD_REQUEST, what));
             }
         };
@@ -84,7 +86,7 @@ impl Service {
                         .get(&known.stream, access, wanted, Consistency::Linearizable);
                     let message = match found.await {
                         Ok(found) => message_of(shard, found.sequence, found.append_time, found.record),
-                        // The stream has removed it.
+                        // The message is no longer retained.
                         Err(ReadError::NotRetained { .. } | ReadError::Deleted(_)) => continue,
                         Err(error) => return Err(error.into()),
                     };
@@ -96,7 +98,7 @@ impl Service {
                         message: Some(message),
                         retry_delay_us: None,
                         reason: letters.reasons.remove(&sequence).unwrap_or_default(),
-                        // With filters, it was looked at once more to tell that it matches.
+                        // A filtered consumer claims a message once more than `max_deliver`, to check that it matches.
                         attempt: match known.spec().max_deliver {
                             0 => attempt,
                             max => attempt.min(max),
@@ -130,7 +132,7 @@ impl Service {
         }
     }
 
-    /// Counts in `settled` what is done.
+    /// Replays or drops dead letters, and adds their number to `settled` even if a later step fails.
     async fn settle_letters(
         &self,
         known: &Known,
@@ -142,7 +144,8 @@ impl Service {
             named.entry(letter.shard).or_default().extend([letter.sequence, 1]);
         }
         if request.letters.len() > NAMED_MAX {
-            let what = format!("at most {NAMED_MAX} letters can be named at a time; without any, all are meant");
+            let what =
+                format!("at most {NAMED_MAX} dead letters can be listed in one request; list none to select all");
             return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
         let kind = match request.drop {
@@ -150,7 +153,7 @@ impl Service {
             false => SettledKind::Revived,
         };
         for access in &known.shards {
-            // What becomes a dead letter again meanwhile is left alone.
+            // Move only forward, so that replayed messages that become dead letters again are left alone.
             let mut from = 1;
             loop {
                 let ranges = match request.letters.is_empty() {

@@ -1,6 +1,7 @@
-//! Consumers: creating and changing them, and what their clients do.
+//! Consumer administration, and the node side of consumer sessions.
 //!
-//! The first shard of a stream decides which consumers it has. The others get them from whoever creates one.
+//! The first shard of a stream is authoritative for its consumers. The node that serves a change applies it there first
+//! and then to the other shards. See `docs/internals/consumers.md`.
 
 mod claimer;
 mod fetch;
@@ -32,13 +33,13 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 use pb::relay_consumer_set::Conflict;
 
-/// A consumer that begins with the last message of each subject begins with so many in a shard at most.
+/// Maximum number of subjects per shard for a consumer that starts with the last message of each subject.
 const LAST_PER_SUBJECT_MAX: usize = 100_000;
 
-/// A consumer is created so often again while others change or remove it.
+/// Maximum number of retries when a create races with a change or deletion of the consumer.
 const TRIES: usize = 5;
 
-/// A stream, its shards, and one of its consumers.
+/// A consumer together with its stream and the stream's shards.
 struct Known {
     stream: Arc<StreamView>,
     shards: Vec<ShardAccess>,
@@ -51,7 +52,7 @@ impl Known {
     }
 }
 
-/// Asks a shard for the consumer with this name.
+/// Builds a query for the consumer with this name.
 fn named(name: &str) -> pb::RelayConsumerLook {
     pb::RelayConsumerLook {
         name: name.to_owned(),
@@ -61,20 +62,20 @@ fn named(name: &str) -> pb::RelayConsumerLook {
 }
 
 fn not_found(stream: &StreamView, name: &str) -> Refusal {
-    let message = format!("stream {:?} has no consumer {name:?}, or no longer", stream.spec.name);
+    let message = format!("stream {:?} has no consumer {name:?}", stream.spec.name);
     Refusal::new(reason::CONSUMER_NOT_FOUND, message)
 }
 
 fn unexpected() -> Refusal {
-    ReadError::Unreachable("another node gives an unexpected answer".into()).into()
+    ReadError::Unreachable("another node sent an unexpected response".into()).into()
 }
 
-/// The change is decided, and these shards do not know it yet.
+/// Returns the error for a change that is committed in the first shard but has not reached the `silent` shards.
 fn not_settled(silent: &[u32]) -> Refusal {
     let shards: Vec<String> = silent.iter().map(u32::to_string).collect();
     let message = format!(
-        "the change is made, but shards {} have not answered: they get it within a minute after they are back, or when \
-         it is repeated; until then they keep no messages for a new consumer by interest",
+        "the change is made, but shards {} have not responded: they receive it within a minute after they are back, \
+         or when you repeat it; until then, interest retention keeps no messages there for a new consumer",
         shards.join(", ")
     );
     Refusal::new(reason::NOT_SETTLED, message)
@@ -91,7 +92,7 @@ impl Service {
         }
     }
 
-    /// Whether a stream has any consumer in this cluster.
+    /// Returns `true` if the stream has any consumer in this cluster.
     pub(super) async fn has_consumers(&self, stream: &StreamView) -> Result<bool, Refusal> {
         let shards = self.broker.shards_of(stream, &[0])?;
         let look = pb::RelayConsumerLook {
@@ -102,7 +103,8 @@ impl Service {
         Ok(!found.consumers.is_empty())
     }
 
-    /// A stream, its shards, and what the first one says of its consumers. That also shows that the stream is not a removed one.
+    /// Resolves a stream and queries its first shard for consumers. The query also proves that the stream has not been
+    /// removed.
     async fn look_first(
         &self,
         (namespace, stream): (&str, &str),
@@ -119,13 +121,13 @@ impl Service {
         }
     }
 
-    /// Finds a consumer.
+    /// Looks up a consumer by name.
     async fn consumer(&self, namespace: &str, stream: &str, name: &str) -> Result<Known, Refusal> {
         let (stream, shards, found) = self.look_first((namespace, stream), named(name)).await?;
         let found = found.into_iter().next();
         let consumer = found
             .and_then(|found| found.consumer)
-            // Without a name, the shard lists its consumers.
+            // For an empty name, the shard would list its consumers instead.
             .filter(|_| !name.is_empty())
             .ok_or_else(|| not_found(&stream, name))?;
         Ok(Known {
@@ -135,7 +137,7 @@ impl Service {
         })
     }
 
-    /// Puts a consumer's settings in force in one shard.
+    /// Writes a consumer's record to one shard.
     async fn set_in(&self, access: &ShardAccess, consumer: &pb::ConsumerRecord) -> Result<Option<Conflict>, Refusal> {
         let spec = consumer.spec.clone().unwrap_or_default();
         let next = consumer.starts.get(access.place.index as usize);
@@ -169,7 +171,8 @@ impl Service {
             let Some(Conflict::Exists(other)) = conflict.as_ref().filter(|_| access.place.index > 0) else {
                 return Ok(conflict);
             };
-            // The first shard has had both, and has one at most.
+            // This shard has another consumer with the same name. The first shard has seen both and kept at most one,
+            // so check which.
             if self.is_removed(access, id).await? {
                 return Ok(Some(Conflict::Removed(true)));
             }
@@ -177,7 +180,7 @@ impl Service {
         }
     }
 
-    /// Whether the first shard of this shard's stream has no such consumer.
+    /// Returns `true` if the first shard of this shard's stream does not have the consumer.
     async fn is_removed(&self, access: &ShardAccess, id: u64) -> Result<bool, Refusal> {
         let stream = self.broker.view().stream_of(access.place.shard);
         let first = self.broker.shards_of(&*stream.ok_or_else(unexpected)?, &[0])?;
@@ -189,8 +192,8 @@ impl Service {
         Ok(found.missing.contains(&id))
     }
 
-    /// Puts a consumer's settings in force in all shards. The first one decides whether they are, and remembers where the consumer began
-    /// in the others: one that did not answer then may get it later.
+    /// Writes a consumer's record to all shards. The first shard decides whether the change is valid. It also stores
+    /// the start positions for the other shards, so that an unreachable shard can be updated later.
     async fn set_consumer(
         &self,
         shards: &[ShardAccess],
@@ -207,7 +210,7 @@ impl Service {
         let (mut conflict, mut silent) = (None, Vec::new());
         for answer in join_all(others).await {
             match answer {
-                // The only one there: it was removed after the first shard was asked.
+                // The only possible conflict here is a deletion after the first shard was updated.
                 Ok(other) => conflict = conflict.or(other),
                 Err(index) => silent.push(index),
             }
@@ -218,7 +221,7 @@ impl Service {
         }
     }
 
-    /// Where a consumer begins in each shard: there, or as its settings say.
+    /// Returns the consumer's start sequence in each shard, from `start` if given and otherwise from its settings.
     async fn starts_of(
         &self,
         stream: &StreamView,
@@ -236,15 +239,16 @@ impl Service {
         check_start_time(start.as_ref(), self.broker.clock().now_us()).await?;
         let starts = begin(self, stream, shards, start.clone(), Consistency::Linearizable).await?;
         check_arrived(stream, shards, start, &starts)?;
-        // Whether a shard has too many subjects must be known before the first one decides. Later they only get fewer.
+        // Check the subject limit of the other shards before the first shard commits. Their counts can only decrease
+        // afterwards.
         for (access, start) in shards.iter().zip(&starts).skip(1).filter(|_| spec.last_per_subject) {
             self.last_messages(access, spec, start.get()).await?;
         }
         Ok(starts.iter().map(|start| start.get()).collect())
     }
 
-    /// The last message of each subject below a sequence, as pairs of the first sequence and how many; and the key of each pair, if the
-    /// consumer's messages are shared by key.
+    /// Returns the last message of each subject below `below`, as `(first, count)` runs. For a keyed consumer, also
+    /// returns the key of each run.
     async fn last_messages(
         &self,
         access: &ShardAccess,
@@ -260,7 +264,7 @@ impl Service {
             v1::ConsumerSharing::Keyed => key_of(&stream.partitioning, subject, None),
             v1::ConsumerSharing::Unspecified | v1::ConsumerSharing::Shared | v1::ConsumerSharing::Exclusive => 0,
         };
-        // What a replica that is behind lacks would count as done.
+        // Run a read barrier, because messages that a lagging replica is missing would count as acknowledged.
         let access = &self.broker.ready(access, Consistency::Linearizable).await?;
         let (mut after, mut last) = (String::new(), Vec::new());
         loop {
@@ -268,12 +272,13 @@ impl Service {
                 .broker
                 .subjects(access, &spec.filters, &after, PAGE_SIZE_MAX)
                 .await?;
-            // A subject with newer ones gets those.
+            // Skip subjects with a newer message, which the consumer receives anyway.
             let newest = page.subjects.iter().filter(|subject| subject.last < below);
             last.extend(newest.map(|subject| (subject.last, key_of(&subject.subject))));
             if last.len() > LAST_PER_SUBJECT_MAX {
                 let what = format!(
-                    "last_per_subject: a shard has more than {LAST_PER_SUBJECT_MAX} subjects; use `filters`, or begin at the beginning"
+                    "last_per_subject: a shard has more than {LAST_PER_SUBJECT_MAX} subjects; use `filters`, or \
+                     start at the beginning"
                 );
                 return Err(Refusal::new(reason::BAD_CONSUMER, what));
             }
@@ -288,12 +293,12 @@ impl Service {
         Ok((runs.flat_map(|run| [run[0].0, run.len() as u64]).collect(), keys))
     }
 
-    /// A consumer with the state of all its shards, including the backlog.
+    /// Describes a consumer with the state of all its shards, including the backlog.
     async fn describe_consumer(&self, known: &Known) -> v1::Consumer {
         self.report_consumer(known, true).await
     }
 
-    /// Counting the backlog can take a scan of each shard.
+    /// Describes a consumer. Counting the backlog may require a scan of each shard.
     async fn report_consumer(&self, known: &Known, count_backlog: bool) -> v1::Consumer {
         let spec = known.spec();
         let look = pb::RelayConsumerLook {
@@ -327,7 +332,7 @@ impl Service {
             .look_first((&spec.namespace, &spec.stream), named(&spec.name))
             .await?;
         check_start(&stream, &spec, None)?;
-        // Where it would begin now does not matter for one that exists.
+        // Resolve the start position only for a new consumer.
         let mut found = found.into_iter().next().and_then(|found| found.consumer);
         let mut tries = 0..TRIES;
         let (consumer, existed) = loop {
@@ -356,10 +361,10 @@ impl Service {
                 let message = format!("consumer {:?} exists, and differs in {difference}", there.name);
                 return Err(Refusal::new(reason::CONSUMER_DIFFERS, message));
             }
-            // Some shard may not have it yet.
+            // An earlier create may not have reached every shard.
             match self.set_consumer(&shards, &known).await? {
                 None => break (known, true),
-                // It was changed or removed meanwhile.
+                // The consumer was changed or deleted concurrently.
                 Some(conflict) if tries.next().is_none() => return Err(refused(conflict)),
                 Some(_) => {}
             }
@@ -477,7 +482,7 @@ impl Service {
             if !is_repeated || known.consumer.reset_start != request.start {
                 return Err(refused(Conflict::Revision(now)));
             }
-            // Whoever was asked first may not have reached every shard.
+            // This is a retry, and the first attempt may not have reached every shard.
             return match self.set_consumer(&known.shards, &known.consumer).await? {
                 Some(conflict) => Err(refused(conflict)),
                 None => Ok(v1::ResetConsumerResponse {
@@ -555,9 +560,12 @@ fn refused(conflict: Conflict) -> Refusal {
         },
         Conflict::Overlaps(other) => Refusal::new(
             reason::CONSUMERS_OVERLAP,
-            format!("consumer {other:?} gets some of these messages: in a work queue, each message has one consumer"),
+            format!(
+                "consumer {other:?} receives some of these messages, but in a work queue each message has only \
+                one consumer"
+            ),
         ),
-        Conflict::TooMany(_) => Refusal::new(reason::LIMIT_REACHED, "the stream has as many consumers as it may"),
-        Conflict::Removed(_) => Refusal::new(reason::CONSUMER_NOT_FOUND, "the consumer was removed meanwhile"),
+        Conflict::TooMany(_) => Refusal::new(reason::LIMIT_REACHED, "the stream has reached its limit of consumers"),
+        Conflict::Removed(_) => Refusal::new(reason::CONSUMER_NOT_FOUND, "the consumer was deleted concurrently"),
     }
 }

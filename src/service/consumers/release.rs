@@ -1,4 +1,4 @@
-//! Takes an exclusive consumer from the client that has it.
+//! Releases an exclusive consumer from the session that holds it.
 
 use futures_util::future::join_all;
 
@@ -21,7 +21,7 @@ impl Service {
             .consumer(&request.namespace, &request.stream, &request.name)
             .await?;
         if known.spec().sharing() != ConsumerSharing::Exclusive {
-            let what = "the consumer is not exclusive: no client has it for itself";
+            let what = "the consumer is not exclusive, so there is nothing to release";
             return Err(Refusal::new(reason::BAD_REQUEST, what));
         }
         let first = known.shards.first().ok_or_else(unexpected)?;
@@ -52,7 +52,7 @@ impl Service {
         let Answered::Consumed(_) = release(first).await? else {
             return Err(unexpected());
         };
-        // It is done. If the other shards do not hear of it, whoever has it next takes it over there.
+        // The release is now committed. In any shard that misses it, the next holder takes over.
         join_all(known.shards.iter().skip(1).map(release)).await;
         Ok(v1::ReleaseConsumerResponse {
             holder: match shards.first() {

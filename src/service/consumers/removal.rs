@@ -1,4 +1,4 @@
-//! Removing consumers: by order, or because nobody uses them.
+//! Deletes consumers on request or after inactivity, and reconciles consumers across a stream's shards.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,13 +16,13 @@ use crate::wire::internal as pb;
 use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
-/// How often ephemeral consumers are looked for that nobody uses.
+/// Interval between checks for inactive ephemeral consumers.
 const LOOK: Duration = Duration::from_secs(5);
-/// Each time after so many of these, the shards of a stream compare their consumers.
+/// Number of checks between two reconciliations of each stream's consumers.
 const LOOKS: u32 = 6;
 
 impl Service {
-    /// Removes a consumer. The first shard decides that. One that does not hear of it now asks later.
+    /// Deletes a consumer. The first shard decides; any shard that misses the deletion finds out during reconciliation.
     pub(super) async fn remove_consumer(&self, shards: &[ShardAccess], consumer: u64) -> Result<(), Refusal> {
         let (first, others) = shards.split_first().ok_or_else(unexpected)?;
         self.remove_from(first, consumer).await?;
@@ -31,7 +31,7 @@ impl Service {
                 tracing::debug!(
                     consumer,
                     why = refusal.message,
-                    "a shard keeps a removed consumer for now"
+                    "failed to delete a consumer from a shard; will retry"
                 );
             }
         }
@@ -52,7 +52,7 @@ impl Service {
         }
     }
 
-    /// Removes consumers that are not needed any more, until cancelled.
+    /// Deletes inactive consumers and reconciles shards periodically, until `token` is cancelled.
     pub async fn remove_unused_consumers(self: Arc<Self>, token: CancellationToken) {
         let mut looks = 0;
         while token.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
@@ -70,7 +70,8 @@ impl Service {
         }
     }
 
-    /// A client may reach the leaders of other shards, and not this one.
+    /// Deletes a consumer if all shards agree that it is inactive. A client may be able to reach only some of the
+    /// leaders.
     async fn remove_if_unused(&self, stream: &StreamView, consumer: &pb::ConsumerRecord) {
         let spec = consumer.spec.clone().unwrap_or_default();
         let Ok(shards) = self.broker.shards_of(stream, &[]) else {
@@ -80,7 +81,7 @@ impl Service {
         let begun = Instant::now();
         let unused = shards.iter().map(async |access| {
             let found = self.look(access, look.clone()).await?.consumers;
-            // A shard that does not have it yet knows of no client.
+            // A shard that does not have the consumer yet has seen no client.
             let is_used = |figures: &pb::ConsumerFigures| {
                 let is_changed = |now: &pb::ConsumerRecord| now.id == consumer.id && now.revision > consumer.revision;
                 Some(figures.unused_us) <= spec.inactive_us || figures.consumer.as_ref().is_some_and(is_changed)
@@ -88,20 +89,28 @@ impl Service {
             Ok::<_, Refusal>(!found.iter().any(is_used))
         });
         let is_unused = join_all(unused).await.into_iter().all(|unused| unused.unwrap_or(false));
-        // Who was suspended since does not know what happened meanwhile.
+        // The result is stale if this process was paused during the check.
         let resumed = self.broker.clock().last_standstill();
         if !is_unused || resumed.is_some_and(|at| at > begun) {
             return;
         }
         let name = spec.name;
         match self.remove_consumer(&shards, consumer.id).await {
-            Ok(()) => tracing::info!(stream = stream.spec.name, consumer = name, "removed, as nobody used it"),
-            Err(refusal) => tracing::debug!(consumer = name, why = refusal.message, "not removed yet"),
+            Ok(()) => tracing::info!(
+                stream = stream.spec.name,
+                consumer = name,
+                "deleted an inactive consumer"
+            ),
+            Err(refusal) => tracing::debug!(
+                consumer = name,
+                why = refusal.message,
+                "failed to delete an inactive consumer; will retry"
+            ),
         }
     }
 
-    /// The first shard sees to it that the others have its consumers as they are now, if one was not reached when they were created,
-    /// changed or reset. The others ask whether theirs are still there.
+    /// Reconciles the consumers of a locally led shard. The first shard sends the others any create, change or reset
+    /// that they missed. The other shards check whether their consumers still exist in the first.
     async fn compare(&self, shard: ShardId) {
         let consumers = self.broker.consumers_of(shard);
         let Some(stream) = self.broker.view().stream_of(shard) else {
@@ -118,10 +127,10 @@ impl Service {
             ..pb::RelayConsumerLook::default()
         };
         if let Some(access) = others.iter().find(|access| access.place.shard == shard) {
-            // Before a shard gets a consumer, the first one has it.
+            // The first shard always gets a consumer before the others, so a missing one was deleted.
             let found = self.look(first, look).await;
             for id in found.map(|found| found.missing).unwrap_or_default() {
-                // It is tried again.
+                // A failure is retried in the next round.
                 let _ = self.remove_from(access, id).await;
             }
             return;
@@ -130,13 +139,14 @@ impl Service {
             revisions: consumers.iter().map(|consumer| consumer.revision).collect(),
             ..look
         };
-        // One that does not answer holds up no other. The first shard is not told: it may have removed a consumer since.
+        // Update the shards concurrently, so that an unreachable one delays no other. Never write to the first shard,
+        // which may have deleted a consumer since.
         let set = others.iter().map(async |access| {
             let missing = self.look(access, look.clone()).await?.missing;
             for consumer in consumers.iter().filter(|consumer| missing.contains(&consumer.id)) {
-                // It may have been removed since.
+                // The consumer may have been deleted since.
                 if self.broker.has_consumer(shard, consumer) {
-                    // It is tried again, and holds up no other.
+                    // A failure is retried in the next round.
                     let _ = self.set_in(access, consumer).await;
                 }
             }

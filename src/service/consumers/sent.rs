@@ -1,5 +1,6 @@
-//! What a session has sent of a shard, where an ack stands for earlier messages, too. Only the session knows that: what it has claimed
-//! may not have been sent yet, and messages that come again are sent out of order.
+//! Expands cumulative acks (ack policy `all`) to the messages that they cover.
+//!
+//! Only the session can do this: claimed messages may not have been sent yet, and redeliveries are sent out of order.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -10,25 +11,26 @@ use crate::wire::v1::{Ack, AckKind};
 
 #[derive(Default)]
 pub(super) struct Sent {
-    /// The sequences that the client has not answered, each with the number of the frame that had it first.
+    /// Unacknowledged sequences, each with the number of the frame that first contained it.
     open: BTreeMap<u64, u64>,
     frames: u64,
 }
 
 impl Sent {
-    /// Notes a frame with these ranges of sequences.
+    /// Records a sent frame that contains these ranges.
     pub(super) fn add(&mut self, ranges: &[(Sequence, Sequence)]) {
         self.frames += 1;
         for sequence in ranges.iter().flat_map(|(from, to)| from.get()..to.get()) {
             self.open.entry(sequence).or_insert(self.frames);
         }
-        // Other clients have handled those that this one never answers.
+        // Bound the memory. Messages that this client never acknowledges are handled by other clients.
         while self.open.len() as u64 > ACK_PENDING_MAX {
             self.open.pop_first();
         }
     }
 
-    /// Notes an ack. Returns those that it stands for, too, if it is for a message of this session.
+    /// Records an ack, and returns acks for the earlier messages that it covers. An ack for another session's message
+    /// covers none.
     pub(super) fn earlier(&mut self, ack: &Ack, session: u64) -> Vec<Ack> {
         if ack.kind() == AckKind::InProgress {
             return Vec::new();
@@ -48,7 +50,7 @@ impl Sent {
         earlier.map(ack_of).collect()
     }
 
-    /// Takes out the sequences of a range that were sent up to this frame.
+    /// Removes and returns the sequences in `range` that were sent in frame `upto` or earlier.
     fn take(&mut self, range: Range<u64>, upto: u64) -> Vec<(u64, u64)> {
         let all = self.open.range(range).map(|(sequence, frame)| (*sequence, *frame));
         let taken: Vec<_> = all.filter(|(_, frame)| *frame <= upto).collect();
@@ -97,6 +99,9 @@ mod tests {
         let mut sent = sent(&[(5, 7), (2, 3), (8, 10)]);
         assert!(say(&mut sent, AckKind::Done, 5, SESSION).is_empty(), "2 came later");
         assert!(say(&mut sent, AckKind::Done, 7, SESSION).is_empty(), "it was not sent");
-        assert!(say(&mut sent, AckKind::Done, 9, 6).is_empty(), "of another session");
+        assert!(
+            say(&mut sent, AckKind::Done, 9, 6).is_empty(),
+            "the ack belongs to another session"
+        );
     }
 }

@@ -1,5 +1,6 @@
-//! A client's session: credit and acks in, messages out. One task for each shard claims messages, and another one passes acks
-//! on, so that neither waits for the other.
+//! A consumer session: receives credit and acks, and sends messages.
+//!
+//! Each shard has one future that claims messages and another that forwards acks, so that neither waits for the other.
 
 mod deliver;
 mod isolation;
@@ -32,19 +33,20 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
 const HEARTBEAT: Duration = Duration::from_secs(5);
-/// Before a shard that could not be served is tried again.
+/// Delay before retrying a shard that could not be served.
 const PAUSE: Duration = Duration::from_millis(100);
-/// After so many calls to a leader without an answer, each of which took seconds, the client goes to another node.
+/// Number of consecutive failed calls to a leader, each of which takes seconds, after which the client is sent to
+/// another node.
 const UNHEARD_MAX: u32 = 2;
 /// How long the other shards get to catch up before a shard's acks are confirmed separately.
 const SHARD_CONFIRMATION_DELAY: Duration = Duration::from_millis(100);
-/// Ack frames that may wait for a shard's leader: then no more are taken from the client.
+/// Maximum number of ack frames queued per shard. When the queue is full, the session stops reading from the client.
 const ACKS_WAITING: usize = 1_024;
 
-/// The client of an exclusive consumer must not go on with what it has.
+/// The `go_away` reason that tells the client of an exclusive consumer to stop processing its prefetched messages.
 const TAKEN_AWAY: &str = "the exclusive consumer was taken away";
-const OUT_OF_REACH: &str = "this node does not reach the leaders of the stream";
-/// Clients, too, go by the consumer's settings.
+const OUT_OF_REACH: &str = "this node cannot reach the leaders of the stream";
+/// The `go_away` reason that makes the client reload the consumer's settings, which it also depends on.
 const CHANGED: &str = "the consumer's settings were changed";
 
 type SessionResponse = Result<v1::ConsumeSessionResponse, Refusal>;
@@ -54,11 +56,11 @@ fn response(frame: Out) -> v1::ConsumeSessionResponse {
     v1::ConsumeSessionResponse { frame: Some(frame) }
 }
 
-/// Why a session ended.
+/// The reason that a session ended.
 enum End {
     /// The client has closed its side.
     Closed,
-    /// The client is gone.
+    /// The client has disconnected.
     Gone,
     GoAway(&'static str),
     Refused(Refusal),
@@ -76,19 +78,20 @@ struct Session {
     spec: v1::ConsumerSpec,
     id: u64,
     output: Output,
-    /// But for its credit.
+    /// The session's priority and thresholds. The credit is filled in for each call.
     standing: pb::Standing,
     credit: Credit,
     confirmations: Confirmations,
-    /// Of an exclusive consumer: which session has it in the first shard, counted; 0: not this one.
+    /// For an exclusive consumer, the generation in which this session holds it in the first shard, or 0 if it does
+    /// not.
     generation: watch::Sender<u64>,
-    /// For each shard.
+    /// Delivery state, by shard.
     returned: Vec<Returned>,
-    /// Only for a consumer with `max_deliver` and acks.
+    /// Set only for a consumer with `max_deliver` and acks.
     isolation: Option<Isolation>,
     /// Set to ask the client to leave, without interrupting its acks.
     go_away: watch::Sender<Option<&'static str>>,
-    /// The consumer has changed since the session began. It may have been reset, so no more acks are confirmed.
+    /// The consumer has changed since the session opened. It may have been reset, so no more acks are confirmed.
     is_outdated: AtomicBool,
 }
 
@@ -96,7 +99,7 @@ struct Session {
 type ShardAcks = (Vec<pb::Settled>, u64, u64);
 
 impl Service {
-    /// A consumer's session.
+    /// Opens a consumer session.
     pub fn consume_session(
         self: &Arc<Self>,
         input: Input<v1::ConsumeSessionRequest>,
@@ -160,7 +163,7 @@ impl Session {
             let frame = match input.message().await {
                 Ok(Some(frame)) => frame.frame,
                 Ok(None) => {
-                    // Everything that it has acknowledged is still passed on.
+                    // Commit the remaining acks before ending.
                     drop(senders);
                     self.confirmations.all().await;
                     return End::Closed;
@@ -190,7 +193,7 @@ impl Session {
     async fn take_acks(&self, acks: v1::ConsumeAcks, senders: &[mpsc::Sender<ShardAcks>]) -> Result<(), Refusal> {
         if acks.stop {
             self.credit.stop();
-            // What is being sent comes before the answer.
+            // Wait for sends in progress, so that no message follows the confirmation of `stop`.
             for returned in &self.returned {
                 drop(returned.sending.lock().await);
             }
@@ -238,7 +241,7 @@ impl Session {
 
     async fn send_acked(&self, acked: v1::ConsumeAcked) {
         if !self.is_outdated.load(Ordering::Relaxed) {
-            // If the client is gone, it does not need the response.
+            // Ignore the error if the client has disconnected.
             let _ = self.output.send(Ok(response(Out::Acked(acked))), None).await;
         }
     }
@@ -252,7 +255,7 @@ impl Session {
         }
     }
 
-    /// Passes acks on to a shard's leader: all that have come meanwhile, in one call.
+    /// Forwards acks to a shard's leader. All queued acks are combined into one call.
     async fn pass_on(&self, shard: usize, mut acks: mpsc::Receiver<ShardAcks>) -> End {
         let access = &self.known.shards[shard];
         while let Some((mut settled, ticket, mut number)) = acks.recv().await {
@@ -287,20 +290,22 @@ impl Session {
                 {
                     Ok(Answered::Consumed(said)) => {
                         if said.revision > revision {
-                            // A reset voids the acks. The client finds out in its next session, or repeats them there.
+                            // A reset voids the acks. The client learns of it in its next session, or resends them
+                            // there.
                             self.is_outdated.store(true, Ordering::Relaxed);
                             self.go_away.send_replace(Some(CHANGED));
                         }
                         drop(unused);
                         let sending = self.returned[shard].sending.lock().await;
-                        // The client gives back what it has when it hears of this: the rest of that claim must not come first.
+                        // The client returns its later messages when it receives the confirmation, so the rest of the
+                        // current claim must not be sent after that.
                         self.note_returned(shard, &consume.settled);
                         drop(sending);
                         self.tell(&tickets).await;
                         break self.confirmations.confirm_shard(access.place.index, number);
                     }
                     Ok(_) => return self.known.refusal_of(access.place.index, TakeError::NoConsumer).into(),
-                    // Acks may be repeated, here or by the client in its next session.
+                    // Acks are idempotent, so they can be retried here or in the client's next session.
                     Err(error) if error.retry_class() == RetryClass::DidNotHappen => {
                         unheard += 1;
                         if unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() {
@@ -315,7 +320,7 @@ impl Session {
         std::future::pending().await
     }
 
-    /// Tells the client now and then that the session is alive, and when nodes are elsewhere.
+    /// Sends heartbeats and node address changes to the client, and ends the session if the client stalls.
     async fn beat(&self) -> End {
         let mut addresses = self.service.broker.view().watch_addresses();
         loop {

@@ -1,4 +1,4 @@
-//! Where a consumer may begin.
+//! Validates the start position of a consumer.
 
 use std::time::Duration;
 
@@ -11,10 +11,12 @@ use crate::model::Sequence;
 use crate::service::Refusal;
 use crate::wire::v1;
 
-/// A start time this far in the future is put down to the client's clock, and waited for.
+/// A start time up to this far in the future is attributed to the client's clock, and the request waits for it.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
 
-/// In a work queue, nobody would get what a consumer begins after, and it would stay. `start`: instead of the one in the settings.
+/// Checks that the stream supports the start position. `start` overrides the position in `spec`.
+///
+/// A work queue consumer must start at the beginning, because skipped messages would never be consumed or deleted.
 pub(super) fn check_start(
     stream: &StreamView,
     spec: &v1::ConsumerSpec,
@@ -25,7 +27,7 @@ pub(super) fn check_start(
         return Err(Refusal::new(reason::BAD_CONSUMER, what));
     }
     if spec.last_per_subject && start.is_some() {
-        let what = "start: the consumer begins with the last message of each subject; leave it out";
+        let what = "start: the consumer starts with the last message of each subject; leave it out";
         return Err(Refusal::new(reason::BAD_CONSUMER, what));
     }
     let at = start.or(spec.start.as_ref()).and_then(|start| start.at.as_ref());
@@ -33,7 +35,8 @@ pub(super) fn check_start(
     if is_beginning || stream.spec.retention() != v1::RetentionPolicy::WorkQueue {
         return Ok(());
     }
-    let what = "start: consumers of a work queue begin at the beginning, or messages would stay that nobody gets";
+    let what =
+        "start: consumers of a work queue must start at the beginning, or skipped messages would never be consumed";
     Err(Refusal::new(reason::BAD_CONSUMER, what))
 }
 
@@ -81,7 +84,9 @@ pub(super) fn check_arrived(
         return Err(Refusal::new(reason::BAD_CONSUMER, what));
     }
     let name = &stream.spec.name;
-    let what =
-        format!("start: the mirror has not got that far; `mainstem mirror status {name}` tells when it has caught up");
+    let what = format!(
+        "start: the mirror has not reached that position; `mainstem mirror status {name}` shows when it has \
+            caught up"
+    );
     Err(Refusal::new(reason::NOT_READY, what))
 }

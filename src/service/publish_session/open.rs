@@ -1,4 +1,4 @@
-//! How a publish session begins.
+//! Opens a publish session.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::service::begun::Begun;
 use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
 use crate::wire::v1;
 
-/// How long a new session waits for the newest view. If the catalog does not answer, it uses this node's view.
+/// Time that a new session waits to catch up with the catalog before it uses this node's current view.
 const NEWEST_VIEW: Duration = Duration::from_millis(300);
 
 pub(super) async fn open(
@@ -26,7 +26,7 @@ pub(super) async fn open(
         Err(_) => {
             return Err(Refusal::new(
                 reason::NO_OPEN,
-                "the session's first frame, `open`, did not come",
+                "timed out waiting for the session's first frame, `open`",
             ));
         }
     };
@@ -36,17 +36,17 @@ pub(super) async fn open(
     if open.producer_id == Some(0) {
         return Err(Refusal::new(
             reason::BAD_PRODUCER,
-            "a producer id is 1 or more; leave it out to be given one",
+            "a producer id must be 1 or more; omit it to have one assigned",
         ));
     }
-    // Random, not counted: ids from different nodes must not collide.
+    // IDs are random, so that different nodes do not assign the same one.
     let producer = open
         .producer_id
         .unwrap_or_else(|| rand::random_range(1..=u64::MAX >> 1));
     let epoch = open.producer_epoch.unwrap_or(1).max(1);
     if open.producer_id.is_none() {
-        // The stream may have been removed and created again a moment ago. A returning producer learns that from the
-        // shards.
+        // The stream may have just been removed and created again. A resuming producer learns that from the shards
+        // instead.
         let _ = tokio::time::timeout(NEWEST_VIEW, service.control.catch_up()).await;
     }
     let mut looks = 0;
@@ -58,10 +58,11 @@ pub(super) async fn open(
             service.look_again(refusal, &mut looks).await?;
             continue;
         }
-        // Before the query: whatever an earlier session hands over until then is ahead of it.
+        // Take over before the query, so that every batch of an earlier session is queued ahead of it.
         let claim = service.claims.take_over((stream.id, producer, epoch));
         if !open.some_shards {
-            // It may be another program, which relies on the last sequence even if it goes on at another node.
+            // Make the takeover permanent. This may be another process, which relies on the last sequence even if it
+            // continues on another node.
             drop(claim.hold());
         }
         if open.producer_id.is_none() {

@@ -11,7 +11,7 @@ use crate::wire::v1;
 
 /// The call ends after this long without a frame from the client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a stopping node waits for the client.
+/// Time that a stopping node waits for the client.
 const STOPPING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends `away` as the last frame, if there is one, and discards the client's frames until the client closes its side.

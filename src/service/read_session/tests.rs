@@ -1,5 +1,3 @@
-//! Tests of a read session's memory.
-
 use super::*;
 use crate::base::budget::ByteBudget;
 use crate::service::SessionPlace;
@@ -19,6 +17,9 @@ async fn a_client_that_takes_nothing_does_not_keep_its_memory_while_a_frame_wait
     let mut other = Box::pin(memory.acquire(1_000));
     assert!(futures_util::poll!(&mut other).is_pending());
     let end = tokio::time::timeout(outgoing::STALLED * 2, send(&output, heartbeat())).await;
-    assert!(matches!(end, Ok(Err(End::Refused(_)))), "it waits for ever");
+    assert!(
+        matches!(end, Ok(Err(End::Refused(_)))),
+        "the send must not block forever"
+    );
     assert!(other.await.is_ok());
 }

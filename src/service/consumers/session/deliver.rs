@@ -20,16 +20,16 @@ use crate::wire::consumer_spec::retry_delay_us;
 use crate::wire::internal as pb;
 use crate::wire::v1::{self, AckPolicy, ConsumerSharing};
 
-/// A leader answers a call that waits within this time.
+/// Duration of one long poll to a leader.
 const WAIT: Duration = Duration::from_secs(2);
-/// The first shard of an exclusive consumer is asked this often whether it is free.
+/// Interval between attempts to acquire an exclusive consumer, or to use a shard that has not caught up.
 const LOOK: Duration = Duration::from_millis(500);
-/// A session that waits for its client calls the leaders this often.
+/// Interval at which a session that is waiting for its client calls the leaders.
 const ALIVE: Duration = Duration::from_secs(3);
-/// A claim waits for so long, as the next message often comes soon: then it needs no other call. Short, because the credit could be used in
-/// another shard.
+/// Time that a claim waits for messages, which saves a call if one arrives soon. It is short, because the claim holds
+/// credit that another shard could use.
 const CLAIM_WAIT: Duration = Duration::from_millis(20);
-/// What a frame has besides its batch, at most.
+/// Upper bound on the size of a frame without its batch.
 const FRAME_BYTES: usize = 6;
 
 impl Session {
@@ -45,19 +45,19 @@ impl Session {
                 Err(TakeError::Read(_)) if claimer.unheard >= UNHEARD_MAX && !self.other_addresses().is_empty() => {
                     return End::GoAway(OUT_OF_REACH);
                 }
-                // While nobody leads this shard, the others are served.
+                // The other shards continue while this one has no leader.
                 Err(TakeError::Read(error)) if error.retry_class() == RetryClass::DidNotHappen => {
                     tracing::debug!(shard, %error, "a consumer's shard cannot be served now");
                     tokio::time::sleep(PAUSE).await;
                 }
-                // The first shard decides which consumers there are, and this one is told soon.
+                // Only the first shard is authoritative for whether the consumer exists. This one catches up soon.
                 Err(TakeError::NoConsumer) if shard > 0 => tokio::time::sleep(LOOK).await,
                 Err(error) => return self.known.refusal(error).into(),
             }
         }
     }
 
-    /// `credit` is what was taken for this shard, and not used.
+    /// Runs the delivery loop of one shard. On return, `credit` holds the credit that was taken but not used.
     async fn deliver_from(
         &self,
         shard: usize,
@@ -68,7 +68,7 @@ impl Session {
         let shards = self.known.shards.len() as u64;
         let (mut has_none, mut isolate) = (false, false);
         loop {
-            // Where there is nothing, no credit is held that another shard could use.
+            // Wait for messages without holding credit that another shard could use.
             if has_none && self.credit.messages() > 0 {
                 claimer.rest();
                 self.say_standing(claimer);
@@ -123,7 +123,7 @@ impl Session {
                 }
             }
             if is_exclusive && claimer.said.generation > generation && shard > 0 {
-                // Another session has it by now, or will have it: the first shard tells.
+                // Another session holds the consumer or is about to. The first shard's loop ends this session.
                 claimer.forget();
                 drop(permit);
                 self.grant_back(std::mem::take(credit).messages);
@@ -149,14 +149,14 @@ impl Session {
         }
     }
 
-    /// Whether a shard at this revision has yet to apply a reset or a pause that the first shard has applied.
+    /// Returns `true` if a shard at `revision` has yet to apply a reset or a pause that the first shard has applied.
     fn is_behind(&self, revision: u64) -> bool {
         let (consumer, clock) = (&self.known.consumer, self.service.broker.clock());
         let is_paused = self.spec.paused_until_us.is_some_and(|until| clock.now_us() < until);
         revision < consumer.reset_revision || (is_paused && revision < consumer.revision)
     }
 
-    /// The ordering key of each message, for a keyed consumer.
+    /// Returns the ordering key of each message, for a keyed consumer.
     fn keys_of(&self, delivery: &Delivery) -> Result<Vec<u32>, ReadError> {
         let mut keys = Vec::new();
         if self.spec.sharing() == ConsumerSharing::Keyed {
@@ -166,7 +166,7 @@ impl Session {
         Ok(keys)
     }
 
-    /// Why the session cannot go on, by what a leader has said last.
+    /// Returns the reason to end the session, if the leader's last response shows one.
     fn why_over(&self, claimer: &Claimer) -> Option<End> {
         if self.spec.sharing() == ConsumerSharing::Exclusive && self.has_lost_it(claimer) {
             return Some(End::GoAway(TAKEN_AWAY));
@@ -174,11 +174,12 @@ impl Session {
         (claimer.said.revision > self.known.consumer.revision).then_some(End::GoAway(CHANGED))
     }
 
-    /// Whether the session had an exclusive consumer, and was not the last to get it. A late release can tell another shard alone.
+    /// Returns `true` if the session has lost an exclusive consumer that it held. A delayed release may be visible in
+    /// only one shard.
     fn has_lost_it(&self, claimer: &Claimer) -> bool {
         let (known, said) = (*self.generation.borrow(), &claimer.said);
         let is_others = claimer.access.place.index == 0 && said.holder != self.id;
-        // It may have been taken away and given back. A former leader may say less than is known.
+        // The consumer may have been released and reacquired. A former leader may report an older generation.
         known > 0 && (said.generation > known || (said.generation == known && is_others))
     }
 
@@ -198,7 +199,7 @@ impl Session {
     ) -> Result<Result<T, End>, TakeError> {
         let mut future = Box::pin(future);
         let interval = silence_timeout(&self.spec).map_or(ALIVE, |timeout| ALIVE.min(timeout / 2));
-        // Others may wait until this client has enough.
+        // Report the exhausted credit immediately, because lower priorities are waiting for that.
         let mut pause = if claimer.said.has_ranks {
             Duration::ZERO
         } else {
@@ -233,7 +234,8 @@ impl Session {
         }
     }
 
-    /// Sends what was claimed, as far as the credit goes. False: the client is gone.
+    /// Sends claimed messages within the credit, and returns the rest to the leader. Returns `false` if the client has
+    /// disconnected.
     async fn send_claimed(&self, claimer: &mut Claimer, credit: &mut v1::ReadCredit) -> Result<bool, TakeError> {
         let metrics = self.service.broker.metrics();
         let returned = &self.returned[claimer.access.place.index as usize];

@@ -19,7 +19,7 @@ const ACK_WAIT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Default)]
 struct Unsettled {
-    /// By shard and sequence: the start and the length of the ack wait.
+    /// Start and length of each message's ack wait, by shard and sequence.
     messages: BTreeMap<(u32, u64), (Instant, Duration)>,
     prune_at: usize,
 }
@@ -66,7 +66,7 @@ impl Permit<'_> {
 }
 
 impl Isolation {
-    /// `None` if a lost session cannot make a message of this consumer a dead letter.
+    /// Returns `None` if a lost session cannot make a message of this consumer a dead letter.
     pub fn of(spec: &ConsumerSpec) -> Option<Self> {
         (spec.max_deliver > 0 && spec.ack() != AckPolicy::None).then(|| Self {
             unsettled: Mutex::default(),
@@ -76,7 +76,8 @@ impl Isolation {
         })
     }
 
-    /// An exclusive permit stops the other shards, and waits until the client has settled its messages.
+    /// Acquires a permit. An exclusive permit stops the other shards, and waits until the client has settled its
+    /// messages.
     pub async fn permit(&self, is_exclusive: bool) -> Permit<'_> {
         if !is_exclusive {
             let _guard = self.gate.read().await;
@@ -139,7 +140,8 @@ impl Isolation {
         }
     }
 
-    /// The shard and sequence of the client's only unsettled message. No other message can have kept it from the application.
+    /// Returns the shard and sequence of the client's only unsettled message. That message must have reached the
+    /// application, because no other was ahead of it.
     pub fn sole_message(&self) -> Option<(u32, u64)> {
         let mut unsettled = self.unsettled.lock();
         unsettled.prune();

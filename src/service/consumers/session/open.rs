@@ -1,11 +1,11 @@
-//! How a consumer's session begins.
+//! Opens a consumer session.
 
 use super::{End, In, Known};
 use crate::base::reason;
 use crate::service::{Input, OPEN_TIMEOUT, Refusal, Service};
 use crate::wire::v1;
 
-/// Of a client's name for itself.
+/// Maximum length of the name that a client reports for itself.
 const CLIENT_BYTES: usize = 128;
 
 pub(super) async fn open(
@@ -14,7 +14,7 @@ pub(super) async fn open(
 ) -> Result<(Known, v1::ConsumeOpen), End> {
     let no_open = |why: &str| End::Refused(Refusal::new(reason::NO_OPEN, why));
     let first = tokio::time::timeout(OPEN_TIMEOUT, input.message()).await;
-    let first = first.map_err(|_| no_open("the session's first frame, `open`, did not come"))??;
+    let first = first.map_err(|_| no_open("timed out waiting for the session's first frame, `open`"))??;
     let Some(In::Open(open)) = first.ok_or(End::Gone)?.frame else {
         return Err(no_open("a session's first frame must be `open`"));
     };

@@ -1,4 +1,4 @@
-//! What the tasks that deliver a shard's messages and pass its acks on have in common.
+//! State shared by the two futures that deliver a shard's messages and forward its acks.
 
 use std::sync::atomic::AtomicBool;
 
@@ -8,14 +8,14 @@ use crate::service::consumers::sent::Sent;
 
 #[derive(Default)]
 pub(super) struct Returned {
-    /// Held by claims, and while unused messages are given back: the leader may be told twice, and the second time must not take back
-    /// what was claimed again meanwhile.
+    /// Held during a claim, and while unused messages are returned. A return may be retried, and the retry must not
+    /// undo a new claim of the same messages.
     pub unused: Mutex<()>,
-    /// Of a keyed consumer: its client has returned a message since something was last sent. What was claimed with it must not be sent
-    /// before it comes again.
+    /// For a keyed consumer: the client has sent a nak since the last send. The rest of the current claim must not be
+    /// sent before the redelivery.
     pub is_new: AtomicBool,
-    /// Held while something is sent. What the client gets before it hears that the server has the message back, it returns as well.
+    /// Held during a send. The client also returns any message that it receives before its nak is confirmed.
     pub sending: Mutex<()>,
-    /// Of a consumer whose acks stand for earlier messages, too.
+    /// Sent messages, for a consumer with cumulative acks.
     pub sent: parking_lot::Mutex<Sent>,
 }

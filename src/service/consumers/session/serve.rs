@@ -14,13 +14,14 @@ use crate::service::{Input, drained};
 use crate::wire::internal::{self as pb, SettledKind};
 use crate::wire::v1::{self, ConsumerSharing};
 
-/// Bounds each call to the leaders while the client is sent away. It must leave even if they are unreachable.
+/// Time limit for each call to the leaders after `go_away`. The client must leave even if they are unreachable.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long acks are accepted after `go_away`. Some gRPC libraries drop unread frames if a write fails because the call has ended.
+/// Time for which acks are accepted after `go_away`. Some gRPC libraries drop unread frames if a write fails because
+/// the call has ended.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The length of a long poll for changes to the consumer.
+/// Duration of one long poll for changes to the consumer.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shortest interval between polls, for errors and for older leaders, which respond immediately.
+/// Minimum interval between polls, for errors and for older leaders, which respond immediately.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Session {
@@ -130,7 +131,7 @@ impl Session {
             let _ = timeout(RELEASE_TIMEOUT, join_all(returns)).await;
             match timeout(CLOSE_TIMEOUT, self.output.send(frame(), None)).await {
                 Ok(_) => tokio::time::sleep(CLOSE_TIMEOUT).await,
-                // The client is not reading. It finds the frame when it continues.
+                // The client is not reading. It receives the frame when it resumes.
                 Err(_) => self.output.send_last(frame()),
             }
         };
@@ -142,9 +143,10 @@ impl Session {
 
     /// Tells the leaders that the session has ended.
     ///
-    /// A client that has sent `stop` and closed its side has returned its unused messages, and the rest is redelivered immediately. Any
-    /// other client may still process its messages and acknowledge them in its next session, so they stay with it for the ack wait. Only
-    /// an exclusive consumer is handed to the next client without that delay.
+    /// A client that has sent `stop` and closed its side has returned its unused messages, and the rest are redelivered
+    /// immediately. Any other client may still process its messages and acknowledge them in its next session, so they
+    /// are not redelivered until the ack wait expires. An exclusive consumer always passes to the next client without
+    /// that delay.
     async fn release(&self, end: &End, claimers: &[Mutex<Claimer>]) {
         let kinds: &[SettledKind] = if matches!(end, End::Closed) && self.credit.is_over() {
             &[SettledKind::Ended]
