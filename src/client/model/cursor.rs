@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Epoch, Sequence, StreamId};
 
 const VERSION: u8 = 1;
-/// With the marks of epochs.
+/// The format version that adds epoch markers.
 const WITH_MARKS: u8 = 2;
 
 /// Next sequence per shard, for one incarnation of a stream.
@@ -13,14 +13,16 @@ const WITH_MARKS: u8 = 2;
 pub struct Cursor {
     pub stream: StreamId,
     pub epoch: Epoch,
-    /// Shard index and the next sequence to be read there. In a page's cursor, the shard whose turn it is comes first.
+    /// Each shard's index and the next sequence to read. In the cursor of a page, the shard to read next comes first.
     pub next: Vec<(u32, Sequence)>,
-    /// For each of them, the mark of the epoch in which the message before it was written. Empty: all in the first.
+    /// For each entry of `next`, the marker of the epoch in which the preceding message was written. Empty if all were
+    /// written in the first epoch.
     pub marks: Vec<u64>,
 }
 
 impl Cursor {
-    /// version, stream id, epoch, count, then (shard, sequence) each; in version 2 the mark of each; CRC last. Little endian.
+    /// Encodes the cursor in little-endian order: version, stream ID, epoch, count, the (shard, sequence) pairs, the
+    /// epoch markers (version 2 only) and a CRC.
     pub fn encode(&self) -> Bytes {
         let with_marks = self.marks.iter().any(|mark| *mark != 0);
         let mut out = Vec::with_capacity(31 + self.next.len() * 12);
@@ -40,18 +42,18 @@ impl Cursor {
         out.into()
     }
 
-    /// The inverse of [`Cursor::encode`]. The error says what is wrong.
+    /// Decodes the output of [`Cursor::encode`]. The error describes why the bytes are invalid.
     pub fn decode(raw: &[u8]) -> Result<Self, &'static str> {
         let Some((body, crc)) = raw.split_last_chunk::<4>() else {
             return Err("it is too short");
         };
         if crc32fast::hash(body) != u32::from_le_bytes(*crc) {
-            return Err("its check sum does not match");
+            return Err("its checksum does not match");
         }
         let mut rest = body;
         let [version] = take(&mut rest)?;
         if ![VERSION, WITH_MARKS].contains(&version) {
-            return Err("it is of a version this server does not know");
+            return Err("its format version is not supported by this server");
         }
         let stream = StreamId::new(u128::from_le_bytes(take(&mut rest)?));
         let epoch = Epoch::new(u64::from_le_bytes(take(&mut rest)?));
@@ -66,7 +68,7 @@ impl Cursor {
             marks.push(u64::from_le_bytes(take(&mut rest)?));
         }
         if !rest.is_empty() {
-            return Err("bytes are left over");
+            return Err("it has trailing bytes");
         }
         Ok(Self {
             stream,

@@ -1,5 +1,5 @@
-//! Positions and identities. Each is a type of its own without conversion to any other: a log index is never a
-//! sequence, a node is never a replica.
+//! Newtypes for IDs and positions. There are no conversions between them, so a log index cannot be used as a sequence,
+//! or a node ID as a replica ID.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ macro_rules! id {
                 Self(raw)
             }
 
-            /// The raw number, for the wire, the disk and messages.
+            /// Returns the raw number.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -30,23 +30,24 @@ macro_rules! id {
 }
 
 id!(
-    /// A message's place in its shard; the first is 1. Dense, never reused.
+    /// A message's position in its shard. Sequences start at 1, have no gaps and are never reused.
     Sequence, ""
 );
 id!(
-    /// A shard, unique in the cluster, never reused.
+    /// The ID of a shard. Unique within the cluster and never reused.
     ShardId, "s"
 );
 id!(
-    /// A Raft group.
+    /// The ID of a Raft group.
     GroupId, "g"
 );
 id!(
-    /// A replica of a group: a Raft node id. Never reused, not even after the replica was removed.
+    /// The ID of a replica, which is its node ID within its Raft group. Never reused, even after the replica is
+    /// removed.
     ReplicaId, "r"
 );
 id!(
-    /// A node of the cluster. Names have no such sign, and many are like "n1".
+    /// The ID of a node. It is displayed with `#` to distinguish it from node names such as `n1`.
     NodeId, "#"
 );
 id!(
@@ -58,11 +59,11 @@ id!(
     Term, "t"
 );
 id!(
-    /// A stream's epoch, raised when a mirror is promoted.
+    /// A stream's epoch, which increases when a mirror is promoted.
     Epoch, "e"
 );
 id!(
-    /// A revision of a stream or of the view.
+    /// A revision of a stream or of the cluster view.
     Revision, "v"
 );
 id!(
@@ -74,38 +75,38 @@ impl Sequence {
     /// The first sequence of every shard.
     pub const FIRST: Sequence = Sequence(1);
 
-    /// The sequence `n` places further on.
+    /// Returns the sequence `n` positions later.
     pub const fn plus(self, n: u64) -> Self {
         Self(self.0 + n)
     }
 
-    /// How many places this is after `earlier`; 0 if it is not after it.
+    /// Returns the distance from `earlier`, saturating at 0.
     pub const fn since(self, earlier: Sequence) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 }
 
 impl LogIndex {
-    /// The index after this one.
+    /// Returns the next index.
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
 impl TimeUs {
-    /// This time and `us` microseconds.
+    /// Adds `us` microseconds, saturating on overflow.
     pub const fn plus_us(self, us: u64) -> Self {
         Self(self.0.saturating_add(us))
     }
 
-    /// This time less `us` microseconds, not below the epoch.
+    /// Subtracts `us` microseconds, saturating at the Unix epoch.
     pub const fn minus_us(self, us: u64) -> Self {
         Self(self.0.saturating_sub(us))
     }
 }
 
 impl GroupId {
-    /// The group that holds the cluster's own metadata.
+    /// The catalog: the Raft group that stores the cluster's metadata.
     pub const META: GroupId = GroupId(1);
 }
 
@@ -114,12 +115,12 @@ impl GroupId {
 pub struct StreamId(u128);
 
 impl StreamId {
-    /// Wraps 16 bytes made by the proposer of the stream.
+    /// Wraps the 128-bit ID generated when the stream's creation was proposed.
     pub const fn new(raw: u128) -> Self {
         Self(raw)
     }
 
-    /// The raw number.
+    /// Returns the raw number.
     pub const fn get(self) -> u128 {
         self.0
     }

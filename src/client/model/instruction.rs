@@ -1,30 +1,30 @@
-//! Headers by which a message asks something of its stream.
+//! Message headers that the server interprets, and the duration syntax that they use.
 
 use super::batch::Headers;
 
-/// How long the message stays, as [`span_us`] reads it.
+/// The header that holds a message's TTL, in the syntax of [`span_us`].
 pub const TTL: &str = "Mainstem-TTL";
-/// The message was stored by the server in the place of the last one of its subject, and tells why that one is gone.
+/// The header of a delete marker that the server writes when a subject's last message expires. Its value is the reason.
 pub const MARKER_REASON: &str = "Mainstem-Marker-Reason";
-/// No such message is larger than this.
+/// Maximum size of a delete marker written by the server.
 pub const MARKER_BYTES: u32 = 512;
-/// That one's time to live, or the stream's age limit, was over.
+/// The [`MARKER_REASON`] for a message that reached its TTL or the stream's age limit.
 pub const EXPIRED: &str = "Expired";
-/// Of keys and values: the message removes the key.
+/// The header that marks a message in a bucket as the deletion of its key.
 pub const KV_OPERATION: &str = "KV-Operation";
 /// The metadata key of a bucket whose delete markers expire, with the value `true`.
 pub const EXPIRE_DELETE_MARKERS: &str = "mainstem.expire-delete-markers";
 
-/// Whether a message with these headers is a removal marker: its key was deleted, or has expired.
+/// Returns whether these headers belong to a delete marker, written by a client or on expiry.
 pub fn is_removal(headers: Headers<'_>) -> bool {
     let mut headers = headers.into_iter();
     headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
 }
 
-/// Headers that ask something begin with this, in whatever case.
+/// The case-insensitive prefix of headers that the server interprets.
 const PREFIX: &str = "Mainstem-";
 
-/// Whether a message may ask something: the others are not looked at more closely.
+/// Returns whether any header has the reserved prefix. Messages without one need no further inspection.
 pub fn may_ask(headers: Headers<'_>) -> bool {
     let mut headers = headers.into_iter();
     headers.any(|(name, _)| {
@@ -33,7 +33,7 @@ pub fn may_ask(headers: Headers<'_>) -> bool {
     })
 }
 
-/// Units with their microseconds. Longer ones come before those that they begin with.
+/// Duration units and their lengths in microseconds. A unit comes before any unit that is its prefix.
 const UNITS: [(&str, u64); 7] = [
     ("us", 1),
     ("µs", 1),
@@ -44,7 +44,8 @@ const UNITS: [(&str, u64); 7] = [
     ("d", 86_400_000_000),
 ];
 
-/// Reads a length of time: `90`, in seconds, or `1h30m`, `1.5s`, `200ms`. In microseconds; `None`: it is none.
+/// Parses a duration such as `1h30m`, `1.5s`, `200ms` or `90` (seconds) into microseconds. Returns `None` if the text
+/// is invalid.
 pub fn span_us(text: &str) -> Option<u64> {
     let mut rest = text.trim();
     if !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -58,7 +59,7 @@ pub fn span_us(text: &str) -> Option<u64> {
             return None;
         }
         let (unit, us) = UNITS.iter().find(|(unit, _)| after.starts_with(unit))?;
-        // Digits beyond the microsecond do not matter.
+        // Ignore digits below microsecond precision.
         let part = &part[..part.len().min(12)];
         let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
         let fraction = match part {
@@ -78,7 +79,7 @@ fn digits(text: &str) -> (&str, &str) {
     text.split_at(end)
 }
 
-/// Writes a length of time so that [`span_us`] reads the same.
+/// Formats a duration in the syntax that [`span_us`] parses.
 pub fn span_text(us: u64) -> String {
     match us {
         us if us.is_multiple_of(1_000_000) => format!("{}s", us / 1_000_000),

@@ -1,5 +1,4 @@
-//! Every limit of the product in one place: its name, its value and why. The relations between them are asserted when
-//! the crate is compiled.
+//! All fixed limits, each with its name, value and rationale. The relations between them are checked at compile time.
 
 /// One mebibyte.
 pub const MIB: usize = 1 << 20;
@@ -7,11 +6,11 @@ pub const MIB: usize = 1 << 20;
 /// A fixed limit, as reported by `GetServerInfo` and in docs/reference/limits.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limit {
-    /// Stable name; the unit comes last.
+    /// The stable name, which ends with the unit if there is one.
     pub name: &'static str,
-    /// In the unit of the name; a plain count where there is none.
+    /// The value, in the unit given by the name, or else a count.
     pub value: u64,
-    /// Why it is there, and why it has this value.
+    /// A description of the limit and the reason for its value.
     pub why: &'static str,
 }
 
@@ -22,7 +21,7 @@ macro_rules! limits {
             pub const $constant: $type = $value;
         )*
 
-        /// All of them, in the order of this file.
+        /// All limits, in declaration order.
         pub const LIMITS: &[Limit] = &[
             $(Limit { name: $name, value: $value as u64, why: $why },)*
         ];
@@ -31,94 +30,107 @@ macro_rules! limits {
 
 limits! {
     // ---- messages and batches
-    SUBJECT_BYTES_MAX: usize = 255, "subject_bytes_max", "A subject's length has one byte in the batch format.";
-    KEY_BYTES_MAX: usize = 1_024, "key_bytes_max", "A key picks a shard and is kept with each message; it is no payload.";
-    MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Ids of a whole window are kept in memory; their length has one byte in the batch format.";
-    HEADERS_MAX: usize = 64, "headers_max", "Headers are walked one by one.";
-    HEADER_NAME_BYTES_MAX: usize = 255, "header_name_bytes_max", "A name's length has one byte in the batch format.";
-    MESSAGE_BYTES_MAX: usize = 4 * MIB, "message_bytes_max", "A message must fit a batch, and larger things belong in an object store. gRPC clients take answers of 4 MiB by default: to read messages within 1 KiB of that, they must be set to allow more.";
-    BATCH_BYTES_MAX: usize = 8 * MIB, "batch_bytes_max", "An encoded batch travels in one gRPC message and in one log entry.";
-    BATCH_BODY_BYTES_MAX: usize = 16 * MIB, "batch_body_bytes_max", "Bounds the memory that one compressed batch can ask for.";
-    BATCH_RECORDS_MAX: usize = 100_000, "batch_records_max", "Bounds the work of one batch, whatever its bytes.";
-    PUBLISH_MESSAGES_MAX: usize = 1_000, "publish_messages_max", "Unary publishes are for simple clients; a steady flow uses a session.";
+    SUBJECT_BYTES_MAX: usize = 255, "subject_bytes_max", "Length of a subject. The batch format stores it in one byte.";
+    KEY_BYTES_MAX: usize = 1_024, "key_bytes_max", "Length of a partition key. The key is stored with every message.";
+    MESSAGE_ID_BYTES_MAX: usize = 255, "message_id_bytes_max", "Length of a message ID. The batch format stores it in one byte.";
+    HEADERS_MAX: usize = 64, "headers_max", "Headers per message. Header lookups are linear.";
+    HEADER_NAME_BYTES_MAX: usize = 255, "header_name_bytes_max", "Length of a header name. The batch format stores it in one byte.";
+    MESSAGE_BYTES_MAX: usize = 4 * MIB, "message_bytes_max", "Size of a message, which must fit in a batch. Keep \
+        larger data in an object store. gRPC clients accept 4 MiB responses by default, so raise that limit to read \
+        messages within 1 KiB of the maximum.";
+    BATCH_BYTES_MAX: usize = 8 * MIB, "batch_bytes_max", "Size of an encoded batch, which must fit in one gRPC message and one log entry.";
+    BATCH_BODY_BYTES_MAX: usize = 16 * MIB, "batch_body_bytes_max", "Size of a batch after decompression. Bounds the memory that one compressed batch can allocate.";
+    BATCH_RECORDS_MAX: usize = 100_000, "batch_records_max", "Messages per batch. Bounds the work for one batch regardless of its size.";
+    PUBLISH_MESSAGES_MAX: usize = 1_000, "publish_messages_max", "Messages per unary publish. Use a publish session for sustained traffic.";
 
     // ---- entries and transport
-    ENTRY_BYTES_MAX: usize = 12 * MIB, "entry_bytes_max", "A log entry holds at least one batch of the largest size and travels between nodes in one gRPC message.";
-    GRPC_MESSAGE_BYTES_MAX: usize = 16 * MIB, "grpc_message_bytes_max", "The size limit of the gRPC listeners, both ways.";
-    ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "An entry accepts batches until its estimated work reaches this value. A unit is roughly a microsecond: a message id counts 1, a subject 2, a key of a bucket 10 plus its history.";
-    IN_FLIGHT_WORK_MAX: u32 = 65_536, "in_flight_work_max", "A shard proposes no entry while this much of its work is not applied, because the other streams of its Raft group wait behind it.";
-    BATCH_WORK_MAX: u32 = 150_000, "batch_work_max", "The producer of a divisible batch with more work is asked to divide it.";
-    ENTRY_ITEMS_MAX: usize = 8_192, "entry_items_max", "Bounds the answers that one entry's apply produces.";
-    SESSION_WINDOW_BATCHES_MAX: usize = 64, "session_window_batches_max", "Batches a publish session may have unanswered; no more than a shard remembers the answers of.";
+    ENTRY_BYTES_MAX: usize = 12 * MIB, "entry_bytes_max", "Size of a Raft log entry. It holds at least one batch of \
+        the maximum size and is replicated in one gRPC message.";
+    GRPC_MESSAGE_BYTES_MAX: usize = 16 * MIB, "grpc_message_bytes_max", "Size of a gRPC message that a listener sends or accepts.";
+    ENTRY_WORK_MAX: u32 = 24_576, "entry_work_max", "Estimated work at which a log entry stops accepting batches. A \
+        unit is roughly a microsecond: a message ID counts 1, a subject 2, and a bucket key 10 plus its history.";
+    IN_FLIGHT_WORK_MAX: u32 = 65_536, "in_flight_work_max", "Unapplied work at which a shard stops proposing \
+        entries, because the other streams in its Raft group queue behind it.";
+    BATCH_WORK_MAX: u32 = 150_000, "batch_work_max", "Estimated work above which the producer of a divisible batch is asked to split it.";
+    ENTRY_ITEMS_MAX: usize = 8_192, "entry_items_max", "Items per log entry. Bounds the number of responses that applying one entry produces.";
+    SESSION_WINDOW_BATCHES_MAX: usize = 64, "session_window_batches_max", "Unacknowledged batches per publish \
+        session. It does not exceed the number of responses that a shard caches per producer.";
 
     // ---- streams
-    NAME_BYTES_MAX: usize = 255, "name_bytes_max", "Names are keys and labels.";
-    NAMESPACE_BYTES_MAX: usize = 64, "namespace_bytes_max", "Names are keys and labels.";
-    DESCRIPTION_BYTES_MAX: usize = 4_096, "description_bytes_max", "Kept in every node's memory.";
-    METADATA_PAIRS_MAX: usize = 64, "metadata_pairs_max", "Kept in every node's memory.";
-    METADATA_BYTES_MAX: usize = 4_096, "metadata_bytes_max", "Kept in every node's memory.";
-    STREAM_SUBJECTS_MAX: usize = 64, "stream_subjects_max", "Each is compared with every other stream's that could overlap.";
-    PER_SUBJECT_MAX: u32 = 64, "per_subject_max", "Every publish looks for so many earlier messages of each subject.";
-    FIRST_SEQUENCE_MAX: u64 = 9_007_199_254_740_992, "first_sequence_max", "Up to there JSON numbers are exact, and no sequence ever runs out.";
-    SOURCES_MAX: usize = 16, "sources_max", "Each of their shards is read by a task of its own.";
-    READ_FILTERS_MAX: usize = 64, "read_filters_max", "Each is matched against every message read.";
-    STREAMS_MAX: usize = 100_000, "streams_max", "The catalog is in every node's memory.";
-    NODES_MAX: usize = 1_024, "nodes_max", "The catalog is in every node's memory.";
-    NODES_REMEMBERED_MAX: usize = 16_384, "nodes_remembered_max", "Removed nodes count too: their ids are never given again, so they are kept.";
-    SHARDS_MAX: u32 = 1_024, "shards_max", "No more than a quarter of the slots, so that shards stay even.";
-    SLOTS: u32 = 4_096, "slots", "What a hash picks from; fixed for ever, since it decides which shard holds a subject.";
-    PARTITION_TOKENS_MAX: usize = 16, "partition_tokens_max", "A partition by tokens looks at a few.";
-    REPLICAS_MAX: u32 = 7, "replicas_max", "Seven replicas survive three failures; more only cost.";
-    PLACEMENT_ZONES_MAX: usize = 32, "placement_zones_max", "Each is compared with each node's.";
-    PLACEMENT_TAGS_MAX: usize = 16, "placement_tags_max", "Each is compared with each node's; also the tags of a node.";
-    LABEL_BYTES_MAX: usize = 64, "label_bytes_max", "Zones and tags are short words.";
-    META_VOTERS_MAX: u32 = 5, "meta_voters_max", "Voters of the meta group: five survive two failures; the other nodes are learners.";
-    REMOTES_MAX: usize = 16, "remotes_max", "Clusters that one is linked to: each node keeps a connection to each.";
-    REMOTE_ADDRESSES_MAX: usize = 8, "remote_addresses_max", "Of a linked cluster: one is enough to find the others.";
-    POOL_GROUPS_MAX: u32 = 256, "pool_groups_max", "Groups shared by ordinary streams; each costs tasks and memory.";
-    DEDICATED_GROUPS_PER_NODE_MAX: u32 = 512, "dedicated_groups_per_node_max", "Raft groups of a single shard on one node: those of dedicated streams, and of streams whose replicas or placement were changed. An idle group uses up to 2 MiB and some CPU time.";
-    MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Below 100 ms expiry would be proposed without pause.";
-    DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Two minutes, as users of other systems expect.";
-    DUPLICATE_WINDOW_MAX_US: u64 = 86_400_000_000, "duplicate_window_max_us", "A day; ids are kept in memory.";
-    DUPLICATE_IDS_DEFAULT: u32 = 8_000_000, "duplicate_ids_default", "Allows 66,666 message ids a second per shard with the default window. Each remembered id takes about 24 bytes of memory.";
-    DUPLICATE_IDS_MAX: u32 = 8_000_000, "duplicate_ids_max", "The ids of a whole window are kept in memory: about 200 MiB for a shard at this limit.";
+    NAME_BYTES_MAX: usize = 255, "name_bytes_max", "Length of a name. Names are used as storage keys and metric labels.";
+    NAMESPACE_BYTES_MAX: usize = 64, "namespace_bytes_max", "Length of a namespace. Namespaces are used as storage keys and metric labels.";
+    DESCRIPTION_BYTES_MAX: usize = 4_096, "description_bytes_max", "Length of a description. Every node keeps it in memory.";
+    METADATA_PAIRS_MAX: usize = 64, "metadata_pairs_max", "Metadata pairs per stream. Every node keeps them in memory.";
+    METADATA_BYTES_MAX: usize = 4_096, "metadata_bytes_max", "Total size of a stream's metadata. Every node keeps it in memory.";
+    STREAM_SUBJECTS_MAX: usize = 64, "stream_subjects_max", "Subject filters per stream. Each is checked for overlap with the filters of other streams.";
+    PER_SUBJECT_MAX: u32 = 64, "per_subject_max", "Largest `max_per_subject` setting. Every publish looks up that many earlier messages for each subject.";
+    FIRST_SEQUENCE_MAX: u64 = 9_007_199_254_740_992, "first_sequence_max", "Largest first sequence of a stream. JSON numbers are exact up to this value, and sequences cannot overflow.";
+    SOURCES_MAX: usize = 16, "sources_max", "Sources per stream. Each shard of a source is read by its own task.";
+    READ_FILTERS_MAX: usize = 64, "read_filters_max", "Subject filters per read. Each is matched against every message.";
+    STREAMS_MAX: usize = 100_000, "streams_max", "Streams per cluster. Every node keeps the catalog in memory.";
+    NODES_MAX: usize = 1_024, "nodes_max", "Nodes per cluster. Every node keeps the catalog in memory.";
+    NODES_REMEMBERED_MAX: usize = 16_384, "nodes_remembered_max", "Current and removed nodes together. Removed nodes stay in the catalog so that their IDs are never reused.";
+    SHARDS_MAX: u32 = 1_024, "shards_max", "Shards per stream. It is at most a quarter of the hash slots, which keeps shards evenly sized.";
+    SLOTS: u32 = 4_096, "slots", "Hash slots per stream. The number can never change, because it determines which shard stores a subject.";
+    PARTITION_TOKENS_MAX: usize = 16, "partition_tokens_max", "Subject tokens that a stream can be partitioned by.";
+    REPLICAS_MAX: u32 = 7, "replicas_max", "Replicas per shard. Seven replicas tolerate three failures, and more would only add cost.";
+    PLACEMENT_ZONES_MAX: usize = 32, "placement_zones_max", "Zones in a placement constraint. Each is compared with the zone of every node.";
+    PLACEMENT_TAGS_MAX: usize = 16, "placement_tags_max", "Tags in a placement constraint or on a node. Each is compared with the tags of every node.";
+    LABEL_BYTES_MAX: usize = 64, "label_bytes_max", "Length of a zone or tag name.";
+    META_VOTERS_MAX: u32 = 5, "meta_voters_max", "Voters in the catalog's Raft group. Five voters tolerate two failures, and all other nodes are learners.";
+    REMOTES_MAX: usize = 16, "remotes_max", "Links to other clusters. Every node keeps a connection to each linked cluster.";
+    REMOTE_ADDRESSES_MAX: usize = 8, "remote_addresses_max", "Addresses per linked cluster. One reachable address is enough to discover the others.";
+    POOL_GROUPS_MAX: u32 = 256, "pool_groups_max", "Raft groups shared by ordinary streams. Each group uses tasks and memory.";
+    DEDICATED_GROUPS_PER_NODE_MAX: u32 = 512, "dedicated_groups_per_node_max", "Single-shard Raft groups per node. \
+        They host dedicated streams, and streams whose replica count or placement was changed. An idle group uses \
+        up to 2 MiB and some CPU time.";
+    MAX_AGE_MIN_US: u64 = 100_000, "max_age_min_us", "Smallest age limit (100 ms). With a shorter limit, the leader would propose expiry continuously.";
+    DUPLICATE_WINDOW_DEFAULT_US: u64 = 120_000_000, "duplicate_window_default_us", "Default deduplication window (2 minutes).";
+    DUPLICATE_WINDOW_MAX_US: u64 = 86_400_000_000, "duplicate_window_max_us", "Longest deduplication window (1 day). The message IDs in the window are kept in memory.";
+    DUPLICATE_IDS_DEFAULT: u32 = 8_000_000, "duplicate_ids_default", "Default number of message IDs that a shard \
+        keeps for deduplication. With the default window, it allows 66,666 IDs per second. Each ID uses about 24 \
+        bytes of memory.";
+    DUPLICATE_IDS_MAX: u32 = 8_000_000, "duplicate_ids_max", "Message IDs that a shard can keep for deduplication. They use about 200 MiB of memory at this limit.";
 
     // ---- producers
-    PRODUCERS_MAX: u32 = 10_000, "producers_max", "Producers that one shard remembers; they are kept in memory. For another one, the one that is idle longest is forgotten, first of all those that have said that they are done.";
-    PRODUCER_IDLE_US: u64 = 3_600_000_000, "producer_idle_us", "An hour: how long after its last batch a producer may still retry it.";
-    PRODUCER_ANSWERS_MAX: usize = 64, "producer_answers_max", "Answers remembered per producer and shard, so that a whole window can be sent again.";
+    PRODUCERS_MAX: u32 = 10_000, "producers_max", "Producers that a shard tracks in memory. At the limit, the \
+        longest-idle producer is evicted, starting with those that closed their session.";
+    PRODUCER_IDLE_US: u64 = 3_600_000_000, "producer_idle_us", "How long after its last batch a producer can still retry that batch (1 hour).";
+    PRODUCER_ANSWERS_MAX: usize = 64, "producer_answers_max", "Responses cached per producer and shard, so that a full window of batches can be resent.";
 
     // ---- consumers
-    CONSUMERS_MAX: usize = 20_000, "consumers_max", "Of a stream; an idle one costs about a kilobyte of memory in each replica.";
-    ACK_PENDING_DEFAULT: u64 = 10_000, "ack_pending_default", "Unacknowledged messages of a consumer in a shard: enough for several clients at full speed.";
-    ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "They are kept in memory.";
-    ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Half a minute, as users of other systems expect.";
-    DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Of the reason for which a client gives a message up; the rest is cut off.";
-    DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Such reasons that a consumer keeps in a shard, those of the last messages; they are kept in memory.";
-    BACKOFF_MAX: usize = 16, "backoff_max", "Waits for acks, one for each delivery of a message.";
+    CONSUMERS_MAX: usize = 20_000, "consumers_max", "Consumers per stream. An idle consumer uses about 1 KB of memory on each replica.";
+    ACK_PENDING_DEFAULT: u64 = 10_000, "ack_pending_default", "Default limit on a consumer's unacknowledged messages \
+        per shard. It is enough for several clients at full speed.";
+    ACK_PENDING_MAX: u64 = 1_000_000, "ack_pending_max", "Largest limit on a consumer's unacknowledged messages per shard. They are tracked in memory.";
+    ACK_WAIT_DEFAULT_US: u64 = 30_000_000, "ack_wait_default_us", "Default ack wait (30 seconds).";
+    DEAD_REASON_BYTES_MAX: usize = 256, "dead_reason_bytes_max", "Length of the reason that a client attaches to a dead letter. Longer reasons are truncated.";
+    DEAD_REASONS_MAX: usize = 1_000, "dead_reasons_max", "Dead letter reasons that a consumer keeps in memory per shard. Those of the latest messages are kept.";
+    BACKOFF_MAX: usize = 16, "backoff_max", "Steps in a consumer's backoff list, which has one ack wait per delivery attempt.";
 
-    // ---- work of one entry
-    TRIM_BATCHES_MAX: usize = 4_096, "trim_batches_max", "Stored batches that one entry looks at to remove messages; more are left to the next entry.";
-    TRIM_RECORDS_MAX: usize = 262_144, "trim_records_max", "Records of stored batches that one entry reads to remove messages; the next entry continues.";
-    EXPIRE_SUBJECTS_MAX: usize = 2_048, "expire_subjects_max", "Subjects whose messages one entry expires or delivers, since each needs index lookups; the next entry continues.";
-    TRIM_BYTES_MAX: usize = 64 * MIB, "trim_bytes_max", "Bytes of stored batches that one entry looks at to remove messages.";
-    POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Records that one posting names; an entry that decompresses to more of one subject writes several.";
+    // ---- work per log entry
+    TRIM_BATCHES_MAX: usize = 4_096, "trim_batches_max", "Stored batches that one log entry scans to delete messages. The next entry continues the scan.";
+    TRIM_RECORDS_MAX: usize = 262_144, "trim_records_max", "Stored records that one log entry reads to delete messages. The next entry continues the scan.";
+    EXPIRE_SUBJECTS_MAX: usize = 2_048, "expire_subjects_max", "Subjects for which one log entry expires or delivers \
+        messages, since each needs index lookups. The next entry continues.";
+    TRIM_BYTES_MAX: usize = 64 * MIB, "trim_bytes_max", "Bytes of stored batches that one log entry scans to delete messages.";
+    POSTING_OFFSETS_MAX: usize = 1 << 19, "posting_offsets_max", "Records per posting in the subject index. An entry with more records on one subject writes several postings.";
 
     // ---- admin
-    REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "Ten minutes: how long the answer to a request id is remembered.";
-    REQUESTS_MAX: usize = 100_000, "requests_max", "Remembered answers, in memory.";
-    REQUESTS_BYTES_MAX: usize = 64 * MIB, "requests_bytes_max", "Remembered answers, in memory.";
-    REQUEST_ID_BYTES_MAX: usize = 128, "request_id_bytes_max", "An id is a UUID or the like.";
-    PAGE_SIZE_MAX: u32 = 1_000, "page_size_max", "A list's answer fits one gRPC message.";
-    PAGE_SIZE_DEFAULT: u32 = 100, "page_size_default", "Quick to answer, and enough for most.";
+    REQUEST_MEMORY_US: u64 = 600_000_000, "request_memory_us", "How long the response to a request ID is cached for retries (10 minutes).";
+    REQUESTS_MAX: usize = 100_000, "requests_max", "Cached responses to request IDs. They are kept in memory.";
+    REQUESTS_BYTES_MAX: usize = 64 * MIB, "requests_bytes_max", "Total size of the cached responses to request IDs. They are kept in memory.";
+    REQUEST_ID_BYTES_MAX: usize = 128, "request_id_bytes_max", "Length of a request ID, which is typically a UUID.";
+    PAGE_SIZE_MAX: u32 = 1_000, "page_size_max", "Items per page of a list call. A page must fit in one gRPC message.";
+    PAGE_SIZE_DEFAULT: u32 = 100, "page_size_default", "Default number of items per page of a list call.";
 }
 
-/// A producer that has not closed its session is remembered for this part of `producer_idle_us` at least, however many others
-/// there are: five minutes.
+/// A producer that has not closed its session is never evicted before `PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS` (five
+/// minutes), regardless of the number of producers.
 pub const PRODUCER_IDLE_PARTS: u64 = 12;
 
-/// What an entry holds besides its batches: command, stamps, expectations. For one item; an entry's maker counts this
-/// for each.
+/// The space reserved per item of a log entry for its command, producer stamps and expectations, in addition to the
+/// batch.
 pub const ENTRY_ITEM_OVERHEAD_BYTES: usize = 512;
 
 /// The default of `duplicate_ids_max` below feature level 3. Streams that were created then keep it.
@@ -126,7 +138,7 @@ pub const DUPLICATE_IDS_DEFAULT_LEVEL_2: u32 = 200_000;
 /// The maximum of `duplicate_ids_max` below feature level 3.
 pub const DUPLICATE_IDS_MAX_LEVEL_2: u32 = 1_000_000;
 
-/// What a gRPC message holds besides the batch or the entry in it.
+/// The space reserved in a gRPC message in addition to its batch or log entry.
 pub const FRAME_OVERHEAD_BYTES: usize = 64 * 1_024;
 
 const _: () = {
@@ -163,7 +175,7 @@ mod tests {
         assert_eq!(names.len(), LIMITS.len());
         for limit in LIMITS {
             assert!(limit.value > 0, "{} is zero", limit.name);
-            assert!(limit.why.ends_with('.'), "{} does not say why", limit.name);
+            assert!(limit.why.ends_with('.'), "{} has no description", limit.name);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Newtypes, subjects and filters, specs and limits, batches. No IO.
+//! Data types shared by the client and the server: IDs, subjects, filters, limits and the batch format. Performs no
+//! I/O.
 
 pub mod batch;
 pub mod counter;

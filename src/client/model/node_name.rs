@@ -1,20 +1,22 @@
-//! Finds the node that a user means.
+//! Resolves a node name or ID given by a user.
 
 use super::NodeId;
 
-/// A node as it is looked up.
+/// A candidate node for [`find`].
 #[derive(Debug, Clone, Copy)]
 pub struct Known<'a> {
     pub id: NodeId,
     pub name: &'a str,
-    /// It was removed: another node may have its name now.
+    /// Whether the node was removed, in which case another node may now have its name.
     pub removed: bool,
 }
 
-/// The node with this name, or else with this id: `6`, `#6`, or `n6` unless nodes have names of that form. A cluster's
-/// node named n6 may have another id than 6, and must not be confused with the node of id 6.
+/// Finds a node by name, or else by ID.
+///
+/// An ID is written as `6`, `#6` or `n6`. A form is not treated as an ID if any node has a name of that form: a node
+/// named `n6` may have a different ID, and must not be confused with node 6.
 pub fn find<'a>(name_or_id: &str, nodes: impl Iterator<Item = Known<'a>> + Clone) -> Option<NodeId> {
-    // Of the removed ones the last: a removal that is sent again means the same node.
+    // Among removed nodes, prefer the latest, so that a retried removal resolves to the same node.
     let called = nodes.clone().filter(|n| n.name == name_or_id);
     if let Some(node) = called.max_by_key(|n| (!n.removed, n.id)) {
         return Some(node.id);
@@ -27,7 +29,7 @@ pub fn find<'a>(name_or_id: &str, nodes: impl Iterator<Item = Known<'a>> + Clone
     nodes.map(|n| n.id).find(|known| !is_a_name && *known == id)
 }
 
-/// "n6" as "n" and 6.
+/// Splits a trailing number from its prefix: `n6` becomes `("n", 6)`.
 fn numbered(text: &str) -> Option<(&str, u64)> {
     let prefix = text.trim_end_matches(|c: char| c.is_ascii_digit());
     Some((prefix, text[prefix.len()..].parse().ok()?))
@@ -54,7 +56,7 @@ mod tests {
         assert_eq!(found("n4", &[(4, "n4", true), (6, "n4", true)]), Some(6));
         assert_eq!(found("n6", &machines), None);
         assert_eq!((found("6", &machines), found("#6", &machines)), (Some(6), Some(6)));
-        assert_eq!(found("#4", &machines), Some(4), "the one that was removed");
+        assert_eq!(found("#4", &machines), Some(4), "the removed node");
         assert_eq!(found("2", &[(1, "2", false), (2, "1", false)]), Some(1));
         assert_eq!(found("3", &[(1, "2", false), (3, "1", false)]), None);
     }

@@ -1,4 +1,5 @@
-//! How messages are spread over the shards of a stream: partition bytes → slot → shard.
+//! Partitioning of messages over the shards of a stream. A message hashes to a slot, and a shard map assigns each slot
+//! to a shard.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -10,27 +11,27 @@ use super::subject::Filter;
 pub struct Slot(u16);
 
 impl Slot {
-    /// The slot of partition bytes.
+    /// Hashes the partitioning bytes of a message to a slot.
     pub fn of(bytes: &[u8]) -> Self {
         Self((xxh3_64(bytes) % u64::from(SLOTS)) as u16)
     }
 
-    /// 0–4,095.
+    /// Returns the slot number, from 0 to 4,095.
     pub const fn get(self) -> u32 {
         self.0 as u32
     }
 }
 
-/// Why a message has no slot, or a partitioning is refused.
+/// An invalid partitioning, or a message that cannot be partitioned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PartitionError {
     /// The stream is partitioned by key and the message has none.
     #[error("the stream is partitioned by key, and the message has no key")]
     KeyMissing,
-    /// Not 1–16 positions.
+    /// The number of token positions is not between 1 and 16.
     #[error("partitioning by subject tokens names {count} positions; 1-{PARTITION_TOKENS_MAX} are allowed")]
     TokenCount { count: usize },
-    /// Not ascending from 1.
+    /// The token positions are not ascending, or are out of range.
     #[error("partitioning by subject tokens names position {position}; positions start at 1 and must be ascending")]
     TokenPosition { position: u32 },
 }
@@ -41,18 +42,18 @@ pub enum Partitioning {
     /// The whole subject.
     #[default]
     Subject,
-    /// Some tokens of the subject, joined by dots; one that is not there counts as empty.
+    /// Selected tokens of the subject, joined by dots. A missing token is treated as empty.
     SubjectTokens(TokenPositions),
-    /// The key.
+    /// The partition key.
     Key,
 }
 
-/// Positions of tokens, the first is 1. Ascending, at least one.
+/// A non-empty, ascending list of token positions. The first token is 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenPositions(Vec<u32>);
 
 impl TokenPositions {
-    /// Checks them.
+    /// Validates the positions.
     pub fn new(positions: Vec<u32>) -> Result<Self, PartitionError> {
         if positions.is_empty() || positions.len() > PARTITION_TOKENS_MAX {
             return Err(PartitionError::TokenCount { count: positions.len() });
@@ -67,14 +68,14 @@ impl TokenPositions {
         Ok(Self(positions))
     }
 
-    /// The positions.
+    /// Returns the positions.
     pub fn get(&self) -> &[u32] {
         &self.0
     }
 }
 
 impl Partitioning {
-    /// Whether all messages of one subject are in one shard.
+    /// Returns whether all messages on a subject map to the same shard.
     pub fn keeps_subject_together(&self) -> bool {
         match self {
             Partitioning::Subject | Partitioning::SubjectTokens(_) => true,
@@ -99,7 +100,7 @@ impl Partitioning {
         }
     }
 
-    /// The slot of a message with a valid subject.
+    /// Returns the slot of a message. The subject must be valid.
     pub fn slot(&self, subject: &str, key: Option<&[u8]>) -> Result<Slot, PartitionError> {
         match self {
             Partitioning::Subject => Ok(Slot::of(subject.as_bytes())),
@@ -110,7 +111,7 @@ impl Partitioning {
 }
 
 fn slot_of_tokens(subject: &str, positions: &TokenPositions) -> Slot {
-    // Tokens are taken once each, in order, so they are no longer than the subject; and a dot for each.
+    // Each token is used at most once, so the result is no longer than the subject plus one dot per position.
     let mut buffer = [0u8; SUBJECT_BYTES_MAX + PARTITION_TOKENS_MAX + 1];
     let mut length = 0;
     let mut tokens = subject.split('.');
@@ -144,24 +145,24 @@ pub struct SlotRange {
     pub shard: u32,
 }
 
-/// Why slot ranges are not a valid map.
+/// The reason why a list of slot ranges is not a valid shard map.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ShardMapError {
-    /// A hole or an overlap.
+    /// The ranges have a gap or overlap.
     #[error("slots must be covered without a gap: expected a range from slot {expected}, found one from {found}")]
     Gap { expected: u32, found: u32 },
-    /// Ends before it begins, or past the last slot.
+    /// A range is reversed or extends past the last slot.
     #[error("the range {first}-{last} is not within slots 0-4095")]
     Range { first: u32, last: u32 },
     /// The last slots have no shard.
     #[error("slots from {from} on are not covered")]
     Short { from: u32 },
-    /// Not 1–1,024 shards.
-    #[error("shard {shard} is past the most that a stream can have ({SHARDS_MAX})")]
+    /// The number of shards is not between 1 and 1,024.
+    #[error("shard {shard} exceeds the maximum number of shards per stream ({SHARDS_MAX})")]
     Shard { shard: u32 },
 }
 
-/// Maps slots to shards; the epoch distinguishes one map from the next.
+/// Maps slots to shards. Each version of the map has its own epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardMap {
     epoch: u64,
@@ -171,7 +172,7 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// The first map of a stream with `shards` shards (1–1,024): even ranges, epoch 1.
+    /// Creates a stream's initial map (epoch 1), which divides the slots evenly among 1 to 1,024 shards.
     pub fn even(shards: u32) -> Result<Self, ShardMapError> {
         if shards == 0 || shards > SHARDS_MAX {
             return Err(ShardMapError::Shard { shard: shards });
@@ -224,22 +225,22 @@ impl ShardMap {
         })
     }
 
-    /// Raised by each change.
+    /// Returns the map's epoch, which increases with each change.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Index of the shard that owns a slot.
+    /// Returns the index of the shard that owns a slot.
     pub fn shard(&self, slot: Slot) -> u32 {
         u32::from(self.table[usize::from(slot.0)])
     }
 
-    /// How many shards the map names.
+    /// Returns the number of shards.
     pub fn shards(&self) -> u32 {
         self.shards
     }
 
-    /// The ranges, ascending.
+    /// Returns the slot ranges in ascending order.
     pub fn ranges(&self) -> &[SlotRange] {
         &self.ranges
     }

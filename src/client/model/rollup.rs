@@ -1,19 +1,19 @@
-//! Messages that replace earlier ones.
+//! Rollups: messages that replace earlier messages.
 
-/// The header that says so.
+/// The header that marks a message as a rollup.
 pub const ROLLUP: &str = "Mainstem-Rollup";
 
-/// What a message replaces, in the same step in which it is stored.
+/// The earlier messages that a rollup deletes, atomically with being stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rollup {
-    /// All earlier messages of its subject.
+    /// All earlier messages on the same subject.
     Subject,
-    /// All earlier messages of the stream, which has one shard.
+    /// All earlier messages in the stream, which must have a single shard.
     All,
 }
 
 impl Rollup {
-    /// The value of the header.
+    /// Returns the header value.
     pub fn text(self) -> &'static str {
         match self {
             Rollup::Subject => "subject",
@@ -21,7 +21,7 @@ impl Rollup {
         }
     }
 
-    /// Reads the value of the header.
+    /// Parses the header value.
     pub fn parse(text: &str) -> Option<Self> {
         [Rollup::Subject, Rollup::All]
             .into_iter()

@@ -1,37 +1,37 @@
-//! Headers by which a message waits in its stream until its time has come.
+//! The headers and time syntax of scheduled messages.
 
 use std::fmt;
 
 use super::batch::Headers;
 use super::instruction::{span_text, span_us};
 
-/// When the message is delivered, as [`When`] reads it.
+/// The header that holds the delivery time, in the syntax of [`When`].
 pub const SCHEDULE: &str = "Mainstem-Schedule";
-/// The subject under which it is delivered; without this header, its own.
+/// The header that holds the subject to deliver on. The default is the message's own subject.
 pub const TARGET: &str = "Mainstem-Schedule-Target";
 
 const SECOND_US: u64 = 1_000_000;
 const DAY_SECONDS: i64 = 86_400;
-/// From the first day of the year 0 in March to the first one of 1970.
+/// Days from 0000-03-01 to 1970-01-01.
 const DAYS_TO_1970: i64 = 719_468;
-/// Days of 400 years.
+/// Days in a 400-year cycle.
 const ERA_DAYS: i64 = 146_097;
 
-/// When a message is delivered.
+/// The delivery time of a scheduled message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum When {
-    /// `at 2026-12-24T18:00:00Z`: in microseconds since the Unix epoch.
+    /// `at 2026-12-24T18:00:00Z`: at this time, in microseconds since the Unix epoch.
     At(u64),
-    /// `in 10m`: so many microseconds after it was stored.
+    /// `in 10m`: this many microseconds after the message was stored.
     In(u64),
-    /// `every 5m`: each time that so many microseconds have passed.
+    /// `every 5m`: repeatedly, at this interval in microseconds.
     Every(u64),
     /// `every 24h from 2026-12-24T09:00:00Z`: at the start time, and at each whole interval after it.
     EveryFrom { interval_us: u64, start_us: u64 },
 }
 
 impl When {
-    /// Reads the value of [`SCHEDULE`].
+    /// Parses the value of the [`SCHEDULE`] header.
     pub fn parse(text: &str) -> Option<Self> {
         let (word, rest) = text.trim().split_once(' ')?;
         match word {
@@ -62,24 +62,24 @@ impl fmt::Display for When {
     }
 }
 
-/// The value of a header of this name, in whatever case.
+/// Returns the value of the first header with this name, ignoring case.
 pub fn value_of<'a>(headers: Headers<'a>, name: &str) -> Option<&'a [u8]> {
     let mut headers = headers.into_iter();
     let found = headers.find(|(found, _)| found.eq_ignore_ascii_case(name));
     found.map(|(_, value)| value)
 }
 
-/// Whether a message waits for its time, in a stream that allows it.
+/// Returns whether the headers mark a scheduled message. This applies only in streams that allow schedules.
 pub fn waits(headers: Headers<'_>) -> bool {
     !headers.is_empty() && value_of(headers, SCHEDULE).is_some()
 }
 
-/// Whether a header only tells when and where a message is delivered: the one that is delivered does not have it.
+/// Returns whether this is a scheduling header. Such headers are removed from the delivered message.
 pub fn is_of_schedule(name: &str) -> bool {
     name.eq_ignore_ascii_case(SCHEDULE) || name.eq_ignore_ascii_case(TARGET)
 }
 
-/// The day since 1970 of a date; `None`: there is no such date.
+/// Converts a date to days since 1970. Returns `None` if the date is invalid.
 fn day_of(year: i64, month: i64, day: i64) -> Option<i64> {
     let is_leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
     let days = match month {
@@ -118,18 +118,18 @@ fn date_of(day: i64) -> (i64, i64, i64) {
     (year + era * 400, month, day)
 }
 
-/// A number of exactly so many digits.
+/// Parses a number with exactly `digits` digits.
 fn number(text: &str, digits: usize) -> Option<i64> {
     let is_number = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit());
     is_number.then(|| text.parse().ok())?
 }
 
-/// Reads numbers of two digits with a colon between them.
+/// Parses colon-separated two-digit numbers.
 fn clock(text: &str) -> Option<Vec<i64>> {
     text.split(':').map(|part| number(part, 2)).collect()
 }
 
-/// Seconds that a zone is ahead of UTC: `Z` or `+01:00`.
+/// Parses a UTC offset such as `Z` or `+01:00` into seconds.
 fn zone_seconds(zone: &str) -> Option<i64> {
     if matches!(zone, "Z" | "z") {
         return Some(0);
@@ -141,7 +141,8 @@ fn zone_seconds(zone: &str) -> Option<i64> {
     }
 }
 
-/// Reads a time as in RFC 3339, with its zone: `2026-12-24T18:00:00Z`, `2026-12-24 18:00+01:00`. In microseconds since the Unix epoch.
+/// Parses an RFC 3339 time into microseconds since the Unix epoch. The UTC offset is required and the seconds are
+/// optional: `2026-12-24T18:00:00Z`, `2026-12-24 18:00+01:00`.
 pub fn time_us(text: &str) -> Option<u64> {
     let (date, rest) = text.split_at_checked(10)?;
     let mut date = date.split('-');
@@ -164,7 +165,7 @@ pub fn time_us(text: &str) -> Option<u64> {
     Some(seconds * SECOND_US + part)
 }
 
-/// Writes a time so that [`time_us`] reads the same, up to the year 9999.
+/// Formats a time in the syntax that [`time_us`] parses, for years up to 9999.
 pub fn time_text(us: u64) -> String {
     let (seconds, part) = ((us / SECOND_US) as i64, us % SECOND_US);
     let (year, month, day) = date_of(seconds / DAY_SECONDS);

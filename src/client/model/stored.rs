@@ -4,33 +4,38 @@ use bytes::Bytes;
 
 use super::{Sequence, Term, TimeUs};
 
-/// A batch at its place in a shard. The producer's records are never changed; those rejected are listed beside them, and
-/// deleted ones may have been erased.
+/// A batch and its position in a shard.
+///
+/// The producer's records are stored unmodified, except that deleted records may have been erased. Rejected records are
+/// listed separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredBatch {
-    /// Sequence of the first stored record. Inclusive.
+    /// Sequence of the first stored record.
     pub base: Sequence,
-    /// When the shard's leader appended it; never less than the batch before.
+    /// When the shard's leader appended the batch. Never earlier than the previous batch.
     pub append_time: TimeUs,
     /// Raft term of the entry that carried it.
     pub term: Term,
-    /// Records in `batch`, stored or not.
+    /// Number of records in `batch`, including rejected ones.
     pub record_count: u32,
-    /// Positions of records rejected at apply as duplicates: they have no sequence. Ascending.
+    /// Ascending positions of the records that were rejected as duplicates on apply. They have no sequence.
     pub rejected: Vec<u32>,
     /// The encoded batch (`docs/reference/batch.md`).
     pub batch: Bytes,
-    /// The number under which a producer sent it. `None`: none was given, or an older version stored the batch.
+    /// The producer and its sequence for this batch. `None` if it had no producer or an older version stored it.
     pub producer: Option<ProducerNumber>,
 }
 
-/// In the place of a producer's epoch: the batch was gathered from a source, up to `sequence` there.
+/// A reserved producer epoch for a batch that was copied from a source. `sequence` is the position reached in the
+/// source.
 pub const OF_SOURCE: u64 = u64::MAX;
-/// Likewise: its messages have waited in the shard. `producer` is the sequence of the first one there, `sequence` how many they are; 0: it
-/// is repeated, and goes on waiting.
+/// A reserved producer epoch for a batch that delivers scheduled messages.
+///
+/// `producer` is the sequence of the first scheduled message and `sequence` is their count. A count of 0 means a
+/// recurring schedule, which stays in place.
 pub const OF_SCHEDULE: u64 = u64::MAX - 1;
 
-/// A producer's number of a batch.
+/// Identifies a batch by its producer, producer epoch and producer sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerNumber {
     pub producer: u64,
@@ -39,12 +44,12 @@ pub struct ProducerNumber {
 }
 
 impl StoredBatch {
-    /// How many records have a sequence.
+    /// Returns the number of records that have a sequence.
     pub fn stored_count(&self) -> u64 {
         u64::from(self.record_count) - self.rejected.len() as u64
     }
 
-    /// The sequence after the last one of this batch.
+    /// Returns the sequence that follows this batch.
     pub fn end(&self) -> Sequence {
         self.base.plus(self.stored_count())
     }

@@ -1,32 +1,31 @@
-//! Subjects and subject filters. Matching is on the path of every record, so nothing here allocates once a filter has
-//! been parsed.
+//! Subjects and subject filters. Matching runs for every record, so it does not allocate.
 
 use std::fmt;
 
 use super::limits::SUBJECT_BYTES_MAX;
 
-/// Why a text is not a valid subject or filter.
+/// The reason why a subject or filter is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubjectError {
-    /// Nothing is there.
+    /// The text is empty.
     #[error("the subject is empty; it must have 1-255 bytes")]
     Empty,
     /// Longer than 255 bytes.
     #[error("the subject has {bytes} bytes; at most 255 are allowed")]
     TooLong { bytes: usize },
-    /// Two dots in a row, or one at an end.
+    /// The text has consecutive dots, or starts or ends with a dot.
     #[error("the subject has an empty token at byte {at}; tokens separated by '.' must not be empty")]
     EmptyToken { at: usize },
-    /// A character that no subject may have.
+    /// The text contains whitespace or a control character.
     #[error("the subject has {character:?} at byte {at}; spaces and control characters are not allowed")]
     Character { at: usize, character: char },
-    /// A wildcard in a subject that names one place.
+    /// A subject contains a wildcard, which is only valid in a filter.
     #[error("the subject has the wildcard '{wildcard}' at byte {at}; wildcards are only allowed in filters")]
     Wildcard { at: usize, wildcard: char },
     /// A wildcard that is not a whole token.
     #[error("the filter has '{wildcard}' at byte {at} inside a token; a wildcard must be a whole token")]
     PartialWildcard { at: usize, wildcard: char },
-    /// `>` with something after it.
+    /// `>` is not the last token.
     #[error("the filter has '>' at byte {at} before its last token; '>' must be the last token")]
     RestNotLast { at: usize },
     /// Not UTF-8.
@@ -56,8 +55,8 @@ const CLASS: [u8; 256] = {
     class
 };
 
-/// Checks that a text may be the subject of a message: 1–255 bytes, non-empty tokens separated by `.`, no wildcards,
-/// spaces or control characters.
+/// Validates a message subject: 1–255 bytes, non-empty tokens separated by `.`, and no wildcards, spaces or control
+/// characters.
 pub fn validate_subject(subject: &str) -> Result<(), SubjectError> {
     let saw_wildcard = check_text(subject)?;
     if saw_wildcard {
@@ -68,7 +67,7 @@ pub fn validate_subject(subject: &str) -> Result<(), SubjectError> {
     Ok(())
 }
 
-/// The common rules of subjects and filters. Returns whether there is a wildcard character.
+/// Checks the rules shared by subjects and filters. Returns whether the text contains a wildcard character.
 fn check_text(text: &str) -> Result<bool, SubjectError> {
     let bytes = text.as_bytes();
     if bytes.is_empty() {
@@ -110,18 +109,18 @@ fn check_characters(text: &str) -> Result<(), SubjectError> {
     Ok(())
 }
 
-/// A subject that was checked.
+/// A validated subject.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Subject(Box<str>);
 
 impl Subject {
-    /// Checks and keeps a copy.
+    /// Validates and copies a subject.
     pub fn parse(text: &str) -> Result<Self, SubjectError> {
         validate_subject(text)?;
         Ok(Self(text.into()))
     }
 
-    /// The text.
+    /// Returns the subject as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -133,14 +132,14 @@ impl fmt::Display for Subject {
     }
 }
 
-/// How a filter is matched: the common shapes have short cuts.
+/// The form of a filter. Common forms have fast paths for matching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Shape {
     /// No wildcard.
     Literal,
     /// `>` alone.
     All,
-    /// Literal tokens, then `>`. Up to and including the dot before `>`.
+    /// Literal tokens followed by `>`. Holds the prefix length, including the last dot.
     Prefix(usize),
     /// Anything with `*`.
     General,
@@ -154,7 +153,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Checks and keeps a copy.
+    /// Validates and copies a filter.
     pub fn parse(text: &str) -> Result<Self, SubjectError> {
         let mut stars = false;
         let mut rest = false;
@@ -193,22 +192,22 @@ impl Filter {
         })
     }
 
-    /// The text.
+    /// Returns the filter as a string.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// Whether it has no wildcard, so that it matches exactly the subject it spells.
+    /// Returns whether the filter has no wildcards, and so matches exactly one subject.
     pub fn is_literal(&self) -> bool {
         self.shape == Shape::Literal
     }
 
-    /// Whether it matches every subject.
+    /// Returns whether the filter matches every subject.
     pub fn is_all(&self) -> bool {
         self.shape == Shape::All
     }
 
-    /// Whether a (valid) subject matches.
+    /// Returns whether a subject matches. The subject must be valid.
     pub fn matches(&self, subject: &str) -> bool {
         self.matches_bytes(subject.as_bytes())
     }
@@ -217,7 +216,7 @@ impl Filter {
     fn matches_bytes(&self, subject: &[u8]) -> bool {
         let text = self.text.as_bytes();
         match self.shape {
-            // Subjects of a stream tend to differ at their ends.
+            // Compare the last byte first, because the subjects of a stream tend to share a prefix.
             Shape::Literal => text.last() == subject.last() && text == subject,
             Shape::All => true,
             // A valid subject does not end in a dot, so something follows the prefix.
@@ -226,7 +225,7 @@ impl Filter {
         }
     }
 
-    /// Whether there is a subject that both match.
+    /// Returns whether some subject matches both filters.
     pub fn overlaps(&self, other: &Filter) -> bool {
         overlaps(self, other)
     }
@@ -244,7 +243,7 @@ impl Filter {
         }
     }
 
-    /// The leading tokens without a wildcard, joined by dots: `orders.eu` of `orders.eu.*.x`; empty if the first is one.
+    /// Returns the tokens before the first wildcard, such as `orders.eu` for `orders.eu.*.x`. May be empty.
     pub fn literal_prefix(&self) -> &str {
         let mut end = 0;
         for token in self.tokens() {
@@ -256,7 +255,7 @@ impl Filter {
         &self.text[..end]
     }
 
-    /// Its tokens, wildcards as they are written.
+    /// Returns the filter's tokens, including wildcards.
     pub fn tokens(&self) -> impl Iterator<Item = &str> {
         self.text.split('.')
     }
@@ -268,7 +267,7 @@ impl fmt::Display for Filter {
     }
 }
 
-/// Cuts the first token off.
+/// Splits off the first token.
 fn cut(text: &[u8]) -> (&[u8], Option<&[u8]>) {
     match text.iter().position(|&byte| byte == b'.') {
         Some(dot) => (&text[..dot], Some(&text[dot + 1..])),
@@ -299,7 +298,7 @@ fn matches_general(filter: &[u8], subject: &[u8]) -> bool {
     }
 }
 
-/// Whether there is a subject that both filters match.
+/// Returns whether some subject matches both filters.
 pub fn overlaps(a: &Filter, b: &Filter) -> bool {
     let mut left = Some(a.text.as_bytes());
     let mut right = Some(b.text.as_bytes());
@@ -324,7 +323,7 @@ pub fn overlaps(a: &Filter, b: &Filter) -> bool {
     }
 }
 
-/// Several filters; a subject matches if any of them does. The empty set matches everything, as "no filter" does.
+/// A set of filters that matches a subject if any filter does. An empty set matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FilterSet {
     filters: Vec<Filter>,
@@ -340,7 +339,7 @@ impl FilterSet {
         }
     }
 
-    /// Parses each.
+    /// Parses a list of filters.
     pub fn parse<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Result<Self, SubjectError> {
         let filters = texts
             .into_iter()
@@ -349,18 +348,18 @@ impl FilterSet {
         Ok(Self::new(filters))
     }
 
-    /// Of parsed filters.
+    /// Creates a set from parsed filters.
     pub fn new(filters: Vec<Filter>) -> Self {
         let all = filters.is_empty() || filters.iter().any(Filter::is_all);
         Self { filters, all }
     }
 
-    /// Whether a (valid) subject matches.
+    /// Returns whether a subject matches. The subject must be valid.
     pub fn matches(&self, subject: &str) -> bool {
         self.matches_bytes(subject.as_bytes())
     }
 
-    /// The same for a subject as it stands in a batch.
+    /// Like [`matches`](Self::matches), for the raw subject bytes in a batch.
     #[inline]
     pub fn matches_bytes(&self, subject: &[u8]) -> bool {
         self.all || self.filters.iter().any(|filter| filter.matches_bytes(subject))
@@ -495,7 +494,7 @@ mod tests {
         }
     }
 
-    /// Overlap and matching must agree with trying every short subject.
+    /// Checks `overlaps` against `matches` on an exhaustive set of short subjects.
     #[test]
     fn overlap_agrees_with_enumeration() {
         let tokens = ["a", "b", "*", ">"];
@@ -510,7 +509,7 @@ mod tests {
                 }
             }
         }
-        // A third letter stands for every token that no filter names, a fourth token for every longer subject.
+        // `q` represents any token that no filter names, and a fourth token represents all longer subjects.
         let letters = ["a", "b", "q"];
         for x in letters {
             subjects.push(x.to_string());

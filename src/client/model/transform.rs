@@ -1,15 +1,16 @@
-//! Subjects that are derived from other subjects.
+//! Subject transforms, which rewrite the subjects that match a filter.
 
 use super::subject::{Filter, SubjectError, validate_subject};
 
-/// Why a pattern does not tell the new subjects.
+/// The reason why a transform is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransformError {
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// A wildcard without a counterpart.
+    /// The destination has a wildcard that the source filter lacks.
     #[error(
-        "{to:?} has a wildcard for which {from:?} has none: the first `*` stands for what the first `*` there matches, and so on"
+        "{to:?} has a wildcard with no counterpart in {from:?}: each wildcard is replaced by the match of the \
+         corresponding wildcard in the filter"
     )]
     Wildcard { from: String, to: String },
 }
@@ -17,23 +18,25 @@ pub enum TransformError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Piece {
     Literal(Box<str>),
-    /// A token of the subject, from 0.
+    /// The token at this zero-based index.
     Token(usize),
     /// This token and all after it.
     Rest(usize),
 }
 
-/// Gives the messages that match a filter other subjects.
+/// Rewrites the subjects that match a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transform {
     filter: Filter,
-    /// Empty: subjects stay as they are.
+    /// The parts of the new subject. Empty leaves subjects unchanged.
     pieces: Vec<Piece>,
 }
 
 impl Transform {
-    /// `from` is the filter; empty: everything matches. In `to`, each wildcard stands for what the same one of the filter
-    /// has matched, in order; empty: subjects stay as they are.
+    /// Creates a transform from the filter `from` to the pattern `to`.
+    ///
+    /// Each wildcard in `to` is replaced by the match of the corresponding wildcard in `from`, in order. An empty
+    /// `from` matches everything, and an empty `to` leaves subjects unchanged.
     pub fn new(from: &str, to: &str) -> Result<Self, TransformError> {
         let filter = Filter::parse(if from.is_empty() { ">" } else { from })?;
         if to.is_empty() {
@@ -62,7 +65,8 @@ impl Transform {
         Ok(Self { filter, pieces })
     }
 
-    /// Writes the new subject. `false`: this one does not match. Fails if the new one would be too long.
+    /// Writes the transformed subject to `new`. Returns `false` if `subject` does not match the filter, and an error if
+    /// the result is too long.
     pub fn apply(&self, subject: &str, new: &mut String) -> Result<bool, SubjectError> {
         new.clear();
         if !self.filter.matches(subject) {

@@ -2,7 +2,7 @@
 
 use tonic::Code;
 
-/// A gRPC status code as it is usually written.
+/// Returns the canonical name of a gRPC status code.
 pub fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

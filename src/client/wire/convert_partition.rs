@@ -1,4 +1,4 @@
-//! Partitioning and shard maps: wire ⇄ model.
+//! Conversions between the protocol and model types for partitioning and shard maps.
 
 use super::v1;
 use crate::model::partition::{PartitionError, Partitioning, ShardMap, ShardMapError, SlotRange, TokenPositions};
@@ -6,7 +6,7 @@ use crate::model::partition::{PartitionError, Partitioning, ShardMap, ShardMapEr
 impl TryFrom<&v1::Partitioning> for Partitioning {
     type Error = PartitionError;
 
-    /// Nothing set means by subject.
+    /// An unset partitioning defaults to partitioning by subject.
     fn try_from(wire: &v1::Partitioning) -> Result<Self, PartitionError> {
         use v1::partitioning::By;
         match &wire.by {

@@ -12,24 +12,24 @@ pub mod v1 {
     tonic::include_proto!("mainstem.v1");
 }
 
-/// Request header with the id of the cluster that the request is for. Sent to addresses that the client learned from
-/// the cluster.
+/// The request header with the ID of the intended cluster. It is sent to addresses that the client discovered.
 pub const CLUSTER_ID_HEADER: &str = "mainstem-cluster-id";
 
-/// Request header with the name of the linked cluster that the request is for. The node forwards it.
+/// The request header that asks the node to forward the request to the named linked cluster.
 pub const CLUSTER_HEADER: &str = "mainstem-cluster";
-/// Header of a forwarded request: the name of the cluster that it came from.
+/// The header of a forwarded request that names the cluster it came from.
 pub const PASSED_ON_HEADER: &str = "mainstem-passed-on";
-/// The feature of servers that forward requests to linked clusters. Others would carry them out themselves.
+/// The feature reported by servers that can forward requests to linked clusters. Other servers would execute such
+/// requests locally.
 pub const LINKED_CLUSTERS: &str = "linked-clusters";
 
 const PUBLIC_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mainstem.v1.bin"));
 const DETAILS_SET: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
-/// The public files as a `FileDescriptorSet`, for reflection and the compatibility test; with Google's error details,
-/// so that tools can show these.
+/// The public protocol as a `FileDescriptorSet`, for reflection and the compatibility test. It includes Google's error
+/// detail types so that tools can display them.
 pub const DESCRIPTOR_SET: &[u8] = &{
-    // Two encoded sets, one after the other, are a set of both.
+    // Concatenating two encoded sets yields their union.
     let mut both = [0; PUBLIC_SET.len() + DETAILS_SET.len()];
     let (first, second) = both.split_at_mut(PUBLIC_SET.len());
     first.copy_from_slice(PUBLIC_SET);
@@ -37,7 +37,7 @@ pub const DESCRIPTOR_SET: &[u8] = &{
     both
 };
 
-/// Of one message, and of one of several.
+/// Converts between the equivalent selectors of `Get` and `GetMany`.
 macro_rules! get_by {
     ($($kind:ident)*) => {
         impl From<v1::get_request::By> for v1::GetBy {
@@ -60,7 +60,7 @@ macro_rules! get_by {
 }
 get_by!(Sequence LastBySubject FirstAtTime NextBySubject);
 
-/// In the user's notation: `eu:orders orders.*=eu.*`.
+/// Formats a source in command-line notation, such as `eu:orders orders.*=eu.*`.
 impl std::fmt::Display for v1::StreamSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if !self.cluster.is_empty() {
@@ -77,13 +77,13 @@ impl std::fmt::Display for v1::StreamSource {
 }
 
 impl v1::RemoteRight {
-    /// As operators write it: `take-over`.
+    /// Returns the command-line name of the right, such as `take-over`.
     pub fn word(self) -> String {
         let name = self.as_str_name().trim_start_matches("REMOTE_RIGHT_");
         name.to_lowercase().replace('_', "-")
     }
 
-    /// The right that operators write like this.
+    /// Parses the command-line name of a right.
     pub fn of_word(word: &str) -> Option<Self> {
         let name = format!("REMOTE_RIGHT_{}", word.to_uppercase().replace('-', "_"));
         Self::from_str_name(&name).filter(|right| *right != Self::Unspecified)

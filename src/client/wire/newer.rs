@@ -1,14 +1,16 @@
-//! What servers of the first release do not know. They ignore unknown fields, and carry out the rest of the request.
+//! Features added after cluster version 1. Older servers ignore unknown fields and execute the rest of the request, so
+//! clients must check for these features first.
 
 use super::v1::{RetentionPolicy, StreamSpec};
 
-/// The feature of servers that know what came with cluster version 2. They refuse it for as long as that version is not in force.
+/// The feature reported by servers that support the requests added in cluster version 2. They reject those requests
+/// until that version is active.
 pub const VERSION_2: &str = "cluster-version-2";
 
 /// The feature reported by servers that support the requests added in cluster version 3.
 pub const VERSION_3: &str = "cluster-version-3";
 
-/// The settings of a spec that nodes of cluster version 1 do not know.
+/// Returns the names of the settings in `spec` that require cluster version 2.
 pub fn newer_settings(spec: &StreamSpec) -> Vec<&'static str> {
     let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
     let all = [

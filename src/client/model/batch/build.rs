@@ -10,38 +10,38 @@ use super::{
 use crate::model::TimeUs;
 use crate::model::subject::validate_subject;
 
-/// Light and quick; a producer gains little from more, and has to wait for it.
+/// A fast compression level. Higher levels add publish latency for little gain.
 const ZSTD_LEVEL: i32 = 1;
 
-/// What a message consists of.
+/// The fields of a message, borrowed for encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordFields<'a> {
-    /// 1–255 bytes, tokens separated by dots.
+    /// The subject: 1–255 bytes, with tokens separated by dots.
     pub subject: &'a str,
-    /// 1–1,024 bytes.
+    /// The partition key, 1–1,024 bytes.
     pub key: Option<&'a [u8]>,
-    /// 1–255 bytes.
+    /// The deduplication ID, 1–255 bytes.
     pub message_id: Option<&'a str>,
-    /// The client's own time.
+    /// An application-defined timestamp.
     pub event_time: Option<TimeUs>,
-    /// At most 64, names of 1–255 bytes.
+    /// Up to 64 headers, with names of 1–255 bytes.
     pub headers: &'a [(&'a str, &'a [u8])],
-    /// The message itself.
+    /// The message body.
     pub payload: &'a [u8],
 }
 
-/// Why a record was not added. The builder is unchanged.
+/// The reason why a record could not be added. The builder is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The record can be in no batch.
+    /// The record is invalid.
     #[error(transparent)]
     Record(#[from] RecordError),
-    /// There is no room: build this batch and begin another.
+    /// The batch is full. Build it, and add the record to the next batch.
     #[error("the batch is full: {records} records, {bytes} bytes")]
     Full { records: u32, bytes: usize },
 }
 
-/// The message size of a record: the bytes of its content.
+/// Returns the size of a record's content, which is the message size that limits apply to.
 pub fn content_bytes(fields: &RecordFields<'_>) -> usize {
     let key = fields.key.map_or(0, |key| 2 + key.len());
     let id = fields.message_id.map_or(0, |id| 1 + id.len());
@@ -58,10 +58,10 @@ pub fn content_bytes(fields: &RecordFields<'_>) -> usize {
     1 + 1 + fields.subject.len() + key + id + time + headers + fields.payload.len()
 }
 
-/// Gathers records and encodes them. Bounded by the limits of a batch, whatever the codec.
+/// Encodes records into a batch. The batch limits apply to the uncompressed size.
 #[derive(Debug)]
 pub struct BatchBuilder {
-    /// Room for the header, then the body.
+    /// Space reserved for the header, followed by the body.
     encoded: Vec<u8>,
     count: u32,
     bytes_max: usize,
@@ -74,13 +74,13 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Up to the limits of a batch.
+    /// Creates a builder with the maximum batch size.
     pub fn new() -> Self {
         Self::with_bytes_max(BATCH_BYTES_MAX)
     }
 
-    /// Full when the batch would be larger than this before compression (but one record always fits). At most
-    /// `batch_bytes_max`.
+    /// Creates a builder that is full at `bytes_max` uncompressed bytes, capped at the maximum batch size. The first
+    /// record is always accepted.
     pub fn with_bytes_max(bytes_max: usize) -> Self {
         Self {
             encoded: vec![0; HEADER_BYTES],
@@ -89,17 +89,17 @@ impl BatchBuilder {
         }
     }
 
-    /// Bytes of the batch so far, before compression.
+    /// Returns the current size of the batch before compression.
     pub fn bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// Records so far.
+    /// Returns the number of records.
     pub fn len(&self) -> u32 {
         self.count
     }
 
-    /// Whether nothing was pushed.
+    /// Returns whether the builder has no records.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -188,18 +188,18 @@ impl BatchBuilder {
         self.count += 1;
     }
 
-    /// Adds a record as another batch has it, with its length and CRC.
+    /// Copies an encoded record, including its length and CRC.
     pub(super) fn push_raw(&mut self, raw: &[u8]) {
         self.encoded.extend_from_slice(raw);
         self.count += 1;
     }
 
-    /// Adds a record of another batch with another payload in the place of its last `old` bytes.
+    /// Copies an encoded record, replacing its payload (the last `old` bytes).
     pub(super) fn push_changed(&mut self, raw: &[u8], old: usize, payload: &[u8]) {
         self.push_parts(&[&raw[RECORD_PREFIX_BYTES..raw.len() - old], payload]);
     }
 
-    /// Adds a record of another batch with another subject.
+    /// Copies an encoded record, replacing its subject.
     pub(super) fn push_renamed(&mut self, raw: &[u8], subject: &str) {
         let content = &raw[RECORD_PREFIX_BYTES..];
         // The flags come first, then the subject with its length.
@@ -221,7 +221,7 @@ impl BatchBuilder {
         self.count += 1;
     }
 
-    /// Adds the shortest record that there is.
+    /// Adds a placeholder record of the minimum size.
     pub(super) fn push_nothing(&mut self) {
         let fields = RecordFields {
             subject: "-",
@@ -281,7 +281,7 @@ pub fn erased_batch(count: u32) -> Option<Bytes> {
     Some(seal(encoded, Codec::Lz4, count, body_bytes))
 }
 
-/// The result has room for the header; `None` if it is not smaller.
+/// Compresses `body`, reserving space for the header. Returns `None` if compression does not shrink it.
 fn compress_lz4(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0; HEADER_BYTES + lz4_flex::block::get_maximum_output_size(body.len())];
     let bytes = lz4_flex::block::compress_into(body, &mut out[HEADER_BYTES..]).ok()?;
@@ -289,7 +289,7 @@ fn compress_lz4(body: &[u8]) -> Option<Vec<u8>> {
     (bytes < body.len()).then_some(out)
 }
 
-/// The result has room for the header; `None` if it is not smaller.
+/// Compresses `body`, reserving space for the header. Returns `None` if compression does not shrink it.
 fn compress_zstd(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0; HEADER_BYTES + zstd::zstd_safe::compress_bound(body.len())];
     let bytes = zstd::bulk::compress_to_buffer(body, &mut out[HEADER_BYTES..], ZSTD_LEVEL).ok()?;

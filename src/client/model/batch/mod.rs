@@ -1,5 +1,6 @@
-//! The batch format, version 1: docs/reference/batch.md. Encoding, full validation, and zero-copy reading. The hottest
-//! code of the product: everything a producer sends and a reader gets passes here.
+//! Encoding, validation and zero-copy reading of batches, as specified in `docs/reference/batch.md` (version 1).
+//!
+//! This is the hottest code path: every published and delivered message passes through it.
 
 mod build;
 mod place;
@@ -18,11 +19,11 @@ pub use build::{BatchBuilder, BuildError, RecordFields, content_bytes, erased_ba
 pub use record::{Headers, RecordBrief, RecordView};
 pub use view::{BatchView, Briefs, Records, select_few};
 
-/// Bytes of the header.
+/// Size of the batch header.
 pub const HEADER_BYTES: usize = 24;
-/// Bytes before each record's content: its length and its CRC.
+/// Size of the length and CRC that precede each record's content.
 pub const RECORD_PREFIX_BYTES: usize = 8;
-/// The least content: flags, and a subject of one byte with its length.
+/// Minimum size of a record's content: the flags and a one-byte subject with its length.
 pub const CONTENT_BYTES_MIN: usize = 3;
 
 const MAGIC: [u8; 2] = *b"MB";
@@ -34,13 +35,13 @@ const FLAG_EVENT_TIME: u8 = 4;
 const FLAG_HEADERS: u8 = 8;
 const FLAGS_KNOWN: u8 = FLAG_KEY | FLAG_MESSAGE_ID | FLAG_EVENT_TIME | FLAG_HEADERS;
 
-/// The codec of a body.
+/// The compression codec of a batch body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Codec {
     /// Not compressed.
     #[default]
     None,
-    /// lz4 block format, without a size prefix.
+    /// The LZ4 block format, without a size prefix.
     Lz4,
     /// One zstd frame.
     Zstd,
@@ -64,7 +65,7 @@ impl Codec {
         }
     }
 
-    /// Its name: `none`, `lz4`, `zstd`.
+    /// Returns the codec's name: `none`, `lz4` or `zstd`.
     pub fn as_str(self) -> &'static str {
         match self {
             Codec::None => "none",
@@ -84,87 +85,88 @@ impl Codec {
     }
 }
 
-/// Why bytes are not a valid batch. Nothing of it is stored (`BAD_BATCH`, a permanent error).
+/// The reason why a batch is invalid. The server rejects the whole batch with the permanent error `BAD_BATCH`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// Shorter than the header.
+    /// The batch is shorter than its header.
     #[error("the batch has {bytes} bytes; a batch has at least {HEADER_BYTES}")]
     TooShort { bytes: usize },
-    /// Longer than a batch may be.
+    /// The batch exceeds the maximum size.
     #[error("the batch has {bytes} bytes; at most {BATCH_BYTES_MAX} are allowed")]
     TooLarge { bytes: usize },
-    /// It does not begin with "MB".
+    /// The batch does not start with the magic bytes `MB`.
     #[error("this is not a batch: it begins with {found:02x?} instead of \"MB\"")]
     Magic { found: [u8; 2] },
-    /// From a newer (or no) version.
-    #[error("the batch has version {found}; this server knows version {VERSION}")]
+    /// The format version is not supported.
+    #[error("the batch has format version {found}; this server supports version {VERSION}")]
     Version { found: u8 },
-    /// Not 0, 1 or 2.
-    #[error("the batch has codec {found}; known are 0 (none), 1 (lz4) and 2 (zstd)")]
+    /// The codec is not supported.
+    #[error("the batch has codec {found}; the supported codecs are 0 (none), 1 (lz4) and 2 (zstd)")]
     Codec { found: u8 },
     /// Batch flags must be 0.
-    #[error("the batch has flags {found:#x}; none are known")]
+    #[error("the batch has unsupported flags {found:#x}")]
     Flags { found: u32 },
-    /// Not 1–100,000 records.
-    #[error("the batch says that it has {count} records; 1-{BATCH_RECORDS_MAX} are allowed")]
+    /// The record count is not between 1 and 100,000.
+    #[error("the batch declares {count} records; 1-{BATCH_RECORDS_MAX} are allowed")]
     Count { count: u32 },
-    /// What follows the header is not what the header says.
-    #[error("the header says that {declared} bytes follow, {found} do")]
+    /// The body length differs from the length in the header.
+    #[error("the header declares a body of {declared} bytes, but the body has {found}")]
     BodyLength { declared: u32, found: usize },
     /// The decompressed body would be larger than allowed.
     #[error("the body would have {bytes} bytes when decompressed; at most {BATCH_BODY_BYTES_MAX} are allowed")]
     BodyTooLarge { bytes: u32 },
-    /// The batch was damaged.
-    #[error("the batch's CRC is {found:08x}, it says {declared:08x}")]
+    /// The batch checksum does not match.
+    #[error("the batch's CRC is {found:08x}, but its header declares {declared:08x}")]
     Crc { declared: u32, found: u32 },
     /// The body does not decompress.
     #[error("the body does not decompress as {}: {detail}", codec.as_str())]
     Decompress { codec: Codec, detail: String },
-    /// The body decompresses to another length, or for codec none the two lengths differ.
-    #[error("the body has {found} bytes when decompressed, the header says {declared}")]
+    /// The decompressed length differs from the length in the header. For an uncompressed body, the header's two
+    /// lengths differ.
+    #[error("the body has {found} bytes when decompressed, but the header declares {declared}")]
     DecompressedLength { declared: u32, found: usize },
-    /// More bytes than the declared records need.
-    #[error("{bytes} bytes are left over after the {count} records that the batch says it has")]
+    /// The body has trailing bytes after the last declared record.
+    #[error("the body has {bytes} trailing bytes after the {count} declared records")]
     LeftOver { bytes: usize, count: u32 },
-    /// Fewer records than declared.
-    #[error("the body ends after {found} records, the batch says it has {declared}")]
+    /// The body has fewer records than declared.
+    #[error("the body ends after {found} records, but the header declares {declared}")]
     Fewer { declared: u32, found: u32 },
-    /// A record is wrong.
+    /// A record is invalid.
     #[error("record {position}: {error}")]
     Record { position: u32, error: RecordError },
 }
 
-/// Why a record is refused.
+/// The reason why a record is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// A length runs past the end.
-    #[error("its {field} runs past its end")]
+    /// A field extends past the end of the record.
+    #[error("its {field} extends past the end of the record")]
     PastEnd { field: &'static str },
-    /// The record was damaged.
-    #[error("its CRC is {found:08x}, it says {declared:08x}")]
+    /// The record checksum does not match.
+    #[error("its CRC is {found:08x}, but it declares {declared:08x}")]
     Crc { declared: u32, found: u32 },
-    /// Unknown flags.
-    #[error("it has flags {found:#x}; known are 1, 2, 4 and 8")]
+    /// The record has unsupported flags.
+    #[error("it has flags {found:#x}; the supported flags are 1, 2, 4 and 8")]
     Flags { found: u8 },
-    /// The subject is not allowed.
+    /// The subject is invalid.
     #[error(transparent)]
     Subject(#[from] SubjectError),
-    /// Not 1–1,024 bytes.
+    /// The key is empty or longer than 1,024 bytes.
     #[error("its key has {bytes} bytes; 1-{KEY_BYTES_MAX} are allowed")]
     Key { bytes: usize },
-    /// Not 1–255 bytes.
+    /// The message ID is empty or longer than 255 bytes.
     #[error("its message id has {bytes} bytes; 1-{MESSAGE_ID_BYTES_MAX} are allowed")]
     MessageId { bytes: usize },
-    /// Not 1–64 headers.
-    #[error("it says that it has {count} headers; 1-{HEADERS_MAX} are allowed where there are any")]
+    /// The header count is not between 1 and 64.
+    #[error("it has {count} headers; a header section must have 1-{HEADERS_MAX}")]
     HeaderCount { count: usize },
-    /// Not 1–255 bytes.
+    /// A header name is empty or longer than 255 bytes.
     #[error("a header's name has {bytes} bytes; 1-{HEADER_NAME_BYTES_MAX} are allowed")]
     HeaderName { bytes: usize },
-    /// Text that is not UTF-8.
+    /// A text field is not valid UTF-8.
     #[error("its {field} is not UTF-8")]
     NotUtf8 { field: &'static str },
-    /// Larger than any message may be.
+    /// The record exceeds the maximum message size.
     #[error("its size is {bytes} bytes; at most {MESSAGE_BYTES_MAX} are allowed")]
     TooLarge { bytes: usize },
 }
@@ -174,16 +176,16 @@ pub enum RecordError {
 pub struct BatchHeader {
     /// How the body is compressed.
     pub codec: Codec,
-    /// Records, 1–100,000.
+    /// The number of records, from 1 to 100,000.
     pub count: u32,
-    /// Bytes of the body when decompressed.
+    /// The size of the decompressed body.
     pub body_bytes: u32,
     crc: u32,
 }
 
 impl BatchHeader {
-    /// Reads the header of an encoded batch. Checks lengths and known values, not the CRC: enough to say how much work
-    /// and memory the batch asks for.
+    /// Reads the header of an encoded batch, validating its fields but not the CRC. This is enough to estimate the work
+    /// and memory that the batch needs.
     pub fn peek(encoded: &[u8]) -> Result<Self, BatchError> {
         let Some((header, body)) = encoded.split_first_chunk::<HEADER_BYTES>() else {
             return Err(BatchError::TooShort { bytes: encoded.len() });
@@ -231,13 +233,13 @@ impl BatchHeader {
         })
     }
 
-    /// The sizes of all messages together: the body less what is before each record.
+    /// Returns the total size of the messages, which is the body size without the record prefixes.
     pub fn message_bytes(&self) -> u64 {
         u64::from(self.body_bytes).saturating_sub(u64::from(self.count) * RECORD_PREFIX_BYTES as u64)
     }
 }
 
-/// The CRC of a batch: the header up to the CRC, and the body as stored.
+/// Computes the CRC of a batch over the header (excluding the CRC field) and the stored body.
 fn batch_crc(encoded: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&encoded[..20]);
@@ -245,7 +247,7 @@ fn batch_crc(encoded: &[u8]) -> u32 {
     crc.finalize()
 }
 
-/// Puts the header before a body that was written after [`HEADER_BYTES`] of room.
+/// Fills in the header, for which the first [`HEADER_BYTES`] of `encoded` are reserved.
 fn seal(mut encoded: Vec<u8>, codec: Codec, count: u32, body_bytes: usize) -> Bytes {
     let stored = (encoded.len() - HEADER_BYTES) as u32;
     encoded[..2].copy_from_slice(&MAGIC);

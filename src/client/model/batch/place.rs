@@ -3,7 +3,8 @@
 use crate::model::{Sequence, StoredBatch};
 
 impl StoredBatch {
-    /// The sequence of the record at `position`; `None` if it was rejected as a duplicate or is not there.
+    /// Returns the sequence of the record at `position`, or `None` if it is out of range or was rejected as a
+    /// duplicate.
     pub fn sequence_of(&self, position: u32) -> Option<Sequence> {
         if position >= self.record_count {
             return None;
@@ -14,12 +15,12 @@ impl StoredBatch {
         }
     }
 
-    /// The position of the record with this sequence; `None` if it is not in this batch.
+    /// Returns the position of the record with this sequence, or `None` if it is not in this batch.
     pub fn position_of(&self, sequence: Sequence) -> Option<u32> {
         if sequence < self.base || sequence >= self.end() {
             return None;
         }
-        // Each rejected record at or before the place moves it on by one.
+        // Each rejected record at or before the position shifts it by one.
         let mut position = sequence.since(self.base) as u32;
         for &rejected in &self.rejected {
             if rejected > position {

@@ -1,4 +1,4 @@
-//! One record's content, decoded without copying.
+//! Zero-copy decoding of a single record.
 
 use std::str;
 
@@ -10,36 +10,36 @@ use crate::model::TimeUs;
 /// A record of a batch, borrowed from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordView<'a> {
-    /// Place in the batch, from 0.
+    /// The zero-based position in the batch.
     pub position: u32,
-    /// Where the message belongs.
+    /// The subject.
     pub subject: &'a str,
     /// The partition key.
     pub key: Option<&'a [u8]>,
-    /// For de-duplication.
+    /// The deduplication ID.
     pub message_id: Option<&'a str>,
-    /// The client's own time.
+    /// The application-defined timestamp.
     pub event_time: Option<TimeUs>,
     /// Name and value pairs, in order; names may repeat.
     pub headers: Headers<'a>,
-    /// The message itself.
+    /// The message body.
     pub payload: &'a [u8],
-    /// The content with its length and CRC before it: what a batch made of chosen records copies.
+    /// The encoded record, including its length and CRC, for copying into another batch.
     pub raw: &'a [u8],
-    /// The message size that limits count: bytes of the content.
+    /// The size of the record's content, which is the message size that limits apply to.
     pub size: u32,
 }
 
-/// The fields of a record that an apply needs; cheaper than all of them.
+/// The fields of a record that the state machine needs. Cheaper to decode than a [`RecordView`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordBrief<'a> {
-    /// Place in the batch, from 0.
+    /// The zero-based position in the batch.
     pub position: u32,
-    /// The message size that limits count.
+    /// The message size that limits apply to.
     pub size: u32,
-    /// Not checked again.
+    /// The subject, not revalidated.
     pub subject: &'a [u8],
-    /// Not checked again.
+    /// The deduplication ID, not revalidated.
     pub message_id: Option<&'a [u8]>,
 }
 
@@ -51,17 +51,17 @@ pub struct Headers<'a> {
 }
 
 impl<'a> Headers<'a> {
-    /// How many.
+    /// Returns the number of headers.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no headers.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// The value of the first header with this name.
+    /// Returns the value of the first header with this name.
     pub fn get(self, name: &str) -> Option<&'a [u8]> {
         self.into_iter()
             .find(|(found, _)| *found == name)
@@ -78,7 +78,7 @@ impl<'a> IntoIterator for Headers<'a> {
     }
 }
 
-/// Name and value of each header.
+/// An iterator over the names and values of headers.
 #[derive(Debug, Clone)]
 pub struct HeadersIter<'a> {
     rest: &'a [u8],
@@ -88,7 +88,7 @@ impl<'a> Iterator for HeadersIter<'a> {
     type Item = (&'a str, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // The section was checked when the record was decoded, so neither can fail before it ends.
+        // The headers were validated when the record was decoded, so these calls fail only at the end.
         let name = take_short(&mut self.rest, "header").ok()?;
         let name = str::from_utf8(name).ok()?;
         let value = take_header_value(&mut self.rest).ok()?;
@@ -120,7 +120,7 @@ fn take_array<'a, const N: usize>(rest: &mut &'a [u8], field: &'static str) -> R
     Ok(taken)
 }
 
-/// A field that is preceded by its length in one byte.
+/// Reads a field with a one-byte length prefix.
 #[inline]
 fn take_short<'a>(rest: &mut &'a [u8], field: &'static str) -> Result<&'a [u8], RecordError> {
     let [length] = *take_array::<1>(rest, field)?;
@@ -133,7 +133,7 @@ fn take_header_value<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
     take(rest, length as usize, "header value")
 }
 
-/// Flags and subject, and what comes after them.
+/// Decodes the flags and subject, and returns them with the remaining bytes.
 #[inline]
 fn begin(content: &[u8]) -> Result<(u8, &[u8], &[u8]), RecordError> {
     let mut rest = content;
@@ -163,7 +163,7 @@ fn take_message_id<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
     Ok(id)
 }
 
-/// Subject and message id of a content: all that an apply looks at.
+/// Decodes only the subject and message ID, which are all that the state machine needs.
 #[inline]
 pub(super) fn decode_brief(content: &[u8]) -> Result<(&[u8], Option<&[u8]>), RecordError> {
     let (flags, subject, mut rest) = begin(content)?;
@@ -176,7 +176,7 @@ pub(super) fn decode_brief(content: &[u8]) -> Result<(&[u8], Option<&[u8]>), Rec
     Ok((subject, Some(take_message_id(&mut rest)?)))
 }
 
-/// All fields of a content. Lengths are checked, and that header names are UTF-8; subject and id are left as bytes.
+/// Decodes all fields. Validates lengths and the UTF-8 of header names, but leaves the subject and ID as bytes.
 #[inline]
 pub(super) fn decode(content: &[u8]) -> Result<Content<'_>, RecordError> {
     let (flags, subject, mut rest) = begin(content)?;
@@ -229,7 +229,7 @@ fn take_headers<'a>(rest: &mut &'a [u8]) -> Result<Headers<'a>, RecordError> {
     Ok(Headers { count, bytes })
 }
 
-/// As [`decode`], with the texts as texts.
+/// Like [`decode`], but also converts the subject and ID to strings.
 #[inline]
 pub(super) fn view<'a>(position: u32, raw: &'a [u8], content: &'a [u8]) -> Result<RecordView<'a>, RecordError> {
     let fields = decode(content)?;

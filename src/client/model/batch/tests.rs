@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::model::{Sequence, StoredBatch, Term, TimeUs};
 
-/// What a record was made of, owned.
+/// The owned fields of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Message {
     subject: String,
@@ -157,7 +157,7 @@ fn every_bit_counts() {
     }
 }
 
-/// Recomputes the CRCs of header and records, so that the checks behind them are tested.
+/// Recomputes the header and record CRCs, so that validation reaches the later checks.
 fn reseal(encoded: &[u8]) -> Bytes {
     let mut body = encoded[HEADER_BYTES..].to_vec();
     let mut at = 0;
@@ -239,7 +239,7 @@ fn refusals_are_precise() {
             ..
         })
     ));
-    // Flags for a field that is not there.
+    // Flags that announce a missing field.
     assert!(matches!(
         change(&|b| b[32] = 1),
         Err(BatchError::Record {
@@ -255,7 +255,7 @@ fn refusals_are_precise() {
             ..
         })
     ));
-    // A CRC of one record that does not match, under a header CRC that does.
+    // A wrong record CRC under a correct header CRC.
     let mut bytes = good.to_vec();
     bytes[28] ^= 1;
     let crc = batch_crc(&bytes);
@@ -273,7 +273,7 @@ fn refusals_are_precise() {
 fn compressed_bodies_are_bounded() {
     let good = encode(&simple(100, 100), Codec::Zstd);
     assert_eq!(BatchHeader::peek(&good).expect("header").codec, Codec::Zstd);
-    // A frame and then another: not one frame.
+    // Two concatenated frames are invalid.
     let mut two = good.to_vec();
     two.extend_from_slice(&good[HEADER_BYTES..]);
     let stored = (two.len() - HEADER_BYTES) as u32;
@@ -285,7 +285,7 @@ fn compressed_bodies_are_bounded() {
         Err(BatchError::Decompress { codec: Codec::Zstd, .. })
     ));
     for codec in [Codec::Lz4, Codec::Zstd] {
-        // More or less in the body than declared.
+        // The body is larger or smaller than declared.
         for declared in [10u32, 20_000] {
             let mut lies = encode(&simple(100, 100), codec).to_vec();
             lies[12..16].copy_from_slice(&declared.to_le_bytes());
@@ -325,7 +325,7 @@ fn builder_refuses_and_stays_usable() {
     ));
     let batch = builder.build(Codec::None).expect("one record");
     assert_eq!(decode(&BatchView::parse(batch).expect("valid")), vec![good.clone()]);
-    // A message larger than the chosen size is taken alone.
+    // A message larger than the configured size gets a batch of its own.
     let large = bad(&|m| m.payload = vec![1; MESSAGE_BYTES_MAX - 10]);
     push(&mut builder, &large).expect("taken alone");
     assert!(BatchView::parse(builder.build(Codec::Lz4).expect("one")).is_ok());
@@ -422,7 +422,7 @@ proptest! {
             let stored = (bytes.len() - HEADER_BYTES) as u32;
             bytes[8..12].copy_from_slice(&stored.to_le_bytes());
         }
-        // As it is, with CRCs made right for an uncompressed body, and with only the header's made right.
+        // Test three variants: unmodified CRCs, all CRCs recomputed, and only the header CRC recomputed.
         let mut header_only = bytes.clone();
         let crc = batch_crc(&header_only);
         header_only[20..24].copy_from_slice(&crc.to_le_bytes());
@@ -446,7 +446,7 @@ proptest! {
 
 /// `cargo test --release --lib model::batch -- --ignored --nocapture`
 #[test]
-#[ignore = "prints how long it takes"]
+#[ignore = "microbenchmark"]
 fn how_fast() {
     for (bytes, count) in [(128, 1_000), (128, 10_000), (1_024, 1_000)] {
         for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {

@@ -1,4 +1,4 @@
-//! Reading a batch: validating it, and walking its records in place.
+//! Batch validation and zero-copy iteration over records.
 
 use std::cell::RefCell;
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::model::subject::validate_subject;
 
-/// A batch whose records can be walked. Holds the encoded bytes and, if they are compressed, the body.
+/// A parsed batch. Holds the encoded bytes and the decompressed body.
 #[derive(Debug, Clone)]
 pub struct BatchView {
     encoded: Bytes,
@@ -19,7 +19,7 @@ pub struct BatchView {
 }
 
 impl BatchView {
-    /// Validates everything that the format defines: for bytes from a client.
+    /// Parses and fully validates a batch. Use this for untrusted bytes.
     pub fn parse(encoded: Bytes) -> Result<Self, BatchError> {
         let header = BatchHeader::peek(&encoded)?;
         let crc = batch_crc(&encoded);
@@ -34,8 +34,10 @@ impl BatchView {
         Ok(view)
     }
 
-    /// For bytes that were validated before. Does not compute CRCs nor check subjects again; damage shows as an error
-    /// of this function or of an iterator, never as a panic or a read past the end.
+    /// Parses a batch that was validated earlier, skipping the CRC and subject checks.
+    ///
+    /// Corruption may surface as an error from this function or from an iterator, but never causes a panic or an
+    /// out-of-bounds read.
     pub fn trusted(encoded: Bytes) -> Result<Self, BatchError> {
         let header = BatchHeader::peek(&encoded)?;
         Self::open(encoded, header)
@@ -58,7 +60,7 @@ impl BatchView {
                 return Err(fail(RecordError::Crc { declared, found }));
             }
             let fields = record::decode(content).map_err(fail)?;
-            // Neighbours often share their subject.
+            // Consecutive records often share a subject, which then needs to be validated only once.
             if fields.subject != last_subject {
                 let subject =
                     std::str::from_utf8(fields.subject).map_err(|_| fail(RecordError::NotUtf8 { field: "subject" }))?;
@@ -76,55 +78,56 @@ impl BatchView {
         Ok(())
     }
 
-    /// The batch as it was encoded.
+    /// Returns the encoded batch.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// Number of records.
+    /// Returns the number of records.
     pub fn len(&self) -> u32 {
         self.header.count
     }
 
-    /// Never: a batch has at least one record.
+    /// Always returns `false`, because a batch has at least one record.
     pub fn is_empty(&self) -> bool {
         self.header.count == 0
     }
 
-    /// How it is compressed.
+    /// Returns the compression codec.
     pub fn codec(&self) -> Codec {
         self.header.codec
     }
 
-    /// Bytes of the decompressed body.
+    /// Returns the size of the decompressed body.
     pub fn body_bytes(&self) -> usize {
         self.body.len()
     }
 
-    /// The sizes of all messages together.
+    /// Returns the total size of the messages.
     pub fn message_bytes(&self) -> u64 {
         self.header.message_bytes()
     }
 
-    /// The records, in order. After [`BatchView::parse`] none is an error. After an error there are no more.
+    /// Iterates over the records in order. Iteration stops after the first error, and yields no errors if the batch
+    /// came from [`BatchView::parse`].
     pub fn records(&self) -> Records<'_> {
         Records { raws: self.raws() }
     }
 
-    /// The records from this position on.
+    /// Iterates over the records starting at `position`.
     pub fn records_from(&self, position: u32) -> Records<'_> {
         let mut raws = self.raws();
         while raws.position < position.min(raws.count) {
             let before = raws.clone();
             if !matches!(raws.next(), Some(Ok(_))) {
-                // The damage is for whoever walks them.
+                // Let the returned iterator report the error.
                 return Records { raws: before };
             }
         }
         Records { raws }
     }
 
-    /// The fields of each record that an apply needs, in order.
+    /// Iterates over the [`RecordBrief`] of each record, in order.
     pub fn briefs(&self) -> Briefs<'_> {
         Briefs { raws: self.raws() }
     }
@@ -137,9 +140,11 @@ impl BatchView {
         }
     }
 
-    /// A batch of the records at these positions, ascending, for filtered or cut reads: the records' own bytes, CRCs
-    /// included. `None` if no position is named. An error if they do not fit a batch: a compressed batch can hold more
-    /// than an uncompressed one, so choose by the length of [`RecordView::raw`].
+    /// Builds a batch from the records at these ascending positions, for filtered or partial reads. The records are
+    /// copied unchanged, including their CRCs.
+    ///
+    /// Returns `None` if `positions` is empty. Fails if the records exceed the maximum batch size, which is possible if
+    /// this batch is compressed. Use the length of [`RecordView::raw`] to stay below the limit.
     pub fn select(&self, positions: impl IntoIterator<Item = u32>, codec: Codec) -> Result<Option<Bytes>, BatchError> {
         let mut chosen = BatchBuilder::new();
         let mut raws = self.raws();
@@ -162,8 +167,8 @@ impl BatchView {
         Ok(chosen.build(codec))
     }
 
-    /// The same batch, with next to nothing in the place of the records at these positions, ascending. Not compressed. `None`: it would
-    /// have more than so many bytes.
+    /// Returns an uncompressed copy in which the records at these ascending positions are replaced by placeholders.
+    /// Returns `None` if the copy would exceed `bytes_max`.
     pub fn erase(
         &self,
         positions: impl IntoIterator<Item = u32>,
@@ -184,7 +189,7 @@ impl BatchView {
         Ok(rest.build(Codec::None))
     }
 
-    /// The same batch with other payloads, in the order of its records. `None`: a record keeps its own. Not compressed.
+    /// Returns an uncompressed copy with replaced payloads, one per record. `None` keeps a record's payload.
     pub fn with_payloads<'p>(&self, payloads: impl IntoIterator<Item = Option<&'p [u8]>>) -> Result<Bytes, BatchError> {
         let mut changed = BatchBuilder::new();
         for (record, payload) in self.records().zip(payloads) {
@@ -197,7 +202,7 @@ impl BatchView {
         self.changed(changed)
     }
 
-    /// The same batch with other subjects, in the order of its records. `None`: a record keeps its own. Not compressed.
+    /// Returns an uncompressed copy with replaced subjects, one per record. `None` keeps a record's subject.
     pub fn with_subjects<'s>(&self, subjects: impl IntoIterator<Item = Option<&'s str>>) -> Result<Bytes, BatchError> {
         let mut changed = BatchBuilder::new();
         for (raw, subject) in self.raws().zip(subjects) {
@@ -210,7 +215,7 @@ impl BatchView {
         self.changed(changed)
     }
 
-    /// Builds a batch that is to have as many records as this one.
+    /// Builds a modified copy, checking that it has as many records as this batch.
     fn changed(&self, mut changed: BatchBuilder) -> Result<Bytes, BatchError> {
         let (bytes, found, declared) = (changed.bytes(), changed.len(), self.len());
         if bytes > BATCH_BYTES_MAX {
@@ -220,7 +225,7 @@ impl BatchView {
         built.ok_or(BatchError::Fewer { declared, found })
     }
 
-    /// The same records in several batches, which end before these positions (ascending), the last one with the batch.
+    /// Splits the batch before each of these ascending positions.
     pub fn divide(&self, ends: impl IntoIterator<Item = u32>) -> Result<Vec<Bytes>, BatchError> {
         let mut ends = ends.into_iter().peekable();
         let mut part = BatchBuilder::new();
@@ -237,8 +242,10 @@ impl BatchView {
     }
 }
 
-/// A batch of the records that are `wanted`, by position and subject; no bytes at all if there is none. `None`: they are more
-/// than half of it. Nothing else is copied. For bytes that were validated before, like [`BatchView::trusted`].
+/// Builds a batch from the records for which `wanted(position, subject)` is `true`, copying only those records.
+///
+/// Returns empty bytes if no record matches, and `None` if the matches exceed half the size of the batch. Like
+/// [`BatchView::trusted`], this is for bytes that were validated earlier.
 pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) -> Result<Option<Bytes>, BatchError> {
     let header = BatchHeader::peek(encoded)?;
     let decompressed = decompress(encoded, &header)?;
@@ -262,7 +269,7 @@ pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) ->
     Ok(Some(chosen.build(Codec::None).unwrap_or_default()))
 }
 
-/// Walks the records' raw bytes: length, CRC and content. Checks lengths and the count, nothing else.
+/// Iterates over the encoded records (length, CRC and content). Checks only the lengths and the record count.
 #[derive(Debug, Clone)]
 struct Raws<'a> {
     rest: &'a [u8],
@@ -348,7 +355,7 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// What an apply needs of the records of a batch.
+/// An iterator over the [`RecordBrief`]s of a batch.
 #[derive(Debug, Clone)]
 pub struct Briefs<'a> {
     raws: Raws<'a>,
@@ -380,7 +387,7 @@ impl<'a> Iterator for Briefs<'a> {
     }
 }
 
-/// The body of a batch; `None` if it is not compressed.
+/// Decompresses the body of a batch. Returns `None` if it is not compressed.
 fn decompress(encoded: &[u8], header: &BatchHeader) -> Result<Option<Bytes>, BatchError> {
     match header.codec {
         Codec::None => Ok(None),
@@ -399,7 +406,7 @@ fn decompress_lz4(stored: &[u8], body_bytes: u32) -> Result<Bytes, BatchError> {
 }
 
 thread_local! {
-    /// A context is some 150 KiB; made once per thread instead of once per batch.
+    /// A context takes about 150 KiB, so each thread reuses one.
     static ZSTD: RefCell<Option<zstd::bulk::Decompressor<'static>>> = const { RefCell::new(None) };
 }
 
@@ -408,13 +415,13 @@ fn decompress_zstd(stored: &[u8], body_bytes: u32) -> Result<Bytes, BatchError> 
         codec: Codec::Zstd,
         detail,
     };
-    // One frame and nothing after it.
+    // The body must be exactly one frame.
     match zstd::zstd_safe::find_frame_compressed_size(stored) {
         Ok(bytes) if bytes == stored.len() => {}
         Ok(bytes) => {
             return Err(fail(format!("{} bytes after the frame", stored.len() - bytes)));
         }
-        Err(_) => return Err(fail("not one whole frame".into())),
+        Err(_) => return Err(fail("the body is not a single complete frame".into())),
     }
     let mut body = vec![0; body_bytes as usize];
     let bytes = ZSTD
