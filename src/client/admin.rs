@@ -1,4 +1,4 @@
-//! Unary calls: administration, single publishes and reads.
+//! Unary calls: stream administration, publishing without a session, and paged reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use crate::wire::v1::read_service_client::ReadServiceClient;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
 
-/// What a purge removes.
+/// Selects the messages that a purge deletes.
 ///
 /// ```
 /// use mainstem_client::Purge;
@@ -29,13 +29,14 @@ use crate::wire::v1::stream_service_client::StreamServiceClient;
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Purge {
-    /// Shards; empty: all.
+    /// The shards to purge. Empty means all shards.
     pub shards: Vec<u32>,
-    /// Remove everything below this sequence. Not together with `keep`.
+    /// Deletes all messages below this sequence. Cannot be combined with `keep`.
     pub before_sequence: Option<u64>,
-    /// Keep the last N messages of each shard (of those that match the filter).
+    /// Keeps the last N matching messages of each shard.
     pub keep: Option<u64>,
-    /// Only messages whose subject matches. Empty: all. Use [`Purge::matching`] for a filter that comes from input.
+    /// Restricts the purge to messages whose subject matches. An empty filter matches everything, so use
+    /// [`Purge::matching`] if the filter comes from user input.
     pub filter: String,
 }
 
@@ -55,7 +56,7 @@ impl Purge {
     }
 }
 
-/// A fresh id, by which the server recognises a repeated request.
+/// Generates a request ID, which the server uses to deduplicate retries.
 pub(super) fn request_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
@@ -71,8 +72,10 @@ impl Client {
         self.connection.config.namespace.clone()
     }
 
-    /// Creates a stream. Also returns whether the identical stream existed before; a different one of that name is an
-    /// error that names the difference.
+    /// Creates a stream. The returned flag is `true` if an identical stream already existed.
+    ///
+    /// If a stream with the same name but different settings exists, the call fails and the error describes the
+    /// difference.
     pub async fn create_stream(&self, mut spec: v1::StreamSpec) -> Result<(v1::Stream, bool), ClientError> {
         if spec.namespace.is_empty() {
             spec.namespace = self.namespace();
@@ -94,7 +97,7 @@ impl Client {
         Ok((required(answer.stream)?, answer.existed))
     }
 
-    /// A stream with the state of its shards.
+    /// Returns a stream and the state of its shards.
     pub async fn get_stream(&self, name: &str) -> Result<v1::Stream, ClientError> {
         let request = v1::GetStreamRequest {
             namespace: self.namespace(),
@@ -109,12 +112,13 @@ impl Client {
         required(answer.stream)
     }
 
-    /// All streams whose name begins with `prefix`, page by page.
+    /// Lists all streams whose name starts with `prefix`, fetching every page.
     pub async fn list_streams(&self, prefix: &str) -> Result<Vec<v1::Stream>, ClientError> {
         self.list_streams_with(prefix, false).await
     }
 
-    /// The same; with `include_removed` also the removed ones that can still be brought back.
+    /// Like [`list_streams`](Self::list_streams). If `include_removed` is set, also lists deleted streams that can
+    /// still be restored.
     pub async fn list_streams_with(&self, prefix: &str, include_removed: bool) -> Result<Vec<v1::Stream>, ClientError> {
         let mut all = Vec::new();
         let mut page_token = String::new();
@@ -140,8 +144,9 @@ impl Client {
         }
     }
 
-    /// The id of the stream that has the name now, unless another one is meant. A change that has to be repeated, or that waited for an
-    /// answer, must not reach a stream that was created since under the same name.
+    /// Returns the pinned stream ID, or else the ID of the stream that currently has this name.
+    ///
+    /// Requests carry the ID so that a retried or delayed request cannot affect a newer stream with the same name.
     async fn id_of(&self, name: &str) -> Result<String, ClientError> {
         match &self.meant {
             Some(id) => Ok(id.to_string()),
@@ -149,8 +154,9 @@ impl Client {
         }
     }
 
-    /// Changes the fields of a stream that `paths` names (`limits.max_age_us`, …), with their values in `spec`. With
-    /// `expected_revision`, only if the stream has that revision.
+    /// Sets the fields listed in `paths` (such as `limits.max_age_us`) to their values in `spec`.
+    ///
+    /// If `expected_revision` is given, the update fails unless the stream has that revision.
     pub async fn update_stream(
         &self,
         mut spec: v1::StreamSpec,
@@ -176,8 +182,10 @@ impl Client {
         required(answer.stream)
     }
 
-    /// Stops a stream. Its data stays for `grace_us` microseconds (absent: an hour; 0: not at all), in which
-    /// [`Client::undelete_stream`] brings it back.
+    /// Deletes a stream.
+    ///
+    /// The data is kept for `grace_us` microseconds, during which [`Client::undelete_stream`] can restore it. `None`
+    /// means one hour, and 0 deletes the data immediately.
     pub async fn delete_stream(&self, name: &str, grace_us: Option<u64>) -> Result<v1::Stream, ClientError> {
         let request = v1::DeleteStreamRequest {
             namespace: self.namespace(),
@@ -196,7 +204,7 @@ impl Client {
         required(answer.stream)
     }
 
-    /// Brings back a stream that was removed: the one with this id, or the one removed last.
+    /// Restores the deleted stream with the given ID, or by default the most recently deleted stream with this name.
     pub async fn undelete_stream(&self, name: &str, stream_id: Option<String>) -> Result<v1::Stream, ClientError> {
         let request = v1::UndeleteStreamRequest {
             namespace: self.namespace(),
@@ -213,22 +221,21 @@ impl Client {
         required(answer.stream)
     }
 
-    /// Removes messages and returns how many.
+    /// Deletes the selected messages and returns their number.
     pub async fn purge_stream(&self, name: &str, purge: Purge) -> Result<u64, ClientError> {
         use v1::purge_stream_request::Upto;
         let upto = match (purge.before_sequence, purge.keep) {
             (Some(_), Some(_)) => {
                 return Err(ClientError::invalid(
                     "INVALID_ARGUMENT",
-                    "a purge removes what is below a sequence or keeps the last messages, not both",
+                    "`before_sequence` and `keep` cannot be combined in a purge",
                 ));
             }
             (Some(before), None) => Some(Upto::BeforeSequence(before)),
             (None, Some(keep)) => Some(Upto::Keep(keep)),
             (None, None) => None,
         };
-        // Removing everything below a sequence has the same effect at each attempt; removing everything, or all but the
-        // last messages, has not.
+        // Only a purge bounded by a sequence is idempotent. Any other retry could delete newly published messages.
         let repeat = match upto {
             Some(Upto::BeforeSequence(_) | Upto::OnlySequence(_)) => Repeat::Safe,
             Some(Upto::Keep(_)) | None => Repeat::Unsafe,
@@ -251,7 +258,7 @@ impl Client {
         Ok(answer.purged_messages)
     }
 
-    /// Removes a single message. False: there is none with this sequence.
+    /// Deletes a single message. Returns `false` if no message has this sequence.
     pub async fn delete_message(&self, stream: &str, shard: u32, sequence: u64) -> Result<bool, ClientError> {
         let request = v1::PurgeStreamRequest {
             namespace: self.namespace(),
@@ -268,8 +275,9 @@ impl Client {
         Ok(self.connection.call(Repeat::Safe, call).await?.purged_messages > 0)
     }
 
-    /// Up to 1,000 subjects of a stream that match any of the filters, each with how many messages it has. `after`: where the page begins;
-    /// the answer names the place of the next one in `next`.
+    /// Lists up to 1,000 subjects that match any of the filters, with their message counts.
+    ///
+    /// To get the next page, pass the `next` field of the response as `after`.
     pub async fn list_subjects(
         &self,
         stream: &str,
@@ -288,7 +296,7 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// The server's version, identity and limits.
+    /// Returns the server's version, identity and limits.
     pub async fn server_info(&self) -> Result<v1::GetServerInfoResponse, ClientError> {
         let info = self
             .connection
@@ -302,11 +310,13 @@ impl Client {
         Ok(info)
     }
 
-    /// Publishes a few messages (1–1,000) and waits for their acks, one per message. `stream` may be empty: then the
-    /// subject of the first message selects the stream. Messages of one shard are stored together or not at all.
+    /// Publishes 1 to 1,000 messages and returns one ack per message.
     ///
-    /// If the outcome of an attempt is not known, the call is repeated only if every message has an id, and the stream still
-    /// remembers those of the first attempt.
+    /// If `stream` is empty, the subject of the first message selects the stream. Messages for the same shard are
+    /// stored atomically.
+    ///
+    /// An attempt with an unknown outcome is retried only if every message has an ID and the first attempt is still
+    /// within the stream's deduplication window.
     pub async fn publish(
         &self,
         stream: &str,
@@ -329,7 +339,7 @@ impl Client {
         self.publish_request(request, repeat).await
     }
 
-    /// Publishes a message that was sent first at this time, together with others, and may be stored.
+    /// Retries a single message from a batch that was first sent at `first_sent` and may have been stored.
     pub(super) async fn publish_again(
         &self,
         stream: &str,
@@ -381,7 +391,8 @@ impl Client {
         let size = prost::Message::encoded_len(&request);
         if size > GRPC_MESSAGE_BYTES_MAX {
             let message = format!(
-                "the messages have {size} bytes together, and a request has at most {GRPC_MESSAGE_BYTES_MAX}: send less at a time"
+                "the request is {size} bytes, which exceeds the limit of {GRPC_MESSAGE_BYTES_MAX}: send fewer \
+                 messages at a time"
             );
             return Err(ClientError::invalid("REQUEST_TOO_LARGE", message));
         }
@@ -391,7 +402,7 @@ impl Client {
             true => Some("an atomic publish"),
             false => request.messages.iter().any(counts).then_some("a counter"),
         };
-        // An attempt that was given up, or whose outcome is not known, may have been stored.
+        // Set while an earlier attempt was cancelled or ended with an unknown outcome.
         let may_be_stored = AtomicBool::new(false);
         let answer = self
             .connection
@@ -425,8 +436,9 @@ impl Client {
         Ok(answer)
     }
 
-    /// A page of messages. To go on, start at the cursor of the page before. Messages that are no longer stored are
-    /// skipped: [`fetch_page`](Self::fetch_page) lists them.
+    /// Returns one page of messages. To continue, start at the cursor of the previous page.
+    ///
+    /// Messages that are no longer retained are skipped. Use [`fetch_page`](Self::fetch_page) to detect such gaps.
     pub async fn fetch(
         &self,
         stream: &str,
@@ -438,7 +450,7 @@ impl Client {
         Ok(page)
     }
 
-    /// As [`fetch`](Self::fetch), with the requested sequences that are no longer stored.
+    /// Like [`fetch`](Self::fetch), but also returns the requested sequence ranges that are no longer retained.
     pub async fn fetch_page(
         &self,
         stream: &str,
@@ -482,5 +494,5 @@ pub(super) fn reads(channel: Channel) -> ReadServiceClient<Channel> {
 }
 
 pub(crate) fn required<T>(part: Option<T>) -> Result<T, ClientError> {
-    part.ok_or_else(|| ClientError::bad_answer("the server's answer lacks its main part"))
+    part.ok_or_else(|| ClientError::bad_answer("the server's response is missing a required field"))
 }

@@ -1,4 +1,4 @@
-//! Messages that are stored together or not at all.
+//! Atomic publishing: a batch is stored completely or not at all.
 
 use super::Client;
 use super::error::ClientError;
@@ -7,7 +7,7 @@ use super::publisher::PubAck;
 use super::repeat::Repeat;
 use crate::wire::v1;
 
-/// Conditions of an atomic publish. All must hold, or nothing is stored.
+/// Preconditions of an atomic publish. If any of them fails, nothing is stored.
 ///
 /// ```
 /// use mainstem_client::Expectations;
@@ -21,21 +21,23 @@ pub struct Expectations {
 }
 
 impl Expectations {
-    /// No condition.
+    /// Creates an empty set of preconditions.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Expects this to be the last sequence of the messages' shard; 0: it never had a message.
+    /// Requires the shard's last sequence to equal `sequence`. 0 means that the shard has never stored a message.
     #[must_use]
     pub fn last_sequence(mut self, sequence: u64) -> Self {
         self.last_sequence = Some(sequence);
         self
     }
 
-    /// Expects this to be the sequence of the last message with this subject; 0: none is retained. At most 1,000 subjects.
+    /// Requires the last message on `subject` to have this sequence. 0 means that the subject has no retained message.
+    /// A publish can list at most 1,000 subjects.
     ///
-    /// A filter such as `order.17.*` stands for the last message of any matching subject. All those subjects must be in one shard.
+    /// A filter such as `order.17.*` refers to the last message on any matching subject. All matching subjects must map
+    /// to the same shard.
     #[must_use]
     pub fn subject(mut self, subject: impl Into<String>, last_sequence: u64) -> Self {
         self.subjects.push((subject.into(), last_sequence));
@@ -59,11 +61,13 @@ impl From<Expectations> for Option<v1::Expectation> {
 }
 
 impl Client {
-    /// Stores all of these messages (1–1,000), one behind the other, or none. They may have different subjects, but all must go to one
-    /// shard: on a stream of one shard they do. Returns their acks.
+    /// Stores 1 to 1,000 messages at consecutive sequences, or stores none of them. Returns their acks.
     ///
-    /// Messages without an id get one, so that the call can be repeated while its outcome is unknown. If other messages have been stored
-    /// under some of the ids, nothing is stored (`PARTLY_DUPLICATE`).
+    /// The subjects may differ, but all messages must map to the same shard, as they always do in a single-shard
+    /// stream.
+    ///
+    /// Messages without an ID are assigned one, so that the call can be retried after an unknown outcome. If only some
+    /// of the IDs are duplicates of stored messages, the call fails with `PARTLY_DUPLICATE` and stores nothing.
     pub async fn publish_atomic(
         &self,
         stream: &str,

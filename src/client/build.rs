@@ -3,10 +3,11 @@
 use std::path::Path;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // In the repository the files are beside `src`; a package has a copy. The link there is a plain file on Windows.
+    // The repository keeps the files at its root, and a packaged crate contains a copy. Try the root first, because the
+    // `proto` symlink is checked out as a plain file on Windows.
     let proto = ["../../proto", "proto"].map(Path::new);
     let proto = proto.iter().find(|dir| dir.join("mainstem/v1/types.proto").is_file());
-    let proto = proto.ok_or("the protocol's files are missing")?;
+    let proto = proto.ok_or("cannot find the .proto files")?;
     println!("cargo:rerun-if-changed={}", proto.join("mainstem/v1").display());
     let files = ["types", "publish", "read", "consumer", "admin", "cluster", "gateway"]
         .map(|name| format!("mainstem/v1/{name}.proto"));

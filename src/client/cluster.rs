@@ -14,18 +14,19 @@ use crate::model::node_name::{self, Known};
 use crate::wire::v1;
 use crate::wire::v1::cluster_service_client::ClusterServiceClient;
 
-/// Shards in a page of a report. Servers that do not know `page_only` examine everything for each page, and may return
-/// this many.
+/// Number of shards per report page. It is large because servers without `page_only` support rebuild the whole report
+/// for each page.
 const REPORT_PAGE: u32 = 10_000;
 
 fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
     ClusterServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
 }
 
-/// How long nodes may take to answer when one is looked up by name: the catalog has them all anyway.
+/// How long the server waits for node status during a lookup by name. It can be short because the catalog lists every
+/// node, including those that do not respond.
 const LOOK_UP_US: u64 = 300_000;
 
-/// The shard or group that a command is for.
+/// The shard or Raft group that a command applies to.
 ///
 /// ```
 /// use mainstem_client::Target;
@@ -35,25 +36,25 @@ const LOOK_UP_US: u64 = 300_000;
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// A shard, and with it the group that holds it.
+    /// A shard. The command applies to the Raft group that hosts it.
     Shard {
-        /// Its stream.
+        /// The name of the stream.
         stream: String,
-        /// Its index there, from 0.
+        /// The zero-based index of the shard.
         index: u32,
     },
-    /// A group; 1 is the meta group.
+    /// A Raft group. Group 1 is the catalog.
     Group(u64),
 }
 
-/// The events of a cluster, from [`Client::watch_cluster`].
+/// A stream of cluster events, returned by [`Client::watch_cluster`].
 #[derive(Debug)]
 pub struct ClusterEvents {
     inner: Streaming<v1::ClusterEvent>,
 }
 
 impl ClusterEvents {
-    /// The next one; `None` when the server has ended the stream.
+    /// Waits for the next event. Returns `None` if the server has closed the stream.
     pub async fn next(&mut self) -> Result<Option<v1::ClusterEvent>, ClientError> {
         self.inner.message().await.map_err(ClientError::from)
     }
@@ -68,13 +69,13 @@ impl Client {
         }
     }
 
-    /// The cluster's identity, and the leader of its catalog.
+    /// Returns the cluster's identity, settings and catalog leader.
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse, ClientError> {
         let call = async |c| cluster(c).get_cluster(self.request(v1::GetClusterRequest {})).await;
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Every node; with `include_removed` also removed ones.
+    /// Lists the nodes of the cluster, including removed nodes if `include_removed` is set.
     pub async fn nodes(&self, include_removed: bool) -> Result<Vec<v1::Node>, ClientError> {
         self.list_nodes(include_removed, None).await
     }
@@ -88,8 +89,8 @@ impl Client {
         Ok(self.connection.call(Repeat::Safe, call).await?.nodes)
     }
 
-    /// The node with this name, or with this id: `6` or `#6`. If a removed node had the same name, the present one is
-    /// returned.
+    /// Finds a node by name or by ID (`6` or `#6`). A current node takes precedence over a removed node with the same
+    /// name.
     pub async fn node(&self, name_or_id: &str) -> Result<v1::Node, ClientError> {
         let mut nodes = self.list_nodes(true, Some(LOOK_UP_US)).await?;
         let known = |node: &v1::Node| node.state() != v1::NodeState::Removed;
@@ -106,12 +107,13 @@ impl Client {
         }
         let there = nodes.iter().filter(|node| known(node));
         let there: Vec<_> = there.map(|node| format!("{} (#{})", node.name, node.node_id)).collect();
-        let message = format!("there is no node {name_or_id:?}; there are: {}", there.join(", "));
+        let message = format!("node {name_or_id:?} was not found; the nodes are: {}", there.join(", "));
         Err(ClientError::local(Code::NotFound, "NODE_NOT_FOUND", message))
     }
 
-    /// The state of groups and shards: of one stream, or (`None`) of all. All pages are joined; figures, problems and
-    /// silent nodes are those of the first.
+    /// Returns the state of the Raft groups and shards of one stream, or of all streams if `stream` is `None`.
+    ///
+    /// All pages are merged. The totals, problems and unresponsive nodes come from the first page.
     pub async fn cluster_report(
         &self,
         stream: Option<&str>,
@@ -146,8 +148,10 @@ impl Client {
         }
     }
 
-    /// Figures, problems and silent nodes of the whole cluster, as in [`cluster_report`](Self::cluster_report), but
-    /// without the shards and their groups: quick, however many there are.
+    /// Returns the totals, problems and unresponsive nodes of the whole cluster.
+    ///
+    /// Unlike [`cluster_report`](Self::cluster_report), this omits shards and groups, so it stays fast on large
+    /// clusters.
     pub async fn cluster_health(&self) -> Result<v1::GetReportResponse, ClientError> {
         let request = v1::GetReportRequest {
             page_size: 1,
@@ -167,7 +171,8 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Events from now on. The server looks for them once in `interval_us` microseconds (absent: a second).
+    /// Subscribes to cluster events. The server polls for changes every `interval_us` microseconds (default: one
+    /// second).
     pub async fn watch_cluster(&self, interval_us: Option<u64>) -> Result<ClusterEvents, ClientError> {
         let request = v1::WatchEventsRequest { interval_us };
         // No timeout: the stream is open for as long as the caller wants.
@@ -176,8 +181,8 @@ impl Client {
         Ok(ClusterEvents { inner })
     }
 
-    /// Makes the leader of a group hand over to the node with this name or id, or (empty) to the voter that is least
-    /// behind.
+    /// Transfers leadership of a Raft group to the node with this name or ID. If `to_node` is empty, the most
+    /// up-to-date voter is chosen.
     pub async fn step_down(&self, target: Target, to_node: &str) -> Result<v1::StepDownResponse, ClientError> {
         use v1::step_down_request::Target as T;
         let request = v1::StepDownRequest {
@@ -187,7 +192,7 @@ impl Client {
             }),
             to_node: to_node.to_owned(),
         };
-        // Without a target, a repetition would hand over once more.
+        // Without a target node, a retry would transfer leadership a second time.
         let repeat = if to_node.is_empty() {
             Repeat::Unsafe
         } else {
@@ -197,7 +202,8 @@ impl Client {
         self.connection.call(repeat, call).await
     }
 
-    /// Replaces the replica on one node by one on another. With `whole_group` also if other streams share the group.
+    /// Moves a replica from one node to another. Set `whole_group` to allow the move if other streams share the Raft
+    /// group.
     pub async fn move_replica(
         &self,
         target: Target,
@@ -220,12 +226,12 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Moves all replicas and leaders off a node, and gives it no new ones.
+    /// Moves all replicas and leaders off a node, and stops placing new ones on it.
     pub async fn drain_node(&self, node: &str) -> Result<v1::Node, ClientError> {
         self.drain(node, false).await
     }
 
-    /// Moves all leaders off a node for a restart. It keeps its replicas, and gets no new ones.
+    /// Moves all leaders off a node before a restart. The node keeps its replicas but receives no new ones.
     pub async fn drain_leaders(&self, node: &str) -> Result<v1::Node, ClientError> {
         self.drain(node, true).await
     }
@@ -240,7 +246,7 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.node)
     }
 
-    /// Lets a drained node take leaders and replicas again.
+    /// Makes a drained node eligible for leaders and replicas again.
     pub async fn undrain_node(&self, node: &str) -> Result<v1::Node, ClientError> {
         let request = v1::UndrainNodeRequest {
             node: node.to_owned(),
@@ -262,8 +268,9 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.node)
     }
 
-    /// Changes settings of the whole cluster; those absent in the request stay. The request id is filled in.
-    /// [`cluster`](Self::cluster) returns the settings in force and their defaults.
+    /// Updates cluster-wide settings. Fields absent from the request are unchanged, and the request ID is filled in.
+    ///
+    /// [`cluster`](Self::cluster) returns the current settings and their defaults.
     pub async fn update_settings(
         &self,
         mut request: v1::UpdateSettingsRequest,
@@ -273,7 +280,7 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.settings)
     }
 
-    /// What the planner would do now, and why.
+    /// Returns the actions that the placement planner would take now, with the reason for each.
     pub async fn plan(&self) -> Result<v1::PlanResponse, ClientError> {
         let call = async |c| cluster(c).plan(self.request(v1::PlanRequest {})).await;
         self.connection.call(Repeat::Safe, call).await

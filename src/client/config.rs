@@ -1,4 +1,4 @@
-//! Where the servers are and how to talk to them.
+//! Client configuration: addresses, timeouts and TLS.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -11,14 +11,14 @@ use super::error::{ClientError, reason};
 /// The address a server listens on by default.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7411";
 
-/// Largest gRPC message either side accepts, in bytes: an encoded batch (8 MiB) fits with room to spare.
+/// Maximum gRPC message size in bytes, in both directions. It is well above the maximum batch size of 8 MiB.
 pub(crate) const GRPC_MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// HTTP/2 flow control windows, in bytes. They bound what the peer may send unread; with the 64 KiB that HTTP/2
-/// starts from, a reader waits for a round trip every few hundred messages.
+/// HTTP/2 flow control windows, in bytes. With the protocol's default of 64 KiB, a reader would wait for a round trip
+/// every few hundred messages.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// HTTP/2 frames that this side accepts, in bytes.
+/// Maximum HTTP/2 frame size that the client accepts, in bytes.
 const FRAME_BYTES: u32 = 1 << 20;
 
 /// The system's root certificates, loaded on first use.
@@ -32,7 +32,7 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
     roots
 });
 
-/// How to reach a cluster.
+/// Connection settings for a [`Client`](crate::Client).
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -47,31 +47,31 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
 /// ```
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// `host:port` of any number of the cluster's nodes. They are tried in turn.
+    /// The `host:port` addresses of one or more nodes, tried in order.
     pub addresses: Vec<String>,
-    /// Also use the other nodes of the cluster, at the addresses that they advertise. Default: yes.
+    /// Whether to discover the other nodes of the cluster and use their advertised addresses. Defaults to `true`.
     pub learn_nodes: bool,
-    /// Namespace of every stream named by this client. Empty: `default`.
+    /// The namespace of all streams that this client refers to. Empty means `default`.
     pub namespace: String,
-    /// Speak TLS.
+    /// Enables TLS with these settings.
     pub tls: Option<TlsConfig>,
-    /// How long one attempt to connect may take.
+    /// Timeout for one connection attempt.
     pub connect_timeout: Duration,
-    /// How long one call that waits for an answer may take.
+    /// Timeout for one unary call.
     pub call_timeout: Duration,
-    /// How long a call that certainly did not happen, or that can be repeated safely, is tried again.
+    /// How long to keep retrying a call that is idempotent or is known to have had no effect.
     pub retry_for: Duration,
 }
 
-/// Certificates, all as PEM.
+/// TLS settings. Certificates and keys are PEM-encoded.
 #[derive(Clone, Default)]
 pub struct TlsConfig {
     /// The certificate authorities to trust. `None`: the system's root certificates, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`
     /// if either is set.
     pub ca_pem: Option<Vec<u8>>,
-    /// This client's certificate chain and private key, where the server asks for one.
+    /// The client's certificate chain and private key, for mutual TLS.
     pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
-    /// The name in the server's certificate, if it is not the host in the address.
+    /// The name to verify in the server's certificate, if it differs from the host in the address.
     pub server_name: Option<String>,
 }
 
@@ -85,11 +85,12 @@ impl std::fmt::Debug for TlsConfig {
     }
 }
 
-/// Longer than any program runs, and short enough to be added to a time without overflow.
+/// An effectively infinite duration that can still be added to an `Instant` without overflow.
 pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
 impl ClientConfig {
-    /// A configuration with the defaults: no TLS, 5 s to connect, 30 s for a call, 10 s of retries.
+    /// Creates a configuration with the defaults: no TLS, a 5 s connect timeout, a 30 s call timeout and 10 s of
+    /// retries.
     pub fn new<I, A>(addresses: I) -> Self
     where
         I: IntoIterator<Item = A>,
@@ -106,7 +107,7 @@ impl ClientConfig {
         }
     }
 
-    /// The same with times that can be added without overflow.
+    /// Caps all durations at [`FOREVER`], so that deadlines cannot overflow.
     pub(crate) fn bounded(mut self) -> Self {
         for time in [&mut self.connect_timeout, &mut self.call_timeout, &mut self.retry_for] {
             *time = (*time).min(FOREVER);
@@ -114,10 +115,13 @@ impl ClientConfig {
         self
     }
 
-    /// Checks the addresses and certificates, without a connection.
+    /// Validates the addresses and certificates without connecting.
     pub fn check(&self) -> Result<(), ClientError> {
         if self.addresses.is_empty() {
-            return Err(ClientError::invalid(reason::BAD_CONFIG, "no server address is given"));
+            return Err(ClientError::invalid(
+                reason::BAD_CONFIG,
+                "no server address is configured",
+            ));
         }
         self.addresses.iter().try_for_each(|a| self.endpoint(a).map(drop))
     }
@@ -126,7 +130,7 @@ impl ClientConfig {
         let bad = |why: String| {
             ClientError::invalid(
                 reason::BAD_CONFIG,
-                format!("`{address}` is not a usable server address: {why}; write host:port, e.g. {DEFAULT_ADDRESS}"),
+                format!("`{address}` is not a valid server address: {why}; use host:port, e.g. {DEFAULT_ADDRESS}"),
             )
         };
         let bare = address
@@ -141,7 +145,7 @@ impl ClientConfig {
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
         {
-            return Err(bad("there is no port".to_owned()));
+            return Err(bad("the port is missing".to_owned()));
         }
         let scheme = if self.tls.is_some() || address.starts_with("https://") {
             "https"
@@ -157,8 +161,8 @@ impl ClientConfig {
             .http2_adaptive_window(false)
             .tcp_nodelay(true)
             .tcp_keepalive(Some(Duration::from_secs(30)))
-            // Servers and proxies may close connections that ping more often (gRFC A8). While calls are in flight, a
-            // silent server is detected earlier: see `connection/silence.rs`.
+            // Servers and proxies may close connections that ping more often (gRFC A8). While calls are in flight, the
+            // `liveness` module detects an unresponsive server sooner.
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5))
             .user_agent(concat!("mainstem-rust/", env!("CARGO_PKG_VERSION")))
@@ -177,12 +181,12 @@ impl ClientConfig {
             }
             endpoint = endpoint
                 .tls_config(tls)
-                .map_err(|e| ClientError::invalid(reason::BAD_CONFIG, format!("the TLS settings do not work: {e}")))?;
+                .map_err(|e| ClientError::invalid(reason::BAD_CONFIG, format!("invalid TLS settings: {e}")))?;
         }
         Ok(endpoint)
     }
 
-    /// A connection of its own, opened at first use and again after it broke. Needs a tokio runtime.
+    /// Creates a dedicated channel that connects lazily and reconnects after a failure. Requires a Tokio runtime.
     pub(crate) fn channel(&self, address: &str) -> Result<Channel, ClientError> {
         Ok(self.endpoint(address)?.connect_lazy())
     }

@@ -1,8 +1,8 @@
-//! Calls that find a server, and retry where that is safe.
+//! Server selection, node discovery and retries.
 //!
-//! A client starts with the addresses that it was given, and learns those of the cluster's other nodes from the first
-//! node that answers. Any node takes any request, so one address is used for everything until it fails. If an answer
-//! names a stream's leader, requests for that stream go there, as long as that address answers.
+//! A client starts with its configured addresses and discovers the other nodes from the first node that responds. Any
+//! node accepts any request, so the client uses one address until it fails. If a response identifies the leader of a
+//! stream, requests for that stream go to the leader for as long as it is reachable.
 
 mod linked;
 pub(crate) mod silence;
@@ -31,55 +31,56 @@ pub(crate) use super::repeat::{Repeat, may_repeat};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
-/// Known addresses, including those of nodes that left long ago.
+/// Maximum number of known addresses, including those of nodes that have left the cluster.
 const ADDRESSES_MAX: usize = 256;
-/// Streams whose leader is remembered; beyond that, all are forgotten and learned again.
+/// Maximum number of cached stream leaders. The cache is cleared when it is full.
 const LEADERS_MAX: usize = 4_096;
-/// For how long an address that failed is avoided.
+/// How long a failed address is avoided.
 const AVOID_FOR: Duration = Duration::from_secs(30);
-/// The list of nodes is requested at most this often while the client works …
+/// Minimum interval between node discovery requests.
 const LEARN_EVERY: Duration = Duration::from_secs(60);
-/// … and after an address failed, when something answers again.
+/// Minimum interval between node discovery requests after an address has failed.
 const LEARN_AGAIN: Duration = Duration::from_secs(1);
-/// How long an optional look at a node may take.
+/// Timeout for best-effort `GetServerInfo` requests.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Shared by everything made from one client.
+/// Connection state shared by a client and all handles created from it.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) config: ClientConfig,
-    /// Only grows, so that indexes stay valid.
+    /// Append-only, so that indexes stay valid.
     addresses: RwLock<Vec<Arc<Address>>>,
-    /// Index of the address that answered last.
+    /// Index of the address that requests use by default.
     current: AtomicUsize,
-    /// Addresses of the leaders of streams, as indexes.
+    /// Address index of each stream's leader.
     leaders: Mutex<HashMap<String, usize>>,
     learned: Mutex<Learned>,
-    /// The name of the linked cluster to which everything is forwarded.
+    /// The linked cluster to which the servers forward all calls, if any.
     linked: Option<MetadataValue<Ascii>>,
-    /// Streams that linked clusters have, and the connections that forward calls there.
+    /// Forwarding connections for streams that live in linked clusters, by stream name.
     elsewhere: Mutex<HashMap<String, Arc<Connection>>>,
-    /// Cluster version 2, or a later one, was seen in force.
+    /// Whether the cluster is known to run at version 2 or later.
     has_version_2: AtomicBool,
 }
 
-/// When the list of nodes was last requested.
+/// The state of node discovery.
 #[derive(Debug, Default)]
 struct Learned {
+    /// When the node list was last requested.
     at: Option<Instant>,
-    /// An address has failed since then.
+    /// Whether an address has failed since that request.
     stale: bool,
-    /// Id of the cluster to which the configured addresses belong.
+    /// ID of the cluster that the configured addresses belong to.
     cluster: String,
 }
 
 #[derive(Debug)]
 struct Address {
     name: String,
-    /// The client was given this address, or a node of the cluster has it.
+    /// Whether the address is configured or is advertised by a current node.
     wanted: AtomicBool,
     failed: Mutex<Option<Instant>>,
-    /// When the server there was last seen to belong to the cluster.
+    /// When the server was last verified to belong to the cluster.
     verified: Mutex<Option<Instant>>,
     channel: Mutex<Option<transport::Channel>>,
 }
@@ -109,8 +110,10 @@ impl Connection {
         Self::linked_to(None, config)
     }
 
-    /// Connects to nodes that forward everything to a cluster of this name. Its nodes are not learned: they may be
-    /// unreachable from here, and direct connections would bypass the link.
+    /// Creates a connection whose calls are forwarded to the linked cluster with this name.
+    ///
+    /// Node discovery is disabled: the remote nodes may be unreachable from here, and direct connections would bypass
+    /// the link.
     pub(crate) fn by_link(&self, cluster: &str) -> Result<Arc<Self>, ClientError> {
         let bad = |_| ClientError::invalid(reason::BAD_CONFIG, format!("{cluster:?} is not a valid cluster name"));
         let config = ClientConfig {
@@ -141,12 +144,12 @@ impl Connection {
         Arc::clone(&addresses[index.min(addresses.len() - 1)])
     }
 
-    /// How many addresses are worth trying in turn.
+    /// Returns the number of addresses in use.
     pub(crate) fn choices(&self) -> usize {
         self.addresses.read().iter().filter(|a| a.is_wanted()).count().max(1)
     }
 
-    /// The address to use for this stream, or for a request about none.
+    /// Returns the index of the address to use: the stream's leader if known, or else the current address.
     fn choose(&self, stream: Option<&str>) -> usize {
         let leader = stream.and_then(|stream| self.leaders.lock().get(stream).copied());
         leader.unwrap_or_else(|| self.current.load(Ordering::Relaxed))
@@ -163,7 +166,7 @@ impl Connection {
         Ok(InterceptedService::new(channel, self.destination(index)))
     }
 
-    /// A connection for one session alone, so that bulk data does not delay other calls.
+    /// Opens a dedicated connection for a session, so that bulk data does not delay other calls.
     pub(crate) async fn session_channel(&self, stream: &str) -> Result<(usize, Channel), ClientError> {
         let index = self.choose(Some(stream));
         self.check_forwarding(index)
@@ -173,7 +176,8 @@ impl Connection {
         Ok((index, InterceptedService::new(channel, self.destination(index))))
     }
 
-    /// The index of an address that a node announced; `None` if it is invalid or there are too many.
+    /// Returns the index of an advertised address, adding it if necessary. Returns `None` if the address is invalid or
+    /// the list is full.
     fn index_of(&self, name: &str) -> Option<usize> {
         if let Some(index) = self.addresses.read().iter().position(|a| a.name == name) {
             return Some(index);
@@ -192,14 +196,14 @@ impl Connection {
         Some(addresses.len() - 1)
     }
 
-    /// The index of an announced address that is worth trying.
+    /// Returns the index of an advertised address, unless the address failed recently.
     fn usable(&self, name: &str) -> Option<usize> {
         let index = self.index_of(name)?;
         (!self.address(index).has_failed()).then_some(index)
     }
 
-    /// As [`move_on`](Self::move_on), for an attempt over this channel. If the server answers but cannot serve now, it
-    /// is first asked for the other nodes.
+    /// Like [`fail_over`](Self::fail_over), but first runs node discovery on `channel` if the server is reachable and
+    /// only temporarily unable to serve the call.
     pub(crate) async fn failed(&self, index: usize, channel: Channel, error: &ClientError) {
         if !error.is_silence() && may_repeat(error, Repeat::Safe) {
             self.learn(index, channel).await;
@@ -207,8 +211,8 @@ impl Connection {
         self.move_on(index, error);
     }
 
-    /// Records that the address at `index` failed like this. The next attempt goes to the node that the error names, or
-    /// else to the next address.
+    /// Records a failure of the address at `index`. The next attempt goes to the leader named in the error, or else to
+    /// the next address.
     pub(crate) fn move_on(&self, index: usize, error: &ClientError) {
         if error.is_silence() {
             *self.address(index).failed.lock() = Some(Instant::now());
@@ -218,13 +222,13 @@ impl Connection {
         let leader = error.leader.as_deref().filter(|_| error.cluster().is_none());
         let next = leader.and_then(|leader| self.usable(leader));
         let next = next.unwrap_or_else(|| self.next_after(index));
-        // Only if no other caller moved on before: two callers that fail together must not skip an address.
+        // Advance only if no other caller has done so, or concurrent failures would skip an address.
         let _ = self
             .current
             .compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// The next address in order, preferring those that have not failed recently.
+    /// Returns the next address in order, preferring addresses that have not failed recently.
     fn next_after(&self, index: usize) -> usize {
         let addresses = self.addresses.read();
         let count = addresses.len();
@@ -234,7 +238,7 @@ impl Connection {
         good.or_else(wanted).unwrap_or(0)
     }
 
-    /// The address at `index` has answered.
+    /// Clears the failure state of the address at `index`.
     pub(crate) fn answered(&self, index: usize) {
         let address = self.address(index);
         let mut failed = address.failed.lock();
@@ -243,7 +247,7 @@ impl Connection {
         }
     }
 
-    /// Remembers the leader of a stream for the next request.
+    /// Caches the leader of a stream for later requests.
     pub(crate) fn follow(&self, stream: &str, leader: &v1::ShardLeader) {
         let Some(index) = self.usable(&leader.address) else {
             return;
@@ -251,7 +255,7 @@ impl Connection {
         self.prefer(stream, index);
     }
 
-    /// Sends everything about this stream to the address at `index`, until that fails.
+    /// Routes all requests for this stream to the address at `index` until that address fails.
     pub(crate) fn prefer(&self, stream: &str, index: usize) {
         let mut leaders = self.leaders.lock();
         if leaders.len() >= LEADERS_MAX && !leaders.contains_key(stream) {
@@ -260,7 +264,7 @@ impl Connection {
         leaders.insert(stream.to_owned(), index);
     }
 
-    /// The index of an address, if a server answers there; else it is avoided for a while.
+    /// Returns the index of an address if a node of this cluster responds there. Otherwise marks the address as failed.
     pub(crate) async fn probe(&self, name: &str) -> Option<usize> {
         let index = self.usable(name)?;
         let look = async {
@@ -276,7 +280,7 @@ impl Connection {
         }
     }
 
-    /// Requests the list of nodes, unless that was done recently.
+    /// Refreshes the node list, unless it was requested recently.
     pub(crate) async fn learn(&self, index: usize, channel: Channel) {
         if !self.config.learn_nodes {
             return;
@@ -287,13 +291,13 @@ impl Connection {
             if learned.at.is_some_and(|at| at.elapsed() < wait) {
                 return;
             }
-            // One caller asks, the others continue.
+            // Update the time first, so that concurrent callers skip the request.
             learned.at = Some(Instant::now());
             learned.stale = false;
         }
         let mut client = ServerServiceClient::new(channel);
         let request = client.get_server_info(v1::GetServerInfoRequest {});
-        // If this fails, the known nodes are good enough.
+        // On failure, keep using the known nodes.
         if let Ok(Ok(answer)) = tokio::time::timeout(LOOK, request).await {
             let info = answer.into_inner();
             if self.is_known(index, &info) {
@@ -302,7 +306,7 @@ impl Connection {
         }
     }
 
-    /// Replaces the list of all nodes.
+    /// Replaces the list of advertised nodes.
     pub(crate) fn take_nodes(&self, nodes: &[v1::ServerNode]) {
         if nodes.is_empty() || !self.config.learn_nodes {
             return;
@@ -310,22 +314,22 @@ impl Connection {
         let announced: Vec<usize> = nodes.iter().filter_map(|n| self.index_of(&n.client_address)).collect();
         let given = self.config.addresses.len();
         for (index, address) in self.addresses.read().iter().enumerate() {
-            // Configured addresses stay in use: one may be a way in that no node knows, such as a load balancer.
+            // Configured addresses always stay in use. One may be a load balancer, which no node advertises.
             address
                 .wanted
                 .store(index < given || announced.contains(&index), Ordering::Relaxed);
         }
     }
 
-    /// The addresses in use, for error messages.
+    /// Formats the addresses in use for an error message.
     pub(crate) fn names(&self) -> String {
         let addresses = self.addresses.read();
         let wanted = addresses.iter().filter(|a| a.is_wanted());
         wanted.map(|a| a.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Makes a call and retries it where that is safe, until it succeeds or `retry_for` has passed. Every address is
-    /// tried at least once.
+    /// Makes a call, retrying when that is safe until it succeeds or `retry_for` has elapsed. Every address is tried at
+    /// least once.
     pub(crate) async fn call<T, F, Fut>(&self, repeat: Repeat, mut f: F) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
@@ -334,7 +338,7 @@ impl Connection {
         self.call_here(None, repeat, &mut f).await
     }
 
-    /// Makes a call and retries it, in the cluster of this connection.
+    /// Makes a call with retries, without following redirects to linked clusters.
     async fn call_here<T, F, Fut>(&self, stream: Option<&str>, repeat: Repeat, f: &mut F) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
@@ -351,7 +355,7 @@ impl Connection {
             let error = match self.check_forwarding(index).await {
                 Ok(()) => {
                     let call = f(channel.clone());
-                    // The last address gets the whole time of the call: all of them may be slow.
+                    // Give the last address the full call timeout, because every server may be slow.
                     let answer = match repeat.is_safe() && failed_here + 1 < self.choices() {
                         true => unless_silent(channel.clone(), call).await,
                         false => call.await,
@@ -375,7 +379,7 @@ impl Connection {
             may_have |= error.retry == RetryClass::MayHaveHappened;
             failed_here += 1;
             self.failed(index, channel, &error).await;
-            // A real answer from one address explains more than the silence of the next.
+            // An error from a server is more informative than a later connection failure.
             let error = error.after(earlier.take());
             if failed_here < self.choices() {
                 earlier = Some(error);
@@ -389,16 +393,16 @@ impl Connection {
         }
     }
 
-    /// Adds to the error which servers could not be reached.
+    /// Adds the list of addresses to an `UNREACHABLE` error.
     pub(crate) fn explain(&self, mut error: ClientError) -> ClientError {
         if error.reason == reason::UNREACHABLE {
-            error.message = format!("no server answers at {}: {}", self.names(), error.message);
+            error.message = format!("cannot reach a server at {}: {}", self.names(), error.message);
         }
         error
     }
 }
 
-/// Growing pauses with a random part, so that clients do not all return at once.
+/// Exponential backoff with jitter, so that clients do not all retry at the same time.
 #[derive(Debug)]
 pub(crate) struct Backoff {
     next: Duration,
@@ -412,7 +416,7 @@ impl Backoff {
         Backoff { next: Self::FIRST }
     }
 
-    /// The pause to make now: between half of the step and the step.
+    /// Returns the next delay, chosen at random between half of the current step and the full step.
     pub(crate) fn next(&mut self) -> Duration {
         let step = self.next;
         self.next = (step * 2).min(Self::MAX);
@@ -450,7 +454,7 @@ mod tests {
         connection.address(connection.choose(stream)).name.clone()
     }
 
-    /// A publish whose first answer was lost may be stored, however often later attempts are refused.
+    /// A publish whose first response was lost may have been stored, even if every later attempt is rejected.
     #[tokio::test]
     async fn a_publish_that_may_have_happened_once_stays_uncertain() {
         let refused = |reason: &str, retry: &str, code| {
@@ -489,14 +493,14 @@ mod tests {
         assert_eq!((c.names().as_str(), c.choices()), ("a:1, b:1", 2));
         c.move_on(0, &gone());
         assert_eq!(chosen(&c, None), "b:1");
-        // A second one that failed with the same address does not skip the next.
+        // A second failure of the same address does not skip the next address.
         c.move_on(0, &gone());
         assert_eq!(chosen(&c, None), "b:1");
         // A node that left is no longer tried; configured addresses always are.
         c.take_nodes(&[node("c:1")]);
         assert_eq!(c.names(), "a:1, c:1");
         c.move_on(1, &gone());
-        assert_eq!(chosen(&c, None), "c:1", "the one that failed last comes last");
+        assert_eq!(chosen(&c, None), "c:1", "a recently failed address is tried last");
     }
 
     #[tokio::test]
@@ -514,11 +518,11 @@ mod tests {
         c.move_on(2, &gone());
         assert_eq!(chosen(&c, Some("s")), "a:1");
         c.follow("s", &leader("c:1"));
-        assert_eq!(chosen(&c, Some("s")), "a:1", "it failed just now");
+        assert_eq!(chosen(&c, Some("s")), "a:1", "the leader failed recently");
         c.answered(2);
         c.follow("s", &leader("c:1"));
         assert_eq!(chosen(&c, Some("s")), "c:1");
-        // An error that names another node is followed at once.
+        // An error that names another node redirects the next attempt.
         let mut error = ClientError::local(Code::Unavailable, "NOT_LEADER", "elsewhere");
         error.leader = Some("b:1".to_owned());
         c.move_on(0, &error);
@@ -527,7 +531,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_one_server_answers_outweighs_that_others_are_gone() {
-        // No server listens at these; the first answer is simulated below.
+        // Nothing listens on these ports. The first response is simulated below.
         let mut config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]);
         config.retry_for = Duration::ZERO;
         let c = Connection::new(config).expect("good addresses");
@@ -542,14 +546,14 @@ mod tests {
             let mut client = ServerServiceClient::new(channel);
             client.get_server_info(v1::GetServerInfoRequest {}).await
         });
-        let e = call.await.expect_err("nobody has a quorum");
+        let e = call.await.expect_err("no server has a quorum");
         assert_eq!(attempts.load(Ordering::Relaxed), 3, "every address is tried");
         assert_eq!((e.reason.as_str(), e.retry), ("NO_QUORUM", RetryClass::DidNotHappen));
     }
 
     #[tokio::test]
     async fn a_server_that_stands_still_is_left_for_the_next() {
-        // The kernel accepts connections for it, but no server ever answers.
+        // The kernel accepts connections on this socket, but nothing ever responds.
         let paused = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let paused = (paused.local_addr().expect("bound").to_string(), paused);
         let c = connection(&[&paused.0, "127.0.0.1:1"]);
@@ -562,7 +566,7 @@ mod tests {
                 _ => Ok(Response::new(())),
             }
         });
-        call.await.expect("the second answers");
+        call.await.expect("the second server responds");
         let took = begun.elapsed();
         assert!(took >= 2 * silence::SILENT && took < Duration::from_secs(5), "{took:?}");
     }

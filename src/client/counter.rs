@@ -1,4 +1,4 @@
-//! Counters: numbers that are kept under subjects.
+//! Counters: per-subject totals maintained by the server.
 
 use bytes::Bytes;
 
@@ -12,11 +12,11 @@ use crate::model::transform::Transform;
 use crate::wire::v1;
 
 impl Client {
-    /// Adds to the counter of a subject, on a stream created with `counters`, and returns its new total. The first message of a subject
-    /// adds to 0.
+    /// Adds `by` to the counter of a subject and returns the new total. Counters start at 0, and the stream must have
+    /// been created with `counters`.
     ///
-    /// It is counted once, also if the call has to be repeated. If others have added something between the attempts, that is in the
-    /// returned total.
+    /// The increment is applied once even if the call is retried. After a retry, the returned total includes any
+    /// increments that other clients made between the attempts.
     pub async fn increment(&self, stream: &str, subject: &str, by: i64) -> Result<i64, ClientError> {
         let message = Message::new(subject, Bytes::new())
             .with_header(INCREMENT, by.to_string())
@@ -29,10 +29,10 @@ impl Client {
         };
         let answer = self.publish_response(request, Repeat::ById).await?;
         let total = answer.acks.first().and_then(|ack| ack.total);
-        total.ok_or_else(|| ClientError::bad_answer("the server has reported no total".to_owned()))
+        total.ok_or_else(|| ClientError::bad_answer("the server's response has no counter total".to_owned()))
     }
 
-    /// The total of a subject's counter; 0: nothing was ever added.
+    /// Returns the total of a subject's counter, or 0 if it has never been incremented.
     pub async fn counter(&self, stream: &str, subject: &str) -> Result<i64, ClientError> {
         let of = async |subject: &str| match self.get_last_by_subject(stream, subject).await {
             Ok(last) => Ok(increment_of(&last.payload)),
@@ -42,10 +42,11 @@ impl Client {
         if let Some(total) = of(subject).await? {
             return Ok(total);
         }
-        // Either nothing was ever added, or the subject has no counter, or another name.
+        // The counter may be unused, the stream may not have counters, or a transform may have changed the subject.
         let spec = self.get_stream(stream).await?.spec.unwrap_or_default();
         if !spec.counters {
-            let what = format!("stream {stream:?} keeps no counters: they are a setting for new streams");
+            let what =
+                format!("stream {stream:?} does not have counters: they can only be enabled when a stream is created");
             return Err(ClientError::invalid(reason::BAD_MESSAGE, what));
         }
         let stored = spec.transform.and_then(|transform| {

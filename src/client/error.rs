@@ -1,4 +1,4 @@
-//! The error of a failed operation: its reason, whether the operation may have happened, and which node to try instead.
+//! The client's error type, and its conversion from gRPC statuses.
 
 use std::error::Error as _;
 
@@ -11,18 +11,18 @@ use crate::wire::{code_name, v1};
 
 /// The `google.rpc.ErrorInfo` domain of Mainstem's own errors.
 const DOMAIN: &str = "mainstem.dev";
-/// Prefix of a cluster's name where an address may stand as well.
+/// Prefix that distinguishes a cluster name from a node address.
 const CLUSTER_URI: &str = "mainstem://";
 
 fn uri_of(cluster: &str) -> String {
     format!("{CLUSTER_URI}{cluster}")
 }
 
-/// Reasons that the client itself gives; those of the server are listed in `docs/reference/errors.md`.
+/// Error reasons that the client produces or acts on. The server's reasons are listed in `docs/reference/errors.md`.
 pub mod reason {
-    /// No address answered.
+    /// No server could be reached at any address.
     pub const UNREACHABLE: &str = "UNREACHABLE";
-    /// The server at an address that the cluster has announced does not belong to the cluster.
+    /// The server at an advertised address belongs to a different cluster.
     pub const NOT_THIS_CLUSTER: &str = "NOT_THIS_CLUSTER";
     /// The connection broke during the call.
     pub const CONNECTION_LOST: &str = "CONNECTION_LOST";
@@ -32,35 +32,35 @@ pub mod reason {
     pub const GO_AWAY: &str = "GO_AWAY";
     /// The server is stopping.
     pub const STOPPING: &str = "STOPPING";
-    /// The call took longer than allowed.
+    /// The call timed out.
     pub const TIMED_OUT: &str = "TIMED_OUT";
-    /// The server does not know what the call needs.
+    /// The server is too old to support the call.
     pub const TOO_OLD: &str = "TOO_OLD";
-    /// An address, certificate or option makes no sense.
+    /// An address, certificate or option is invalid.
     pub const BAD_CONFIG: &str = "BAD_CONFIG";
-    /// A message is not valid: its subject, key, headers or size.
+    /// The subject, key, headers or size of a message are invalid.
     pub const BAD_MESSAGE: &str = "BAD_MESSAGE";
-    /// The server sent something that the protocol does not allow, or bytes that fail their checksum.
+    /// The server's response violates the protocol or fails its checksum.
     pub const BAD_ANSWER: &str = "BAD_ANSWER";
-    /// A condition of a publish did not hold; [`ClientError::actual`](super::ClientError::actual) is what was found.
+    /// A precondition of a publish failed. [`ClientError::actual`](super::ClientError::actual) holds the actual value.
     pub const EXPECTATION_FAILED: &str = "EXPECTATION_FAILED";
     /// The stream has no such consumer.
     pub const CONSUMER_NOT_FOUND: &str = "CONSUMER_NOT_FOUND";
-    /// The stream is full and discards new messages.
+    /// The stream is full and its discard policy rejects new messages.
     pub const STREAM_FULL: &str = "STREAM_FULL";
-    /// A batch arrived out of the order of its producer; an earlier one has to be sent again first.
+    /// A batch arrived out of order. An earlier batch of the same producer must be resent first.
     pub const OUT_OF_ORDER: &str = "OUT_OF_ORDER";
-    /// The server does not know the producer, or no longer does.
+    /// The server has no state for the producer, possibly because the state has expired.
     pub const UNKNOWN_PRODUCER: &str = "UNKNOWN_PRODUCER";
-    /// The server no longer remembers what it answered to a batch that is sent again.
+    /// A batch was resent, but the server no longer has the result of its first attempt.
     pub const ANSWER_FORGOTTEN: &str = "ANSWER_FORGOTTEN";
-    /// A later session of the same producer was opened.
+    /// A newer session of the same producer replaced this session.
     pub const SESSION_REPLACED: &str = "SESSION_REPLACED";
-    /// Messages were trimmed before they were read. The text names them; reading can go on.
+    /// Messages were deleted before they were read. The error message lists their sequences, and reading can continue.
     pub const TRUNCATED: &str = "TRUNCATED";
-    /// A watch fell behind and may have missed the removal of a key.
+    /// A watch fell behind and may have missed the deletion of a key.
     pub const WATCH_EXPIRED: &str = "WATCH_EXPIRED";
-    /// The stream's shard map has changed since the batch was made.
+    /// The stream's shard map changed after the batch was built.
     pub const MAP_CHANGED: &str = "MAP_CHANGED";
 }
 
@@ -80,22 +80,22 @@ pub mod reason {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message} [{reason}]")]
 pub struct ClientError {
-    /// A stable word, such as `STREAM_NOT_FOUND`.
+    /// A stable, machine-readable reason, such as `STREAM_NOT_FOUND`.
     pub reason: String,
-    /// Whether the operation happened, and so whether to try again.
+    /// Whether the operation may have taken effect, and whether a retry can succeed.
     pub retry: RetryClass,
-    /// A text for people.
+    /// A human-readable description.
     pub message: String,
-    /// The node to try instead, if one is known. If another cluster has the stream: its name, as `mainstem://NAME`.
+    /// The node to try instead, if known. If the stream lives in another cluster, this is `mainstem://NAME`.
     pub leader: Option<String>,
-    /// For a failed expectation: the value found.
+    /// The actual value, if an expectation failed.
     pub actual: Option<u64>,
     /// The gRPC code.
     pub code: Code,
 }
 
 impl ClientError {
-    /// An error found by the client before anything was sent.
+    /// Creates a client-side error. The retry class is derived from `code`.
     pub(crate) fn local(code: Code, reason: &str, message: impl Into<String>) -> Self {
         let retry = match code {
             Code::Unavailable | Code::ResourceExhausted | Code::Aborted => RetryClass::DidNotHappen,
@@ -121,23 +121,23 @@ impl ClientError {
         }
     }
 
-    /// A message or option that cannot be sent as it is.
+    /// Creates an error for an invalid message or option.
     pub(crate) fn invalid(reason: &str, message: impl Into<String>) -> Self {
         Self::local(Code::InvalidArgument, reason, message)
     }
 
-    /// An impossible answer from the server.
+    /// Creates an error for a response that violates the protocol.
     pub(crate) fn bad_answer(message: impl Into<String>) -> Self {
         Self::local(Code::DataLoss, reason::BAD_ANSWER, message)
     }
 
-    /// The same error under another retry class.
+    /// Replaces the retry class.
     pub(crate) fn with_retry(mut self, retry: RetryClass) -> Self {
         self.retry = retry;
         self
     }
 
-    /// Whether this only means that no server answers there (any more).
+    /// Returns whether the server is unreachable, unresponsive or shutting down, as opposed to rejecting the request.
     pub(crate) fn is_silence(&self) -> bool {
         matches!(
             self.reason.as_str(),
@@ -150,7 +150,7 @@ impl ClientError {
         )
     }
 
-    /// The same error for something that was never sent, and so did not happen.
+    /// Returns a copy of this error for an operation that was never sent, and therefore had no effect.
     pub(crate) fn of_unsent(&self) -> Self {
         let retry = match self.retry {
             RetryClass::MayHaveHappened => RetryClass::DidNotHappen,
@@ -159,20 +159,20 @@ impl ClientError {
         self.clone().with_retry(retry)
     }
 
-    /// The same error for something that was sent and not answered: whatever the last attempt did, an earlier one may
-    /// have been stored.
+    /// Returns a copy of this error for an operation that was sent but got no response. That attempt may have been
+    /// stored, whatever the result of the last attempt.
     pub(crate) fn of_uncertain(&self) -> Self {
         let mut error = self.clone().with_retry(RetryClass::MayHaveHappened);
         if self.retry != RetryClass::MayHaveHappened {
             error.message = format!(
-                "it may be stored, by an earlier attempt; the last one: {}",
+                "an earlier attempt may have been stored; the last attempt failed: {}",
                 self.message
             );
         }
         error
     }
 
-    /// How much the error explains: least if no server answers, more if it only follows from another fault.
+    /// Ranks how informative the error is. Connection failures rank lowest, then errors caused by another failure.
     fn weight(&self) -> u8 {
         match self.reason.as_str() {
             _ if self.is_silence() => 0,
@@ -182,8 +182,10 @@ impl ClientError {
         }
     }
 
-    /// The error to return for an operation that failed with this one now and with `earlier` before: the more
-    /// informative one, or else the last. If one attempt may have happened, the result says so.
+    /// Combines this error with the error of an earlier attempt.
+    ///
+    /// Keeps the more informative error, or the later one on a tie. If either attempt may have taken effect, the result
+    /// is classified as `MayHaveHappened`.
     pub(crate) fn after(self, earlier: Option<ClientError>) -> Self {
         let Some(earlier) = earlier else { return self };
         let (chosen, other) = match earlier.weight() > self.weight() {
@@ -196,22 +198,22 @@ impl ClientError {
         }
     }
 
-    /// The linked cluster that has the stream, if it is known.
+    /// Returns the linked cluster that owns the stream, if the error names one.
     pub fn cluster(&self) -> Option<&str> {
         self.leader.as_deref()?.strip_prefix(CLUSTER_URI)
     }
 
-    /// Whether there is no such stream, message or other thing.
+    /// Returns whether the stream, message or other resource does not exist.
     pub fn is_not_found(&self) -> bool {
         self.code == Code::NotFound
     }
 
-    /// Whether a condition of the publish did not hold.
+    /// Returns whether a precondition of the publish failed.
     pub fn is_expectation_failed(&self) -> bool {
         self.reason == reason::EXPECTATION_FAILED
     }
 
-    /// Whether the server could not be reached or cannot serve now.
+    /// Returns whether the server is unreachable or temporarily unable to serve the call.
     pub fn is_unavailable(&self) -> bool {
         self.code == Code::Unavailable
     }
@@ -221,7 +223,7 @@ impl ClientError {
         let retry = match e.retry() {
             v1::RetryClass::DidNotHappen => RetryClass::DidNotHappen,
             v1::RetryClass::CannotWork => RetryClass::CannotWork,
-            // A class that this client does not know: assume the weakest.
+            // Treat an unrecognized class conservatively, as an unknown outcome.
             v1::RetryClass::MayHaveHappened | v1::RetryClass::Unspecified => RetryClass::MayHaveHappened,
         };
         ClientError {
@@ -263,7 +265,7 @@ impl From<Status> for ClientError {
                            address of a node, not its monitoring address";
             return ClientError::invalid(reason::BAD_CONFIG, message);
         }
-        // Not an error of Mainstem: it comes from a proxy, the transport or this library's own limits.
+        // The status did not come from Mainstem, but from a proxy, the transport or this library's own limits.
         let code = match has_expired(&status) {
             true => Code::DeadlineExceeded,
             false => status.code(),
@@ -318,13 +320,13 @@ impl From<Status> for ClientError {
     }
 }
 
-/// Whether the call's deadline has passed: tonic reports that as CANCELLED, on either side.
+/// Returns whether the call's deadline has expired. tonic reports this as CANCELLED, on both client and server.
 fn has_expired(status: &Status) -> bool {
     cause::<tonic::TimeoutExpired>(status).is_some()
         || (status.code() == Code::Cancelled && status.message() == tonic::TimeoutExpired(()).to_string())
 }
 
-/// Why no connection could be made, if that is the cause: then nothing was sent.
+/// Returns the cause if the status is a failure to connect, in which case nothing was sent.
 fn connect_failure(status: &Status) -> Option<String> {
     cause::<tonic::ConnectError>(status).map(|e| root_cause(e))
 }
@@ -337,7 +339,8 @@ fn root_cause(e: &(dyn std::error::Error + 'static)) -> String {
     last.to_string()
 }
 
-/// The reason for a foreign status: the name of its code, except for codes that have a reason of this client.
+/// Returns the reason for a status that did not come from Mainstem. This is the name of the gRPC code, unless the
+/// client defines its own reason for that code.
 fn grpc_word(code: Code) -> &'static str {
     if code == Code::DeadlineExceeded {
         reason::TIMED_OUT
@@ -407,7 +410,7 @@ mod tests {
         assert_eq!(
             later.after(Some(no_quorum())).reason,
             "OVERLOADED",
-            "as telling, and newer"
+            "the later error wins a tie"
         );
         let chosen = silent.after(Some(no_quorum()));
         assert_eq!(
@@ -416,7 +419,7 @@ mod tests {
         );
     }
 
-    /// tonic reports it as CANCELLED. The call is over: the next address would get the same time again.
+    /// tonic reports an expired deadline as CANCELLED. A retry would give the next address the full timeout again.
     #[test]
     fn an_expired_deadline_may_have_happened_and_is_the_end() {
         let expired_here = || Status::cancelled(tonic::TimeoutExpired(()).to_string());
@@ -431,7 +434,7 @@ mod tests {
         }
     }
 
-    /// HTTP/2 reports it as RESOURCE_EXHAUSTED. The server may have received the whole request.
+    /// HTTP/2 throttling is reported as RESOURCE_EXHAUSTED, but the server may have received the whole request.
     #[test]
     fn a_publish_that_http2_slows_down_is_not_repeated() {
         let theirs = ClientError::from(Status::resource_exhausted("h2 protocol error: ENHANCE_YOUR_CALM"));
@@ -452,7 +455,7 @@ mod tests {
         assert_eq!(
             of(Code::ResourceExhausted),
             RetryClass::MayHaveHappened,
-            "HTTP/2 says so too"
+            "HTTP/2 also uses this code"
         );
         assert_eq!(of(Code::Aborted), RetryClass::MayHaveHappened);
         assert_eq!(of(Code::Unimplemented), RetryClass::CannotWork);

@@ -1,4 +1,6 @@
-//! Small calls that are made at the same time share requests. While one is under way, the calls that come wait, and go together.
+//! Coalesces concurrent small calls into shared requests.
+//!
+//! Calls that arrive while a request is in flight are queued and sent together in the next request.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -11,11 +13,13 @@ use tokio::time::Instant;
 
 use super::error::ClientError;
 
-/// One request is under way at a time: it costs a quorum round, whatever it carries. There may be so many if a call has waited for so
-/// long, since the server may be far away.
+/// Maximum number of requests in flight.
+///
+/// A request costs one quorum round trip regardless of its size, so normally only one is in flight. A call that has
+/// been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
 const UNDER_WAY_LATE: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(10);
-/// How often a sender lets other tasks run while the callers that it has answered have not called again.
+/// Maximum number of times a sender task yields to let the callers of the previous request queue their next calls.
 const YIELDS_MAX: usize = 8;
 
 struct Waiting<Q, A> {
@@ -31,14 +35,15 @@ struct Calls<Q, A> {
 }
 
 impl<Q, A> Calls<Q, A> {
-    /// Drops the oldest calls if nobody waits for them any more: they would pile up during an outage, and be sent after it.
+    /// Drops cancelled calls from the front of the queue. Otherwise they would pile up during an outage and be sent
+    /// afterwards.
     fn drop_given_up(&mut self) {
         while self.waiting.front().is_some_and(|first| first.answer.is_closed()) {
             self.waiting.pop_front();
         }
     }
 
-    /// Whether another request may be sent. If so, it counts as under way.
+    /// Reserves an in-flight slot if one is free and `is_wanted` returns `true`.
     fn begin(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
         let may_send = self.under_way < UNDER_WAY_LATE && is_wanted(self);
         self.under_way += usize::from(may_send);
@@ -46,10 +51,10 @@ impl<Q, A> Calls<Q, A> {
     }
 }
 
-/// Calls of one kind.
+/// A queue that coalesces calls of type `Q` with results of type `A`.
 pub(crate) struct Gather<Q, A> {
     calls: Arc<Mutex<Calls<Q, A>>>,
-    /// How many calls, and how many bytes, one request may have.
+    /// Maximum number of calls and bytes per request.
     limits: (usize, usize),
 }
 
@@ -71,7 +76,10 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
         }
     }
 
-    /// Makes a call. `send` may be given several at once, and answers each. Whoever drops this future does not end the calls of others.
+    /// Queues a call and waits for its result.
+    ///
+    /// `send` receives a batch of calls and must return one result for each. Dropping the returned future does not
+    /// cancel other calls.
     pub async fn call<F, S>(&self, call: Q, bytes: usize, send: F) -> Result<A, ClientError>
     where
         F: Fn(Vec<Q>) -> S + Send + 'static,
@@ -90,7 +98,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
             });
             calls.begin(|calls| calls.under_way == 0)
         };
-        let lost = |_| ClientError::bad_answer("the call was not answered");
+        let lost = |_| ClientError::bad_answer("the request returned no result for this call");
         if !may_send {
             if let Ok(answer) = tokio::time::timeout(WAIT_MAX, &mut answered).await {
                 return answer.map_err(lost)?;
@@ -105,7 +113,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
         tokio::spawn(async move {
             let mut expected = 1;
             loop {
-                // Callers that go on at once with their next call are to be in time for the next request.
+                // Let callers that immediately make another call join the next request.
                 for _ in 0..YIELDS_MAX {
                     tokio::task::yield_now().await;
                     if calls.lock().waiting.len() >= expected {
@@ -128,7 +136,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
 
 type Answers<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
 
-/// The calls of the next request. `None`: nothing waits, and this sender ends.
+/// Dequeues the calls for the next request. If the queue is empty, releases the in-flight slot and returns `None`.
 fn next<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)) -> Option<(Vec<Q>, Answers<A>)> {
     let mut calls = calls.lock();
     let (mut together, mut bytes) = (Vec::new(), 0);
@@ -206,7 +214,7 @@ mod tests {
                     numbers.into_iter().map(|number| Ok(number * 2)).collect()
                 }
             };
-            gather.call(number, bytes, send).await.expect("it is answered")
+            gather.call(number, bytes, send).await.expect("the call succeeds")
         };
         assert_eq!(call(1, 1).await, 2);
         let answers = join_all((0..12).map(|number| call(number, if number == 11 { 200 } else { 1 }))).await;
@@ -214,11 +222,11 @@ mod tests {
         let sent = std::mem::take(&mut *sent.lock());
         assert_eq!(sent.iter().sum::<usize>(), 13);
         assert!(sent.len() < 10 && sent.iter().all(|calls| *calls <= 4), "{sent:?}");
-        // Who gives up leaves the others alone.
+        // Cancelling one call does not affect the others.
         let (given_up, other) = tokio::join!(tokio::time::timeout(Duration::from_millis(1), call(1, 1)), call(2, 1));
         assert!(given_up.is_err());
         assert_eq!(other, 4);
-        // Who comes while slow ones are under way does not wait for them.
+        // A new call does not wait for slow requests that are already in flight.
         let slow = async |after| {
             tokio::time::sleep(Duration::from_millis(after)).await;
             call(SLOW, 1).await
@@ -228,8 +236,8 @@ mod tests {
             call(2, 1).await
         };
         tokio::select! {
-            _ = slow(0) => panic!("the other one waited"),
-            _ = slow(20) => panic!("the other one waited"),
+            _ = slow(0) => panic!("the fast call waited for a slow request"),
+            _ = slow(20) => panic!("the fast call waited for a slow request"),
             answer = late => assert_eq!(answer, 4),
         }
     }

@@ -1,4 +1,4 @@
-//! Single messages, one at a time or several.
+//! Point reads of individual messages.
 
 use tonic::Code;
 
@@ -9,12 +9,12 @@ use super::error::ClientError;
 use super::message::StoredMessage;
 use crate::wire::v1;
 
-/// Messages that the server looks for in one call.
+/// Maximum number of lookups in one `GetMany` request.
 const TOGETHER: usize = 1_000;
 
 impl Client {
-    /// The message that `by` names, and how recent the answering replica is, if this client reads
-    /// [locally](Client::with_consistency).
+    /// Returns the message selected by `by`. For a [local](Client::with_consistency) read, also returns the freshness
+    /// of the replica that served it.
     pub async fn get(
         &self,
         stream: &str,
@@ -40,21 +40,21 @@ impl Client {
         Ok((required(answer.message)?.into(), answer.freshness))
     }
 
-    /// The message with this sequence.
+    /// Returns the message with this sequence.
     pub async fn get_by_sequence(&self, stream: &str, shard: u32, sequence: u64) -> Result<StoredMessage, ClientError> {
         let by = v1::get_request::By::Sequence(v1::GetBySequence { shard, sequence });
         Ok(self.get(stream, by).await?.0)
     }
 
-    /// The last message with this subject, or with any subject that matches a filter such as `order.17.*`. All subjects that a filter
-    /// matches must be in one shard.
+    /// Returns the last message on a subject, or on any subject that matches a filter such as `order.17.*`. All
+    /// matching subjects must map to the same shard.
     pub async fn get_last_by_subject(&self, stream: &str, subject: &str) -> Result<StoredMessage, ClientError> {
         let subject = subject.to_owned();
         let by = v1::get_request::By::LastBySubject(v1::GetLastBySubject { subject });
         Ok(self.get(stream, by).await?.0)
     }
 
-    /// The first message appended at or after this time, in microseconds since the Unix epoch.
+    /// Returns the first message appended at or after `time_us`, in microseconds since the Unix epoch.
     pub async fn get_first_at_time(
         &self,
         stream: &str,
@@ -65,8 +65,8 @@ impl Client {
         Ok(self.get(stream, by).await?.0)
     }
 
-    /// Several messages at once, in this order, each as [`get`](Self::get) finds it. An error that stands for one of them says that there
-    /// is no such message.
+    /// Looks up several messages, as [`get`](Self::get) does, and returns the results in request order. An inner error
+    /// means that the message does not exist.
     ///
     /// ```no_run
     /// use mainstem_client::proto::{GetLastBySubject, get_request::By};
@@ -104,7 +104,9 @@ impl Client {
                 self.connection.follow(stream, leader);
             }
             if answer.results.is_empty() || answer.results.len() > left.len() {
-                return Err(ClientError::bad_answer("the server's answer has other messages"));
+                return Err(ClientError::bad_answer(
+                    "the server returned an unexpected number of results",
+                ));
             }
             left.drain(..answer.results.len());
             for result in answer.results {

@@ -1,4 +1,6 @@
-//! Key-value buckets: the last message of a key's subject is its value. See docs/reference/buckets.md for the format.
+//! Key-value buckets. Each key maps to a subject, and the last message on that subject is the key's value.
+//!
+//! The storage format is described in `docs/reference/buckets.md`.
 
 mod compact;
 mod names;
@@ -26,35 +28,35 @@ use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL, span_us};
 use crate::model::rollup::Rollup;
 
 const DELETED: &str = "DEL";
-/// Calls that share a request.
+/// Limits for coalescing concurrent calls into one request.
 const GETS_TOGETHER: usize = 1_000;
 const PUTS_TOGETHER: usize = 1_000;
 const PUT_BYTES_TOGETHER: usize = 1 << 20;
 
-/// A value of a key.
+/// One revision of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The key.
     pub key: String,
-    /// `None`: the key was removed, or has expired.
+    /// The value, or `None` if the key was deleted or has expired.
     pub value: Option<Bytes>,
-    /// Rises with each change of the key.
+    /// The revision number, which increases with each change to the key.
     pub revision: u64,
-    /// When it was written, in microseconds since the Unix epoch.
+    /// The write time, in microseconds since the Unix epoch.
     pub time_us: u64,
 }
 
-/// A revision of a key, with the details that an [`Entry`] does not have.
+/// An [`Entry`] with additional metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryDetails {
     /// The revision.
     pub entry: Entry,
-    /// The TTL with which it was written, counted from [`Entry::time_us`].
+    /// The TTL of this revision, measured from [`Entry::time_us`].
     pub ttl: Option<Duration>,
 }
 
-/// Keys and values, kept in a stream of its own.
+/// A key-value store backed by a dedicated stream.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError};
@@ -69,7 +71,7 @@ pub struct EntryDetails {
 /// # }
 /// ```
 ///
-/// Reads and writes that are made at the same time with it or its clones share requests.
+/// Concurrent reads and writes on a bucket and its clones are coalesced into shared requests.
 #[derive(Debug, Clone)]
 pub struct Bucket {
     client: Client,
@@ -77,19 +79,19 @@ pub struct Bucket {
     stream: String,
     prefix: String,
     ttl: Option<Duration>,
-    /// Shared by clones, like what follows.
+    /// Both queues are shared between clones.
     gets: Arc<Gather<String, StoredMessage>>,
     puts: Arc<Gather<Message, u64>>,
 }
 
-/// Whether the message marks its key as deleted or expired.
+/// Returns whether the message is a delete marker, written by a client or on expiry.
 fn is_removal(message: &StoredMessage) -> bool {
     let mut headers = message.headers.iter();
     headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
 }
 
 impl Client {
-    /// A bucket, which must exist when it is used.
+    /// Returns a handle to a bucket, without checking that the bucket exists.
     pub fn bucket(&self, name: &str) -> Bucket {
         Bucket {
             client: self.clone(),
@@ -104,7 +106,9 @@ impl Client {
 }
 
 impl Bucket {
-    /// The same bucket, whose values go after this time unless they are written again; at least 100 ms. Each replaces the key's history.
+    /// Returns a handle that writes values with a TTL of at least 100 ms.
+    ///
+    /// A value expires after `ttl` unless it is overwritten. Each such write also replaces the history of the key.
     ///
     /// ```no_run
     /// # async fn example(sessions: mainstem_client::Bucket) -> Result<(), mainstem_client::ClientError> {
@@ -119,11 +123,11 @@ impl Bucket {
         }
     }
 
-    /// The message that sets a value.
+    /// Builds the message that stores a value.
     fn value(&self, key: &str, value: impl Into<Bytes>) -> Message {
         let message = Message::new(self.subject(key), value);
         match self.ttl {
-            // When it goes, an older value must not come back.
+            // Roll up the subject, so that an older value cannot reappear when this one expires.
             Some(ttl) => message.with_ttl(ttl).with_rollup(Rollup::Subject),
             None => message,
         }
@@ -159,17 +163,18 @@ impl Bucket {
         }
     }
 
-    /// The last change of a key, also if that was its removal.
+    /// Returns the last revision of a key, which may be a delete marker.
     pub(crate) async fn last_entry(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         Ok(self.last(key).await?.map(|message| self.entry(message)))
     }
 
-    /// The value of a key. `None`: it has none.
+    /// Returns the current value of a key, or `None` if it has no value.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, ClientError> {
         Ok(self.last_entry(key).await?.filter(|entry| entry.value.is_some()))
     }
 
-    /// A retained revision of a key, or its last revision if `revision` is `None`. It can be a removal.
+    /// Returns a retained revision of a key, or the last revision if `revision` is `None`. The result may be a delete
+    /// marker.
     pub async fn details(&self, key: &str, revision: Option<u64>) -> Result<Option<EntryDetails>, ClientError> {
         let mut found = self.last(key).await?;
         if let (Some(revision), Some(last)) = (revision, &found)
@@ -191,12 +196,13 @@ impl Bucket {
         }))
     }
 
-    /// Sets a value. Returns its revision.
+    /// Sets the value of a key and returns the new revision.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
         self.write(key, self.value(key, value), None).await
     }
 
-    /// Sets a value if the key has none. Fails if it has: see [`ClientError::is_expectation_failed`].
+    /// Sets the value of a key that has no value. If the key has one, the call fails with an error for which
+    /// [`ClientError::is_expectation_failed`] is `true`.
     pub async fn create(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
         let value = value.into();
         let mut revision = 0;
@@ -215,13 +221,15 @@ impl Bucket {
         }
     }
 
-    /// Sets a value if the key still has this revision; 0 expects that neither a value nor a marker is retained. Otherwise it fails, with the revision that the key has
-    /// in [`ClientError::actual`].
+    /// Sets the value of a key if its current revision is `revision` (compare-and-set).
+    ///
+    /// Revision 0 means that neither a value nor a delete marker is retained. On a mismatch, [`ClientError::actual`]
+    /// holds the current revision.
     pub async fn update(&self, key: &str, value: impl Into<Bytes>, revision: u64) -> Result<u64, ClientError> {
         self.write(key, self.value(key, value), Some(revision)).await
     }
 
-    /// Removes a key. With a revision: only if it still has that.
+    /// Deletes a key. If `revision` is given, the call fails unless that is the current revision.
     pub async fn delete(&self, key: &str, revision: Option<u64>) -> Result<(), ClientError> {
         self.mark_deleted(key, revision).await.map(drop)
     }
@@ -231,7 +239,7 @@ impl Bucket {
         self.write(key, marker, revision).await
     }
 
-    /// Removes a key with its history.
+    /// Deletes a key and its history.
     pub async fn purge(&self, key: &str) -> Result<(), ClientError> {
         let removal = self.mark_deleted(key, None).await?;
         let purge = Purge {
@@ -240,7 +248,7 @@ impl Bucket {
             ..Purge::default()
         };
         let purged = self.client.purge_stream(&self.stream, purge).await;
-        // The key is removed, whatever becomes of its history.
+        // The key has been deleted even if the purge of its history fails.
         purged
             .map(drop)
             .map_err(|error| Repeat::ById.after_all(self.explain(error), true))
@@ -251,7 +259,7 @@ impl Bucket {
         let id = format!("{:032x}", rand::random::<u128>());
         let message = message.with_message_id(id.as_str());
         let written = match revision {
-            // Boxed: its state is large, and would be copied with every put.
+            // Boxed because this future is large and would otherwise be copied with every put.
             Some(revision) => Box::pin(self.write_at(message, id, revision)).await,
             None => {
                 let bytes = message.subject.len() + message.payload.len();
@@ -263,7 +271,7 @@ impl Bucket {
         written.map_err(|error| names::about_key(&self.name, key, error))
     }
 
-    /// Writes a message with this id if its key has this revision.
+    /// Writes a message with the given ID if its key is at `revision`.
     async fn write_at(&self, message: Message, id: String, revision: u64) -> Result<u64, ClientError> {
         let subject = message.subject.clone();
         let expect = Expect::subject_last_sequence(subject.as_str(), revision);
@@ -274,14 +282,14 @@ impl Bucket {
         if error.retry != RetryClass::MayHaveHappened {
             return Err(error);
         }
-        // Whether it was stored can be seen, unless another value came after it.
+        // The outcome is unknown. If the key's last message has this ID, the write succeeded.
         match self.client.get_last_by_subject(&self.stream, &subject).await {
             Ok(last) if last.message_id.as_ref() == Some(&id) => Ok(last.sequence),
             Ok(_) | Err(_) => Err(error),
         }
     }
 
-    /// The retained revisions of a key, including removals, oldest first.
+    /// Returns the retained revisions of a key, including delete markers, oldest first.
     pub async fn history(&self, key: &str) -> Result<Vec<Entry>, ClientError> {
         names::check_filter(&self.prefix, key)?;
         let reader = self.client.reader(&self.stream).from(Start::Beginning);
@@ -295,13 +303,15 @@ impl Bucket {
     }
 }
 
-/// Of a retry whose first attempt was stored, and replaced since, the sequence is not known. It was below the first one that is left, so
-/// the lowest one says the same: the key has another revision now.
+/// Returns the revision for an ack.
+///
+/// The ack of a retry has no sequence if the first attempt was stored and has since been overwritten. The true revision
+/// is then below the oldest retained one, so 1 is equivalent: neither matches the key's current revision.
 fn revision_of(ack: Option<&PubAck>) -> u64 {
     ack.and_then(|ack| ack.sequence).unwrap_or(1)
 }
 
-/// Whether another request may have another outcome, if each call has one of its own.
+/// Returns whether the error may be specific to one call in a batch, so that the calls should be retried separately.
 fn is_of_one(error: &ClientError) -> bool {
     !error.is_silence() && error.retry != RetryClass::DidNotHappen
 }
@@ -330,7 +340,7 @@ async fn last_of_each(
     }
 }
 
-/// Each message has an id, so that it may be sent again.
+/// Publishes a batch of puts. Every message has an ID, so retries are safe.
 async fn publish_each(client: Client, stream: String, messages: Vec<Message>) -> Vec<Result<u64, ClientError>> {
     let begun = Moment::now();
     match client.publish(&stream, messages.clone(), None).await {
@@ -344,12 +354,15 @@ async fn publish_each(client: Client, stream: String, messages: Vec<Message>) ->
             });
             join_all(alone).await
         }
-        Ok(_) => vec![Err(ClientError::bad_answer("the server's answer has other acks"))],
+        Ok(_) => vec![Err(ClientError::bad_answer(
+            "the server returned an unexpected number of acks",
+        ))],
         Err(error) => messages.iter().map(|_| Err(error.clone())).collect(),
     }
 }
 
-/// The next message. What is gone before it is read was replaced, or has expired: a later message tells that.
+/// Returns the next message, ignoring gaps. A message that was deleted before it was read was overwritten or has
+/// expired, and a later message records that change.
 async fn next_kept(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientError> {
     loop {
         match reader.next().await {

@@ -1,4 +1,7 @@
-//! The Rust client: [`Client`], [`Publisher`], [`Reader`], [`Consumer`], [`Bucket`], [`Lock`], and the administration of streams.
+//! The Rust client for Mainstem.
+//!
+//! Start with [`Client`], which manages streams and opens a [`Publisher`], [`Reader`], [`Consumer`] or key-value
+//! [`Bucket`].
 //!
 //! ```no_run
 //! use mainstem_client::{Client, ClientError, Message, Start, StreamConfig};
@@ -18,7 +21,7 @@
 //! # }
 //! ```
 //!
-//! Items that are hidden from this documentation are shared with the server, and may change with every version.
+//! Items hidden from this documentation are shared with the server and may change in any version.
 
 mod admin;
 mod atomic;
@@ -70,7 +73,7 @@ pub use crate::model::batch::{RecordFields, RecordView};
 pub use crate::model::instruction::EXPIRE_DELETE_MARKERS;
 pub use crate::model::limits::{DUPLICATE_WINDOW_DEFAULT_US, REPLICAS_MAX, SHARDS_MAX};
 pub use crate::model::rollup::Rollup;
-/// The protocol's messages, which admin calls take and return.
+/// The generated protocol messages, which administrative calls take and return.
 pub use crate::wire::v1 as proto;
 
 /// Compiles the examples in the README as doc tests.
@@ -78,12 +81,12 @@ pub use crate::wire::v1 as proto;
 #[doc = include_str!("README.md")]
 struct Readme;
 
-/// A connection to a cluster, for any number of addresses. Cheap to clone; clones share connections.
+/// A handle to a cluster. Cloning is cheap, and clones share connections.
 ///
-/// Connections are opened on first use, and again after they broke. Calls that certainly did not happen, or can be
-/// repeated safely, are retried, also at the other addresses and at the cluster's other nodes, which the client learns
-/// from the first node that answers ([`ClientConfig::learn_nodes`]). Publishes go to the leader's node once an answer
-/// has named it.
+/// Connections are opened lazily and reopened after a failure. A failed call is retried if it is known to have had no
+/// effect, or if it is idempotent. Retries rotate through the configured addresses and the other nodes of the cluster,
+/// which the client discovers from the first node that responds (see [`ClientConfig::learn_nodes`]). Once a response
+/// has identified the leader of a stream, publishes go directly to that node.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError};
@@ -100,12 +103,12 @@ struct Readme;
 pub struct Client {
     connection: Arc<Connection>,
     consistency: proto::Consistency,
-    /// The id of the stream that is meant by its name.
+    /// The stream ID that updates, deletions and purges are pinned to. See [`Client::meaning`].
     meant: Option<Arc<str>>,
 }
 
 impl Client {
-    /// Connects to a server, or to several (`a:7411,b:7411`), without TLS; fails if none answers.
+    /// Connects without TLS to one address or a comma-separated list (`a:7411,b:7411`). Fails if no server responds.
     pub async fn connect(addresses: &str) -> Result<Self, ClientError> {
         let addresses = addresses.split(',').map(str::trim).filter(|a| !a.is_empty());
         let client = Self::new(ClientConfig::new(addresses))?;
@@ -113,7 +116,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Checks the configuration; connects at the first call. Needs a tokio runtime from then on.
+    /// Validates the configuration and creates a client. The first call connects, and requires a Tokio runtime.
     pub fn new(config: ClientConfig) -> Result<Self, ClientError> {
         Ok(Client {
             connection: Connection::new(config.bounded())?,
@@ -122,15 +125,18 @@ impl Client {
         })
     }
 
-    /// The same client, with reads of this consistency. [`Local`](proto::Consistency::Local) reads return what a
-    /// replica has applied: they work without a leader, and report how stale they may be.
+    /// Sets the consistency level of reads.
+    ///
+    /// [`Local`](proto::Consistency::Local) reads return the state that one replica has applied. They work without a
+    /// leader, and report how stale they may be.
     pub fn with_consistency(mut self, consistency: proto::Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// The same client, whose updates, removals and purges of streams are for this one only: if another stream has its name by then, they
-    /// fail.
+    /// Returns a client whose stream updates, deletions and purges are pinned to the ID of `stream`.
+    ///
+    /// These calls fail if the name refers to a different stream by the time they run.
     pub fn meaning(&self, stream: &proto::Stream) -> Self {
         Client {
             meant: Some(stream.stream_id.as_str().into()),
@@ -138,12 +144,12 @@ impl Client {
         }
     }
 
-    /// Settings of a publisher to this stream; `open` makes it.
+    /// Returns a builder for a publisher to `stream`.
     pub fn publisher(&self, stream: impl Into<String>) -> PublisherBuilder {
         PublisherBuilder::new(Arc::clone(&self.connection), stream.into())
     }
 
-    /// Settings of a reader of this stream; `open` makes it.
+    /// Returns a builder for a reader of `stream`.
     pub fn reader(&self, stream: impl Into<String>) -> ReaderBuilder {
         ReaderBuilder::new(Arc::clone(&self.connection), stream.into(), self.consistency)
     }

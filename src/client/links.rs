@@ -1,4 +1,4 @@
-//! Manages links to other clusters, and creates clients that use them.
+//! Management of links and mirrors, and clients for linked clusters.
 
 use super::Client;
 use super::admin::{request_id, required};
@@ -12,8 +12,8 @@ fn gateway(channel: Channel) -> GatewayServiceClient<Channel> {
 }
 
 impl Client {
-    /// Returns a client of another cluster that this client's cluster is linked to. It uses the same servers, which
-    /// forward its calls.
+    /// Returns a client for a linked cluster. It connects to the same servers as this client, and they forward its
+    /// calls.
     ///
     /// ```no_run
     /// # use mainstem_client::{Client, ClientError, Message};
@@ -31,14 +31,16 @@ impl Client {
         })
     }
 
-    /// Links to other clusters, as reported by every node of this one.
+    /// Lists the links to other clusters, with their status on each node of this cluster.
     pub async fn remotes(&self) -> Result<v1::ListRemotesResponse, ClientError> {
         let call = async |c| gateway(c).list_remotes(self.request(v1::ListRemotesRequest {})).await;
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Links this cluster to another one, or changes the link. With `renew`, the next cluster that answers under the
-    /// name is accepted, even if it is not the one that was linked before.
+    /// Creates or updates the link to another cluster.
+    ///
+    /// If `renew` is set, the next cluster that responds under this name is accepted, even if it is not the cluster
+    /// that was linked before.
     pub async fn set_remote(&self, remote: v1::Remote, renew: bool) -> Result<v1::Remote, ClientError> {
         let request = v1::SetRemoteRequest {
             remote: Some(remote),
@@ -60,7 +62,7 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await.map(drop)
     }
 
-    /// Creates a mirror of another cluster's stream in this one. The request id is filled in.
+    /// Creates a local mirror of a stream in another cluster. The request ID is filled in.
     pub async fn create_mirror(&self, request: v1::CreateMirrorRequest) -> Result<v1::Mirror, ClientError> {
         let request = v1::CreateMirrorRequest {
             namespace: self.namespace(),
@@ -71,7 +73,7 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.mirror)
     }
 
-    /// The streams that other clusters write or have written, or only the one with this name.
+    /// Lists the streams that another cluster writes or used to write. If `name` is given, returns only that stream.
     pub async fn mirrors(&self, name: Option<&str>) -> Result<v1::ListMirrorsResponse, ClientError> {
         let request = v1::ListMirrorsRequest {
             namespace: self.namespace(),
@@ -81,7 +83,8 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Lets this cluster write a stream that it mirrors. With `force`, the cluster that writes it now is not asked.
+    /// Promotes a mirror, making this cluster the writer of the stream. If `force` is set, the current writer is not
+    /// contacted.
     pub async fn promote_mirror(&self, name: &str, force: bool) -> Result<v1::Mirror, ClientError> {
         let request = v1::PromoteMirrorRequest {
             namespace: self.namespace(),
@@ -92,7 +95,7 @@ impl Client {
         required(self.connection.call(Repeat::Unsafe, call).await?.mirror)
     }
 
-    /// Lets a stream that another cluster has taken over follow that cluster.
+    /// Makes a stream follow the cluster that was promoted in its place.
     pub async fn rejoin_mirror(&self, name: &str) -> Result<v1::RejoinMirrorResponse, ClientError> {
         let request = v1::RejoinMirrorRequest {
             namespace: self.namespace(),
@@ -102,7 +105,7 @@ impl Client {
         self.connection.call(Repeat::Unsafe, call).await
     }
 
-    /// Makes a mirror a stream of its own.
+    /// Converts a mirror into an independent stream.
     pub async fn detach_mirror(&self, name: &str) -> Result<v1::Mirror, ClientError> {
         let request = v1::DetachMirrorRequest {
             namespace: self.namespace(),

@@ -1,4 +1,4 @@
-//! Locks with a lease: a key that one client has at a time.
+//! Distributed locks with leases, stored as keys in a bucket.
 
 use std::time::Duration;
 
@@ -10,21 +10,23 @@ use tonic::Code;
 use super::error::{ClientError, RetryClass};
 use super::kv::{Bucket, Entry};
 
-/// The least time of a lease.
+/// Minimum lease duration.
 const LEASE_MIN: Duration = Duration::from_millis(500);
-/// A lock is looked at so often in the time of its lease.
+/// Number of times per lease period that a waiting client polls the lock.
 const LOOKS: u32 = 20;
 const LOOK_MAX: Duration = Duration::from_secs(1);
-/// A lease is renewed so often in its time.
+/// Number of renewals per lease period.
 const RENEWALS: u32 = 5;
 
-/// A lock that this client has, until it is released, dropped, or [lost](Lock::lost).
+/// A distributed lock, held until it is released, dropped or [lost](Lock::lost).
 ///
-/// While it is held, its lease is renewed in the background. If this program dies or is cut off, another client gets the lock when the lease
-/// is over. No clocks are compared: who waits for a lock measures its lease from when it saw the last renewal.
+/// A background task renews the lease. If the holder crashes or is partitioned, another client acquires the lock once
+/// the lease expires. Clocks need not be synchronized, because a waiting client measures the lease from the moment it
+/// observed the last renewal.
 ///
-/// A program that stood still may go on without noticing that its lease is over. So give the [token](Lock::token) to whatever the lock
-/// protects, which refuses tokens that are lower than one it has seen.
+/// A paused process may resume without noticing that its lease has expired. To guard against this, pass the fencing
+/// [token](Lock::token) to the protected resource, and have the resource reject tokens lower than the highest it has
+/// seen.
 #[derive(Debug)]
 pub struct Lock {
     token: u64,
@@ -43,15 +45,15 @@ fn lease_of(entry: &Entry) -> Option<Duration> {
 }
 
 impl Bucket {
-    /// Waits until this client has the lock with this name. Others get it when it was not renewed for as long as `lease`.
+    /// Waits until the lock is acquired. Other clients can acquire the lock once it has gone unrenewed for `lease`.
     pub async fn lock(&self, name: &str, lease: Duration) -> Result<Lock, ClientError> {
         self.lock_by(name, lease, None).await?.ok_or_else(|| {
-            // Without a deadline it waits.
-            ClientError::bad_answer("the lock was not waited for")
+            // Unreachable: without a deadline, `acquire` waits indefinitely.
+            ClientError::bad_answer("lock acquisition ended without a result")
         })
     }
 
-    /// The same, for so long at most. `None`: another client has it.
+    /// Like [`lock`](Self::lock), but waits at most `wait`. Returns `None` if another client still holds the lock.
     pub async fn try_lock(&self, name: &str, lease: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
         self.lock_by(name, lease, Some(Instant::now() + wait)).await
     }
@@ -59,13 +61,13 @@ impl Bucket {
     async fn lock_by(&self, name: &str, lease: Duration, until: Option<Instant>) -> Result<Option<Lock>, ClientError> {
         let lease = lease.max(LEASE_MIN);
         let mine = text(lease);
-        // The last change that was seen, and when.
+        // The last observed revision, and when it was first observed.
         let mut seen: Option<(u64, Instant)> = None;
         loop {
             let renewed = Instant::now();
             let entry = self.last_entry(name).await?;
             let free_at = match entry.as_ref().map(|entry| (entry, lease_of(entry))) {
-                // Stored by the round before, whose answer came late.
+                // Written by the previous iteration, whose response arrived too late.
                 Some((entry, Some(_))) if entry.value.as_ref() == Some(&mine) => None,
                 Some((entry, Some(lease))) => {
                     let since = match seen {
@@ -76,7 +78,7 @@ impl Bucket {
                     Some(since + lease)
                 }
                 Some((entry, None)) if entry.value.is_some() => {
-                    let message = format!("key {name:?} has a value that is no lock");
+                    let message = format!("key {name:?} holds a value that is not a lock");
                     return Err(ClientError::local(Code::FailedPrecondition, "NOT_A_LOCK", message)
                         .with_retry(RetryClass::CannotWork));
                 }
@@ -85,7 +87,7 @@ impl Bucket {
             if free_at.is_none_or(|free_at| free_at <= Instant::now()) {
                 let revision = entry.map_or(0, |entry| entry.revision);
                 match self.update(name, mine.clone(), revision).await {
-                    // Another client may have the lock by now, or soon.
+                    // Most of the lease has elapsed, so another client may hold the lock now or soon.
                     Ok(_) if renewed.elapsed() >= lease * 2 / 3 => continue,
                     Ok(revision) => return Ok(Some(self.hold((name, mine, revision), lease, renewed))),
                     Err(error) if error.is_expectation_failed() => continue,
@@ -127,7 +129,7 @@ struct Held {
     mine: Bytes,
     revision: u64,
     lease: Duration,
-    /// Before the last renewal was sent: until a lease after that, nobody else has the lock.
+    /// When the last successful renewal was started. No other client can acquire the lock until one lease period later.
     renewed: Instant,
 }
 
@@ -153,7 +155,7 @@ impl Held {
             let over = self.renewed + self.lease * 2 / 3;
             match timeout_at(over, self.renew()).await {
                 Ok(Ok(true)) => (self.renewed, next) = (begun, begun + self.lease / RENEWALS),
-                // There may be a leader again in a moment.
+                // Retry, because a leader election may finish in time.
                 Ok(Err(_)) if begun < over => next = begun + self.lease / LOOKS,
                 Ok(Ok(false) | Err(_)) | Err(_) => break,
             }
@@ -161,7 +163,7 @@ impl Held {
         lose.send_replace(true);
     }
 
-    /// False: another client has it.
+    /// Renews the lease. Returns `false` if another client holds the lock.
     async fn renew(&mut self) -> Result<bool, ClientError> {
         loop {
             match self.bucket.update(&self.name, self.mine.clone(), self.revision).await {
@@ -170,7 +172,8 @@ impl Held {
                     return Ok(true);
                 }
                 Err(error) if error.is_expectation_failed() => {
-                    // An earlier renewal was stored, and its answer lost. Others measure the lease from that one, so it is renewed again.
+                    // An earlier renewal may have been stored although its response was lost. Other clients measure the
+                    // lease from that renewal, so renew again.
                     let now = self.bucket.last_entry(&self.name).await?;
                     match now.filter(|now| now.value.as_ref() == Some(&self.mine)) {
                         Some(now) => self.revision = now.revision,
@@ -184,30 +187,32 @@ impl Held {
 }
 
 impl Lock {
-    /// Higher than that of every client that had the lock before.
+    /// Returns the fencing token, which is higher than the token of every previous holder.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Whether the lease was renewed in time until now.
+    /// Returns whether every renewal so far has succeeded in time.
     pub fn is_held(&self) -> bool {
         !*self.lost.borrow()
     }
 
-    /// Returns when the lock is lost, as its lease cannot be renewed. Then stop what it protects: a third of the lease is left for that.
+    /// Waits until the lock is lost because its lease could not be renewed.
+    ///
+    /// Stop using the protected resource when this returns. One third of the lease remains for that.
     pub async fn lost(&self) {
         let mut lost = self.lost.clone();
-        // Its task ends only then, or when the lock is released.
+        // The renewal task exits only when the lock is lost or released.
         let _ = lost.wait_for(|lost| *lost).await;
     }
 
-    /// Lets the next client have it at once.
+    /// Releases the lock, so that another client can acquire it immediately.
     pub async fn release(mut self) -> Result<(), ClientError> {
         let (done, outcome) = oneshot::channel();
         let sent = self.release.take().map(|release| release.send(done));
         match (sent, outcome.await) {
             (Some(Ok(())), Ok(outcome)) => outcome,
-            // It was lost before.
+            // The lock had already been lost.
             _ => Ok(()),
         }
     }
@@ -231,7 +236,7 @@ mod tests {
         assert_eq!(lease_of(&entry(Some("EUR".into()))), None);
         assert_eq!(lease_of(&entry(None)), None);
     }
-    /// Another client measures the lease from when the lock was stored, so it may have it by now.
+    /// Other clients measure the lease from the write, so one of them may hold the lock when the response arrives.
     #[tokio::test]
     async fn a_lock_whose_answer_came_late_is_renewed_before_it_counts() {
         let peer = Peer::start(1).await;
@@ -242,7 +247,7 @@ mod tests {
         assert!(lock.is_held());
     }
 
-    /// Who waits for the lock measures the lease from the renewal that was stored.
+    /// A waiting client measures the lease from the last stored renewal.
     #[tokio::test]
     async fn a_renewal_whose_answer_was_lost_counts_from_when_it_was_stored() {
         let peer = Peer::start(1).await;
@@ -251,7 +256,7 @@ mod tests {
         // The first renewal is stored after 0.6 s.
         peer.state.lock().key.fault = KeyFault::Mute;
         sleep_until(begun + Duration::from_millis(1_750)).await;
-        // That is seen after 1.9 s. No other one is stored.
+        // The client discovers this after 1.9 s. No later renewal is stored.
         peer.state.lock().key.fault = KeyFault::Full;
         let lost = timeout_at(begun + Duration::from_millis(3_300), lock.lost()).await;
         assert!(lost.is_ok(), "another client may have the lock from 3.6 s on");

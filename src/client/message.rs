@@ -1,4 +1,4 @@
-//! Messages as the application gives them.
+//! Message types and publish preconditions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,23 +27,25 @@ fn micros(span: Duration) -> u64 {
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Message {
-    /// 1–255 bytes, tokens separated by `.`, no wildcards.
+    /// The subject: 1 to 255 bytes, with tokens separated by `.` and no wildcards.
     pub subject: String,
-    /// The message itself.
+    /// The message body.
     pub payload: Bytes,
     /// Partition key, 1–1,024 bytes; required on a stream partitioned by key.
     pub key: Option<Bytes>,
-    /// For de-duplication, 1–255 bytes: a second message with this id is not stored in the same shard within the
-    /// stream's window. Messages with other subjects (or keys) may be in other shards.
+    /// The deduplication ID, 1 to 255 bytes.
+    ///
+    /// A shard does not store a second message with the same ID within the stream's deduplication window. Deduplication
+    /// is per shard, and messages with different subjects or keys may map to different shards.
     pub message_id: Option<String>,
-    /// The application's own time, in microseconds since the Unix epoch.
+    /// An application-defined timestamp, in microseconds since the Unix epoch.
     pub event_time_us: Option<u64>,
-    /// At most 64; names may repeat.
+    /// Up to 64 headers. Names may repeat.
     pub headers: Vec<(String, Bytes)>,
 }
 
 impl Message {
-    /// A message with a subject and a payload.
+    /// Creates a message with a subject and a payload.
     pub fn new(subject: impl Into<String>, payload: impl Into<Bytes>) -> Self {
         Message {
             subject: subject.into(),
@@ -52,44 +54,47 @@ impl Message {
         }
     }
 
-    /// The same with a partition key.
+    /// Sets the partition key.
     pub fn with_key(mut self, key: impl Into<Bytes>) -> Self {
         self.key = Some(key.into());
         self
     }
 
-    /// The same with an id for de-duplication.
+    /// Sets the deduplication ID.
     pub fn with_message_id(mut self, id: impl Into<String>) -> Self {
         self.message_id = Some(id.into());
         self
     }
 
-    /// The same with one more header.
+    /// Appends a header.
     pub fn with_header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
-    /// The same with a time to live, after which the stream removes it; at least 100 ms. The stream must allow it
-    /// (`allow_ttl`).
+    /// Sets a TTL of at least 100 ms, after which the message expires. The stream must have `allow_ttl` enabled.
     pub fn with_ttl(self, ttl: Duration) -> Self {
         self.with_header(instruction::TTL, instruction::span_text(micros(ttl)))
     }
 
-    /// The same, delivered so much later: it waits in the stream, and consumers get it when its time has come, as a new message. The
-    /// stream must allow it (`allow_schedules`).
+    /// Schedules the message for delivery after `delay`. The stream must have `allow_schedules` enabled.
+    ///
+    /// The stream stores the scheduled message, and delivers it to consumers as a new message when it is due.
     pub fn with_delay(self, delay: Duration) -> Self {
         self.with_schedule(When::In(micros(delay)))
     }
 
-    /// The same, delivered at this time, or at once if that has passed. See [`with_delay`](Self::with_delay).
+    /// Schedules the message for delivery at `time`, or immediately if that time has passed. See
+    /// [`with_delay`](Self::with_delay).
     pub fn with_delivery_at(self, time: SystemTime) -> Self {
         let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         self.with_schedule(When::At(micros(since)))
     }
 
-    /// The same, delivered again and again, each time that so much has passed; at least 1 s. It ends when it is removed, or when another
-    /// message with its subject takes its place. It needs a [target](Self::with_target).
+    /// Schedules the message for repeated delivery, at an interval of at least 1 s. Requires a
+    /// [target](Self::with_target).
+    ///
+    /// The schedule ends when the message is deleted or is replaced by another message on the same subject.
     pub fn with_interval(self, every: Duration) -> Self {
         self.with_schedule(When::Every(micros(every)))
     }
@@ -103,8 +108,11 @@ impl Message {
         })
     }
 
-    /// The same, delivered under this subject, which must go to the same shard. Its own subject then is the name under which it waits: of
-    /// several messages with that name, only the last one is delivered.
+    /// Sets the subject on which a scheduled message is delivered. It must map to the same shard as the message's own
+    /// subject.
+    ///
+    /// The message's own subject then identifies the schedule. If several scheduled messages share that subject, only
+    /// the last one is delivered.
     pub fn with_target(self, subject: impl Into<String>) -> Self {
         self.with_header(schedule::TARGET, subject.into())
     }
@@ -113,19 +121,19 @@ impl Message {
         self.with_header(schedule::SCHEDULE, when.to_string())
     }
 
-    /// The same, but when it is stored it replaces all earlier messages of its subject, or of the stream. The stream must allow it
-    /// (`allow_rollup`).
+    /// Makes the message replace all earlier messages on its subject, or in the stream. The stream must have
+    /// `allow_rollup` enabled.
     pub fn with_rollup(self, rollup: Rollup) -> Self {
         self.with_header(ROLLUP, rollup.text())
     }
 
-    /// The same with the application's own time, in microseconds since the Unix epoch.
+    /// Sets the application-defined timestamp, in microseconds since the Unix epoch.
     pub fn with_event_time_us(mut self, time: u64) -> Self {
         self.event_time_us = Some(time);
         self
     }
 
-    /// Calls `f` with the message as the batch format sees it. Allocates only for headers.
+    /// Calls `f` with the message's fields, borrowed for batch encoding. Allocates only for headers.
     pub(crate) fn with_fields<T>(&self, f: impl FnOnce(&RecordFields<'_>) -> T) -> T {
         let headers: Vec<(&str, &[u8])> = self.headers.iter().map(|(n, v)| (n.as_str(), &v[..])).collect();
         f(&RecordFields {
@@ -174,21 +182,21 @@ impl From<v1::Message> for Message {
 pub struct StoredMessage {
     /// Index of the shard in the stream.
     pub shard: u32,
-    /// Its place in the shard, from 1.
+    /// The sequence number within the shard, starting at 1.
     pub sequence: u64,
-    /// When it was appended, in microseconds since the Unix epoch.
+    /// The append time, in microseconds since the Unix epoch.
     pub append_time_us: u64,
-    /// Its subject.
+    /// The subject.
     pub subject: String,
-    /// The message itself.
+    /// The message body.
     pub payload: Bytes,
-    /// Its partition key.
+    /// The partition key.
     pub key: Option<Bytes>,
-    /// Its id for de-duplication.
+    /// The deduplication ID.
     pub message_id: Option<String>,
-    /// The application's own time, in microseconds since the Unix epoch.
+    /// The application-defined timestamp, in microseconds since the Unix epoch.
     pub event_time_us: Option<u64>,
-    /// In their order; names may repeat.
+    /// The headers in their original order. Names may repeat.
     pub headers: Vec<(String, Bytes)>,
 }
 
@@ -209,18 +217,19 @@ impl From<v1::StoredMessage> for StoredMessage {
     }
 }
 
-/// A condition that must hold when messages are stored; otherwise none of them is stored, and the error has the actual
-/// value ([`ClientError::actual`](super::ClientError::actual)).
+/// A precondition for a publish.
+///
+/// If it fails, no message is stored, and [`ClientError::actual`](super::ClientError::actual) holds the actual value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Expect {
-    /// The shard's last sequence; 0: it never had a message.
+    /// The expected last sequence of the shard. 0 means that the shard has never stored a message.
     pub last_sequence: Option<u64>,
-    /// A subject and the sequence of its last message; 0: none is retained.
+    /// A subject and the expected sequence of its last message. 0 means that the subject has no retained message.
     pub subject_last_sequence: Option<(String, u64)>,
 }
 
 impl Expect {
-    /// Expects this to be the shard's last sequence.
+    /// Requires the shard's last sequence to equal `sequence`.
     pub fn last_sequence(sequence: u64) -> Self {
         Expect {
             last_sequence: Some(sequence),
@@ -228,7 +237,7 @@ impl Expect {
         }
     }
 
-    /// Expects this to be the sequence of the subject's last message.
+    /// Requires the last message on `subject` to have this sequence.
     pub fn subject_last_sequence(subject: impl Into<String>, sequence: u64) -> Self {
         Expect {
             subject_last_sequence: Some((subject.into(), sequence)),

@@ -1,18 +1,18 @@
-//! Which failed calls are retried, and which error to return when no attempt has succeeded.
+//! Decides which failed calls are retried, and how the final error is classified.
 
 use tonic::Code;
 
 use super::error::{ClientError, RetryClass, reason};
 
-/// Whether a call whose outcome is unknown may be sent again.
+/// Whether a call with an unknown outcome can be retried safely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// It changes nothing, or the server recognises a repetition.
+    /// The call is read-only, or the server deduplicates it.
     Safe,
-    /// A publish whose messages have ids. A permanent error does not rule out that an earlier attempt, whose answer was
-    /// lost, has succeeded.
+    /// A publish whose messages all have IDs. Even after a permanent error, an earlier attempt whose response was lost
+    /// may have succeeded.
     ById,
-    /// It might be carried out twice.
+    /// A retry could apply the call twice.
     Unsafe,
 }
 
@@ -24,7 +24,8 @@ impl Repeat {
         }
     }
 
-    /// The error to return for a call of which an earlier attempt `may_have` happened, whatever the last one did.
+    /// Returns the error to report after the last attempt. If an earlier attempt may have taken effect, the retry class
+    /// is adjusted to say so.
     pub(crate) fn after_all(self, error: ClientError, may_have: bool) -> ClientError {
         let denies = match error.retry {
             RetryClass::DidNotHappen => true,
@@ -38,7 +39,7 @@ impl Repeat {
     }
 }
 
-/// Whether to retry a failed call automatically.
+/// Returns whether a failed call should be retried automatically.
 pub(crate) fn may_repeat(error: &ClientError, repeat: Repeat) -> bool {
     match error.retry {
         RetryClass::CannotWork => false,

@@ -1,13 +1,14 @@
-//! Whether a failed operation may have happened.
+//! Classification of errors by whether a retry is safe.
 
 use std::error::Error;
 
 use tonic::Code;
 
-/// Every error of the product belongs to one class; a client decides by it alone whether to retry.
+/// Whether a failed operation may have taken effect. Every error has one class, which is sufficient to decide whether
+/// to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryClass {
-    /// Nothing was changed. Retry freely.
+    /// The operation had no effect and is safe to retry.
     DidNotHappen,
     /// The outcome is unknown. Retry with the same message id or producer sequence.
     MayHaveHappened,
@@ -16,7 +17,7 @@ pub enum RetryClass {
 }
 
 impl RetryClass {
-    /// The word used in `google.rpc.ErrorInfo` metadata under "retry".
+    /// Returns the value of the `retry` key in `google.rpc.ErrorInfo` metadata.
     pub fn as_str(self) -> &'static str {
         match self {
             RetryClass::DidNotHappen => "did_not_happen",
@@ -25,8 +26,8 @@ impl RetryClass {
         }
     }
 
-    /// The class of a status that is not Mainstem's own. Its sender, such as HTTP/2 flow control, need not know whether the
-    /// server has carried out the operation.
+    /// Classifies a status that did not come from Mainstem. Its source, such as a proxy or HTTP/2 flow control, may not
+    /// know whether the server executed the operation.
     pub fn of_code(code: Code) -> Self {
         match code {
             Code::Ok
@@ -60,7 +61,7 @@ impl RetryClass {
     }
 }
 
-/// The first error of this type among an error and its causes.
+/// Returns the first error of type `E` in the source chain, starting with `error` itself.
 pub fn cause<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     std::iter::successors(Some(error), |error: &&'a (dyn Error + 'static)| (*error).source())
         .find_map(|error| error.downcast_ref())

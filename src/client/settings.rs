@@ -1,6 +1,7 @@
 //! Typed builders for the settings of streams and consumers.
 
-/// Defines builder methods. Each one changes the spec and records the path of its field, so that an edit changes nothing else.
+/// Defines builder methods. Each method updates the spec and records its field path, so that an update changes only the
+/// fields that were set.
 macro_rules! setters {
     ($($(#[$doc:meta])* $path:literal: fn $name:ident($spec:ident $(, $arg:ident: $type:ty)*) $body:block)*) => {$(
         $(#[$doc])*

@@ -1,5 +1,6 @@
-//! A mock server for the tests of the client. It speaks the protocol over a real connection, keeps messages in memory,
-//! and misbehaves on request. Nothing of it is durable, and it knows one stream.
+//! A mock server for the client's tests.
+//!
+//! It serves one in-memory stream over a real gRPC connection, and injects faults on request.
 
 mod one_key;
 
@@ -29,35 +30,35 @@ pub(crate) use one_key::{KeyFault, OneKey};
 
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What to do with the next batch instead of storing and acknowledging it.
+/// A fault to inject when the next batch arrives.
 #[derive(Debug, Clone)]
 pub(crate) enum Fault {
     None,
-    /// Answers with this, storing nothing.
+    /// Returns this error without storing the batch or consuming its producer sequence.
     Refuse {
         reason: &'static str,
         code: Code,
         retry: v1::RetryClass,
     },
-    /// Answers like that, and breaks the session after it.
+    /// Like `Fail`, and then breaks the session.
     RefuseAndBreak {
         reason: &'static str,
         code: Code,
         retry: v1::RetryClass,
     },
-    /// Refuses and remembers the number as used up.
+    /// Rejects the batch and consumes its producer sequence.
     Reject {
         reason: &'static str,
     },
-    /// Stores it, and breaks the session before the ack.
+    /// Stores the batch and breaks the session before the ack.
     StoreAndBreak,
-    /// Breaks the session, storing nothing.
+    /// Breaks the session without storing the batch.
     Break,
-    /// Asks to go away, then stores and acknowledges.
+    /// Sends a go-away frame, then stores and acknowledges the batch.
     GoAway,
-    /// Stores it and says that the outcome is unknown.
+    /// Stores the batch but reports an unknown outcome.
     StoreAndDoubt,
-    /// Never answers.
+    /// Never responds.
     Silence,
 }
 
@@ -66,9 +67,10 @@ pub(crate) struct State {
     pub(crate) shards: Vec<Vec<StoredBatch>>,
     producers: HashMap<(u64, u64, u32), Producer>,
     pub(crate) faults: VecDeque<Fault>,
-    /// Sessions are refused with this.
+    /// If set, new publish sessions are rejected with this status.
     pub(crate) refuse_open: Option<(Code, &'static str)>,
-    /// An open session is refused, because its producer has a higher epoch. Servers of version 1 do not report that.
+    /// Whether a fenced producer is rejected when it opens a session. Version 1 servers do not report fencing at that
+    /// point.
     pub(crate) fences_at_open: bool,
     pub(crate) sessions: u64,
     /// Batches received.
@@ -78,18 +80,18 @@ pub(crate) struct State {
     /// The reader's session breaks after this many frames.
     pub(crate) break_reads_after: Option<usize>,
     pub(crate) stop_reads_for_credit: u64,
-    /// How many read sessions are refused because the node cannot serve them now.
+    /// Number of read sessions to reject as temporarily unavailable.
     pub(crate) refuse_reads: u32,
-    /// Where the cluster's other nodes are.
+    /// Advertised addresses of the other nodes.
     pub(crate) others: Vec<String>,
     pub(crate) cluster: String,
     /// Acknowledge without checking or storing.
     pub(crate) forget: bool,
-    /// The stream's subjects and limits, as it reports them.
+    /// The stream's subjects and limits, as reported to clients.
     pub(crate) spec: v1::StreamSpec,
-    /// Messages with this subject are not taken, whatever `spec` says.
+    /// Messages on this subject are rejected, regardless of `spec`.
     pub(crate) unfit: Option<&'static str>,
-    /// Messages that still fit a shard.
+    /// Remaining capacity, in messages.
     pub(crate) room: Option<u32>,
     pub(crate) key: OneKey,
 }
@@ -107,7 +109,7 @@ struct Producer {
     answers: HashMap<u64, (Bytes, pub_out::Frame)>,
 }
 
-/// The running peer. It ends when this is dropped.
+/// A running mock server. It stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
@@ -184,19 +186,19 @@ enum Turn {
 }
 
 impl State {
-    /// Simulates a long time in which nothing was published.
+    /// Simulates the expiry of producer state after a long idle period.
     pub(crate) fn forget_producers(&mut self) {
         self.producers.clear();
     }
 
-    /// Whether the producer has a higher epoch by now.
+    /// Returns whether the producer has been fenced by a higher epoch.
     fn is_fenced(&self, producer: (u64, u64)) -> bool {
         let mut known = self.producers.keys();
         known.any(|(id, epoch, _)| *id == producer.0 && *epoch > producer.1)
     }
 
-    /// Behaves like the real server: a sequence is applied once, a repeated one gets its first answer if the bytes are
-    /// the same, a gap is refused.
+    /// Handles a batch as the real server does. Each sequence is applied once, an identical retry gets the original
+    /// response, and a gap is rejected.
     fn take(&mut self, producer: (u64, u64), batch: v1::PublishBatch) -> Turn {
         self.batches += 1;
         let fault = self.faults.pop_front().unwrap_or(Fault::None);
@@ -229,7 +231,7 @@ impl State {
             Fault::None | Fault::Reject { .. } | Fault::StoreAndBreak | Fault::GoAway | Fault::StoreAndDoubt => {}
         }
         if sequence <= known.last {
-            let (bytes, answer) = known.answers.get(&sequence).expect("answers are kept");
+            let (bytes, answer) = known.answers.get(&sequence).expect("responses are cached");
             let code = Code::FailedPrecondition;
             return Turn::Answer(match *bytes == batch.batch {
                 true => answer.clone(),
@@ -393,7 +395,9 @@ impl PublishService for Service {
         };
         let (sender, receiver) = mpsc::channel(64);
         let answer = |frame| Ok(v1::PublishSessionResponse { frame: Some(frame) });
-        sender.try_send(answer(pub_out::Frame::Opened(opened))).expect("room");
+        sender
+            .try_send(answer(pub_out::Frame::Opened(opened)))
+            .expect("the channel is empty");
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
             while let Ok(Some(v1::PublishSessionRequest {
@@ -459,20 +463,20 @@ impl ReadService for Service {
         self.state.lock().key.get().map(Response::new)
     }
 
-    /// As servers of before this call.
+    /// Behaves like an older server without `GetMany`.
     async fn get_many(&self, _: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
-        Err(Status::unimplemented("not in this peer"))
+        Err(Status::unimplemented("not supported by the mock server"))
     }
 
     async fn fetch(&self, _: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
-        Err(Status::unimplemented("not in this peer"))
+        Err(Status::unimplemented("not supported by the mock server"))
     }
 
     async fn list_subjects(
         &self,
         _: Request<v1::ListSubjectsRequest>,
     ) -> Result<Response<v1::ListSubjectsResponse>, Status> {
-        Err(Status::unimplemented("not in this peer"))
+        Err(Status::unimplemented("not supported by the mock server"))
     }
 
     type ReadSessionStream = Frames<v1::ReadSessionResponse>;

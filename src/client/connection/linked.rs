@@ -14,7 +14,7 @@ use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{LINKED_CLUSTERS, v1};
 
 impl Connection {
-    /// Fails if the calls of this connection are for a linked cluster, and the server at `index` does not forward them.
+    /// Fails if this connection targets a linked cluster and the server at `index` does not support forwarding.
     pub(super) async fn check_forwarding(&self, index: usize) -> Result<(), ClientError> {
         let address = self.address(index);
         let is_recent = |at: Instant| at.elapsed() < LEARN_EVERY;
@@ -38,9 +38,10 @@ impl Connection {
         Ok(())
     }
 
-    /// As [`call`](Self::call), for a publish or a read: goes to the stream's leader, if that is known. If a linked cluster
-    /// has the stream, the call goes there. Calls that change streams never do: they could remove something in another
-    /// region.
+    /// Like [`call`](Self::call), but for a publish or read. The call goes to the stream's leader if known, and follows
+    /// a redirect to a linked cluster.
+    ///
+    /// Administrative calls must not use this, because a redirect could make them delete data in another region.
     pub(crate) async fn call_about<T, F, Fut>(
         &self,
         stream: Option<&str>,
@@ -66,13 +67,13 @@ impl Connection {
         let Some(other) = self.toward(&error) else {
             return Err(error);
         };
-        // An attempt here may have been stored before the stream was handed over.
+        // A local attempt may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
         let after_all = |error| repeat.after_all(error, may_have);
         let answer = other.call_here(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if answer.as_ref().is_err_and(has_moved) {
-            // It was handed over meanwhile, most likely to this cluster.
+            // Another failover has happened in the meantime, most likely back to this cluster.
             return self.call_here(stream, repeat, &mut f).await.map_err(after_all);
         }
         if let Some(stream) = stream.filter(|_| answer.is_ok()) {
@@ -89,10 +90,10 @@ impl Connection {
         self.elsewhere.lock().remove(stream?)
     }
 
-    /// A connection to the linked cluster that an error names.
+    /// Returns a connection to the linked cluster named in `error`.
     pub(crate) fn toward(&self, error: &ClientError) -> Option<Arc<Connection>> {
         let cluster = error.cluster()?;
-        tracing::debug!(cluster, "another cluster has the stream");
+        tracing::debug!(cluster, "following a redirect to a linked cluster");
         self.by_link(cluster).ok()
     }
 }

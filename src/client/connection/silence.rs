@@ -1,5 +1,7 @@
-//! Detects silent servers. A dead connection is noticed late, and a paused process keeps its connection open. So a
-//! server that is silent for too long is sent a small request, to see whether it answers anything.
+//! Detection of unresponsive servers.
+//!
+//! TCP is slow to detect a dead connection, and a paused process keeps its connections open. If a response is overdue,
+//! the client therefore sends a small probe request to check that the server is alive.
 
 use std::fmt;
 use std::future::Future;
@@ -13,21 +15,20 @@ use super::Channel;
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
-/// After this time without an answer, a server is probed, and has as long again to answer the probe. For calls that
-/// another server may answer at once.
+/// How long a retryable call waits before probing the server. The probe has the same timeout.
 pub(crate) const SILENT: Duration = Duration::from_secs(1);
-/// The same for calls that are known to take long, and for publish sessions with unanswered batches. Together with the
-/// time for the probe, it is longer than a leader's node may stall for a moment, as in the live migration of a machine.
+/// Probe delay for calls known to be slow, and for publish sessions with unacknowledged batches. Together with the
+/// probe timeout, it exceeds brief stalls of the leader, such as a live VM migration.
 pub(crate) const SILENT_AT_WORK: Duration = Duration::from_secs(4);
-/// The same for a read session, which has a heartbeat every 5 s.
+/// Probe delay for read sessions, which receive a heartbeat every 5 s.
 pub(crate) const SILENT_READER: Duration = Duration::from_secs(6);
-/// A read session without a frame for this long is stuck, for example at a disk that does not answer, even if its
-/// server answers other calls.
+/// A read session that receives no frame for this long is considered stalled, for example on a hung disk, even if its
+/// server responds to probes.
 pub(crate) const STUCK: Duration = Duration::from_secs(30);
-/// How long a busy server may take to answer the probe.
+/// How long a busy server may take to respond to a probe.
 const ANSWER: Duration = Duration::from_secs(3);
 
-/// Whether a server answers anything on this connection.
+/// Returns whether the server responds to a probe on this connection.
 async fn answers(channel: Channel, time: Duration) -> bool {
     let mut client = ServerServiceClient::new(channel);
     let request = client.get_server_info(v1::GetServerInfoRequest {});
@@ -35,17 +36,17 @@ async fn answers(channel: Channel, time: Duration) -> bool {
 }
 
 fn silent(time: Duration) -> Status {
-    Status::unavailable(format!("the server has not answered within {time:?}"))
+    Status::unavailable(format!("the server did not respond within {time:?}"))
 }
 
-/// The error that ends a read session that is [`STUCK`].
+/// Returns the error for a read session that exceeded [`SESSION_STALL_TIMEOUT`].
 pub(crate) fn stuck() -> Status {
     Status::unavailable(format!(
-        "the server answers, but has sent nothing in the session for {STUCK:?}"
+        "the server is reachable, but the session has received nothing for {STUCK:?}"
     ))
 }
 
-/// Aborts a call early if its server answers nothing at all, since another may.
+/// Runs a call, aborting it early if the server fails a probe so that another server can be tried.
 pub(super) async fn unless_silent<T>(
     channel: Channel,
     call: impl Future<Output = Result<Response<T>, Status>>,
@@ -63,18 +64,18 @@ pub(super) async fn unless_silent<T>(
                 return Err(silent(timeout + time));
             }
         }
-        // The server is alive, and the call takes long for a reason.
+        // The server is alive, so the call is merely slow.
         (timeout, time) = (SILENT_AT_WORK, ANSWER);
     }
 }
 
-/// The frames that a server sends in a session.
+/// The receiving half of a session, with liveness checks.
 pub(crate) struct Inbox<T> {
     frames: Streaming<T>,
     channel: Channel,
-    /// Since when a frame is due.
+    /// When the wait for the next frame started.
     due: Option<Instant>,
-    /// The probe in flight: whether the server answers.
+    /// The probe in flight, which yields whether the server responded.
     look: Option<JoinHandle<bool>>,
 }
 
@@ -85,7 +86,7 @@ impl<T> fmt::Debug for Inbox<T> {
 }
 
 impl<T: Send + 'static> Inbox<T> {
-    /// The inbox of a session over this connection.
+    /// Wraps the frames of a session. Probes are sent on `channel`.
     pub(crate) fn new(frames: Streaming<T>, channel: Channel) -> Self {
         Self {
             frames,
@@ -95,7 +96,8 @@ impl<T: Send + 'static> Inbox<T> {
         }
     }
 
-    /// The next frame; `None` at the end. If there is a `timeout`, a frame is due within it. Safe to cancel.
+    /// Returns the next frame, or `None` at the end of the session. If no frame arrives within `timeout`, the server is
+    /// probed. This method is cancel safe.
     pub(crate) async fn message(&mut self, timeout: Option<Duration>) -> Result<Option<T>, Status> {
         let Some(timeout) = timeout else {
             (self.due, self.look) = (None, None);

@@ -1,6 +1,8 @@
-//! Detects foreign servers at addresses that the cluster has announced. Nodes announce the addresses at which they see
-//! themselves; from the client's network, another cluster or no Mainstem at all may be there. Nothing is published to
-//! such a server, and its answers are ignored.
+//! Verifies that the server at an advertised address belongs to the client's cluster.
+//!
+//! Nodes advertise addresses that are valid in their own network. From the client's network, the same address may lead
+//! to another cluster or to an unrelated service. The client never publishes to such a server and ignores its
+//! responses.
 
 use std::time::Instant;
 
@@ -14,20 +16,20 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, v1};
 
-/// A connection as calls use it.
+/// A gRPC channel that adds the [`Destination`] headers to every call.
 pub(crate) type Channel = InterceptedService<transport::Channel, Destination>;
 
-/// Where calls are meant to go.
+/// The intended recipient of a call, sent as request headers.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
-    /// The id of the cluster that has announced the address. Servers of another one refuse the calls.
+    /// The ID of the cluster that advertised the address. Servers of any other cluster reject the call.
     cluster_id: Option<MetadataValue<Ascii>>,
     /// The name of a linked cluster, to which the server forwards the calls.
     linked: Option<MetadataValue<Ascii>>,
 }
 
 impl Destination {
-    /// The server itself, whichever it is.
+    /// Addresses whichever server is at the other end, without forwarding or a cluster check.
     pub(super) fn here() -> Self {
         Self {
             cluster_id: None,
@@ -49,7 +51,7 @@ impl Interceptor for Destination {
 }
 
 impl Connection {
-    /// Configured addresses are trusted, whatever server is there.
+    /// Returns whether the address was configured. Configured addresses are trusted without verification.
     fn was_given(&self, index: usize) -> bool {
         index < self.config.addresses.len()
     }
@@ -65,10 +67,10 @@ impl Connection {
         }
     }
 
-    /// Whether the server at `index`, which returned this info, belongs to the cluster.
+    /// Returns whether `info`, received from the server at `index`, shows that it belongs to the cluster.
     pub(super) fn is_known(&self, index: usize, info: &v1::GetServerInfoResponse) -> bool {
         if info.cluster_id.is_empty() {
-            // It has just started, and does not know its cluster yet.
+            // The server has just started and does not know its cluster yet.
             return true;
         }
         let mut learned = self.learned.lock();
@@ -83,7 +85,7 @@ impl Connection {
         is_known
     }
 
-    /// Uses a server's info about the cluster, if it belongs to this one.
+    /// Updates the node list from `info` if it describes this client's cluster.
     pub(crate) fn take_info(&self, info: &v1::GetServerInfoResponse) {
         if self.learned.lock().cluster == info.cluster_id {
             self.take_nodes(&info.nodes);
@@ -99,7 +101,7 @@ impl Connection {
         let request = client.get_server_info(v1::GetServerInfoRequest {});
         match tokio::time::timeout(LOOK, request).await {
             Ok(Ok(answer)) => !self.is_known(index, answer.get_ref()),
-            // It may not even know this method.
+            // An unrelated service may not implement this method at all.
             Ok(Err(status)) => {
                 let error = ClientError::from(status);
                 error.retry == RetryClass::CannotWork || error.reason == reason::NOT_THIS_CLUSTER
@@ -109,11 +111,14 @@ impl Connection {
     }
 
     fn stranger(&self, index: usize) -> ClientError {
-        let message = format!("the server at {} is not one of the cluster's", self.address(index).name);
+        let message = format!(
+            "the server at {} does not belong to this cluster",
+            self.address(index).name
+        );
         ClientError::local(Code::Unavailable, reason::NOT_THIS_CLUSTER, message)
     }
 
-    /// Interprets a call's error. A permanent error counts only if it comes from a server of the cluster.
+    /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if it came from a foreign server.
     pub(crate) async fn suspect(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
         match error.retry == RetryClass::CannotWork && self.is_stranger(index, channel).await {
             true => self.stranger(index),
@@ -121,7 +126,8 @@ impl Connection {
         }
     }
 
-    /// The same for a session, also for one that was opened.
+    /// Like [`verify_error`](Self::verify_error) for the result of opening a session, which is also verified on
+    /// success.
     pub(crate) async fn vet<T>(
         &self,
         index: usize,
@@ -143,7 +149,7 @@ mod tests {
     use crate::Message;
     use crate::testing::{Fault, Peer};
 
-    /// The cluster announces an address at which, from the client's network, another server is.
+    /// The cluster advertises an address that leads to a different server from the client's network.
     #[tokio::test]
     async fn nothing_is_published_to_strangers_or_read_from_them() {
         for refuses in [None, Some((Code::Unimplemented, "no such service"))] {

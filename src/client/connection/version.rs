@@ -1,5 +1,6 @@
-//! Keeps requests from servers that would ignore a part of them. For a server of the first release, the removal of one message is a
-//! purge of everything.
+//! Version checks that keep requests away from servers that would ignore some of their fields.
+//!
+//! For example, a version 1 server would execute the deletion of a single message as a purge of the whole shard.
 
 use std::sync::atomic::Ordering;
 
@@ -10,23 +11,24 @@ use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{VERSION_2, v1};
 
 impl Connection {
-    /// Fails if the server does not know what came with cluster version 2. Returns whether that is in force.
+    /// Fails if the server does not support cluster version 2. Otherwise returns whether that version is active.
     pub(crate) async fn needs_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
         let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
         let info = server.get_server_info(request).await?.into_inner();
-        // The version alone does not tell: an old program that was put back reports that of its catalog.
+        // Check the feature, not only the version: after a rollback, an old binary reports the version in its catalog.
         if !info.features.iter().any(|feature| feature == VERSION_2) {
             let node = info.node_name;
             return Err(Status::unimplemented(format!(
-                "node {node:?} is too old for {what}, and was not asked: upgrade every node first"
+                "node {node:?} is too old for {what}, so the request was not sent: upgrade every node first"
             )));
         }
         Ok(info.cluster_version >= 2)
     }
 
-    /// The same for publishes, which are many: nobody is asked any more once the version was seen in force.
+    /// Like [`require_version_2`](Self::require_version_2), but skips the check once version 2 is known to be active.
+    /// Used for publishes, which are frequent.
     pub(crate) async fn publish_needs_version_2(&self, channel: &Channel, what: &str) -> Result<(), Status> {
         if !self.has_version_2.load(Ordering::Relaxed) && self.needs_version_2(channel, what).await? {
             self.has_version_2.store(true, Ordering::Relaxed);
@@ -40,7 +42,7 @@ mod tests {
     use crate::testing::Peer;
     use crate::{Expectations, Message, RetryClass, proto};
 
-    /// The peer names no features, like a server of the first release.
+    /// The mock server reports no features, like a version 1 server.
     #[tokio::test]
     async fn an_old_server_is_not_asked_for_what_it_would_misread() {
         let peer = Peer::start(1).await;
@@ -58,7 +60,7 @@ mod tests {
             atomic.await.map(drop),
             client.increment("s", "s", 1).await.map(drop),
         ] {
-            let error = refused.expect_err("refused");
+            let error = refused.expect_err("the request is rejected");
             assert!(error.message.contains("too old"), "{error}");
             assert_eq!(error.retry, RetryClass::CannotWork);
         }

@@ -1,4 +1,4 @@
-//! Unary calls about consumers.
+//! Unary calls for managing and polling consumers.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ fn consumers(channel: Channel) -> ConsumerServiceClient<Channel> {
 }
 
 impl Client {
-    /// Settings of a client of this consumer; `open` makes it.
+    /// Returns a builder for a client of the named consumer.
     pub fn consumer(&self, stream: impl Into<String>, name: impl Into<String>) -> ConsumerBuilder {
         ConsumerBuilder::new(self.connection.clone(), stream.into(), name.into())
     }
 
-    /// Creates a consumer. Also returns whether the identical one existed before.
+    /// Creates a consumer. The returned flag is `true` if an identical consumer already existed.
     pub async fn create_consumer(
         &self,
         stream: &str,
@@ -40,7 +40,7 @@ impl Client {
         Ok((required(answer.consumer)?, answer.existed))
     }
 
-    /// A consumer, and how far it is in each shard.
+    /// Returns a consumer and its progress in each shard.
     pub async fn get_consumer(&self, stream: &str, name: &str) -> Result<v1::Consumer, ClientError> {
         let request = v1::GetConsumerRequest {
             namespace: self.namespace(),
@@ -51,7 +51,7 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.consumer)
     }
 
-    /// All consumers of a stream, page by page.
+    /// Lists all consumers of a stream, fetching every page.
     pub async fn list_consumers(&self, stream: &str) -> Result<Vec<v1::Consumer>, ClientError> {
         let mut all = Vec::new();
         let mut after = String::new();
@@ -72,7 +72,7 @@ impl Client {
         }
     }
 
-    /// Changes the settings that `paths` names, with their values in `spec`.
+    /// Sets the fields listed in `paths` to their values in `spec`.
     pub async fn update_consumer(
         &self,
         stream: &str,
@@ -92,9 +92,9 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.consumer)
     }
 
-    /// Removes a consumer, with all that it remembers.
+    /// Deletes a consumer and all of its state.
     pub async fn delete_consumer(&self, stream: &str, name: &str) -> Result<(), ClientError> {
-        // A call that is repeated must not remove one that was created since.
+        // Pin the ID, so that a retry cannot delete a newer consumer with the same name.
         let id = self.get_consumer(stream, name).await?.id;
         let request = v1::DeleteConsumerRequest {
             id,
@@ -106,14 +106,14 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await.map(drop)
     }
 
-    /// Lets a consumer begin again: at this position, or where it began when it was created.
+    /// Resets a consumer to `start`, or by default to the position at which it was created.
     pub async fn reset_consumer(
         &self,
         stream: &str,
         name: &str,
         start: Option<Start>,
     ) -> Result<v1::Consumer, ClientError> {
-        // A call that is repeated must not skip what was published since.
+        // Pin the revision, so that a retry cannot skip messages published after the first attempt.
         let revision = self.get_consumer(stream, name).await?.revision;
         let request = v1::ResetConsumerRequest {
             namespace: self.namespace(),
@@ -126,7 +126,8 @@ impl Client {
         required(self.connection.call(Repeat::Safe, call).await?.consumer)
     }
 
-    /// Takes an exclusive consumer from the client that has it, and gives it to the one that has waited longest. Returns who had it.
+    /// Revokes an exclusive consumer from its active client and assigns it to the client that has waited longest.
+    /// Returns the name of the previous holder, if any.
     pub async fn release_consumer(&self, stream: &str, name: &str) -> Result<Option<String>, ClientError> {
         let request = v1::ReleaseConsumerRequest {
             namespace: self.namespace(),
@@ -134,12 +135,12 @@ impl Client {
             name: name.to_owned(),
         };
         let call = async |c| consumers(c).release_consumer(self.request(request.clone())).await;
-        // Repeated, it would take the consumer from the next client.
+        // A retry would revoke the consumer from the next client as well.
         let holder = self.connection.call(Repeat::Unsafe, call).await?.holder;
         Ok(Some(holder).filter(|holder| !holder.is_empty()))
     }
 
-    /// The first dead letters of a consumer, after this one.
+    /// Lists one page of a consumer's dead letters, starting after the given position.
     pub async fn dead_letters(
         &self,
         stream: &str,
@@ -157,7 +158,8 @@ impl Client {
         self.connection.call(Repeat::Safe, call).await
     }
 
-    /// Delivers dead letters again, or drops them. Without any named, all. Returns how many there were.
+    /// Redelivers the listed dead letters, or discards them if `drop` is set. An empty list selects all dead letters.
+    /// Returns the number affected.
     pub async fn settle_dead_letters(
         &self,
         stream: &str,
@@ -176,9 +178,10 @@ impl Client {
         Ok(self.connection.call(Repeat::Unsafe, call).await?.settled)
     }
 
-    /// Takes acks, and returns the next messages: at most so many, after at most this wait for the first one. For programs that
-    /// look for work now and then; a [`Consumer`](crate::Consumer) is faster. If the answer is lost, its messages come again
-    /// after the ack wait.
+    /// Sends `acks` and fetches up to `max_messages` messages, waiting at most `wait` for the first one.
+    ///
+    /// This suits programs that poll occasionally. A [`Consumer`](crate::Consumer) has higher throughput. If the
+    /// response is lost, its messages are redelivered after the ack wait.
     pub async fn consume(
         &self,
         stream: &str,

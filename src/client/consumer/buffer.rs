@@ -1,4 +1,7 @@
-//! Messages that came and wait for the application. What waits for too long is given back: until then no other client can have it.
+//! The buffer of prefetched messages.
+//!
+//! No other client can receive a buffered message, so messages that stay in the buffer for most of their ack wait are
+//! returned to the server.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -15,24 +18,24 @@ use crate::wire::v1::{Ack, AckKind};
 
 #[derive(Default)]
 struct State {
-    /// In the order in which they came.
+    /// Buffered messages in delivery order.
     waiting: VecDeque<Delivered>,
     waker: Option<Waker>,
-    /// The application waits for a message, and the server was asked for one.
+    /// Whether a message has been requested on demand and not yet handed to the application.
     has_asked: bool,
-    /// The application takes nothing more.
+    /// Whether the application has closed or dropped the consumer.
     is_closed: bool,
-    /// No message may overtake an earlier one.
+    /// Whether messages must be handed to the application in order.
     keeps_order: bool,
-    /// The session is over.
+    /// Whether the session has ended.
     is_over: bool,
-    /// Why, until the application was told.
+    /// The error that ended the session, until it is returned to the application.
     error: Option<ClientError>,
     keys: KeysInUse,
 }
 
 impl State {
-    /// The position of the next message for the current task.
+    /// Returns the index of the next message that the current task may receive.
     fn next_position(&self) -> Option<usize> {
         let front = self.waiting.front()?;
         let position = if front.key.is_some() {
@@ -86,7 +89,7 @@ impl std::fmt::Debug for PrefetchBuffer {
 }
 
 impl PrefetchBuffer {
-    /// Adds messages. Returns them if nobody takes them any more.
+    /// Appends messages. If the buffer is closed, returns them instead.
     pub fn put(&self, messages: Vec<Delivered>) -> Vec<Delivered> {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -100,7 +103,8 @@ impl PrefetchBuffer {
         Vec::new()
     }
 
-    /// The next message; then why the session has ended, if it failed; then nothing.
+    /// Polls for the next message. Once the session has ended and the buffer is drained, yields the session's error, if
+    /// any, and then `None`.
     pub fn poll(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<Delivered, ClientError>>> {
         let mut state = self.state.lock();
         if let Some(mut message) = state
@@ -122,18 +126,21 @@ impl PrefetchBuffer {
         Poll::Pending
     }
 
-    /// Whether the server has to be asked for a message, where none comes by itself.
+    /// Records an on-demand request for a message. Returns `false` if one is already outstanding.
     pub fn ask(&self) -> bool {
         !std::mem::replace(&mut self.state.lock().has_asked, true)
     }
 
-    /// Waits until some messages have waited for too long. They are given back, or asked to be kept where their order counts.
-    /// Returns what the server has to know, and the size of each message that is gone from here. Safe to cancel.
+    /// Waits until buffered messages are close to their ack deadline, then removes them or, for ordered consumers,
+    /// extends their ack wait.
+    ///
+    /// Returns the acks to send, each with the message's size if it was removed from the buffer. This method is cancel
+    /// safe.
     pub async fn stale(&self) -> Vec<(Ack, Option<u64>)> {
         loop {
             let first = self.state.lock().waiting.front().map(|first| first.stale_at);
             let Some(Some(first)) = first else {
-                // Whoever adds messages asks again.
+                // The session task calls this again after it adds messages.
                 return std::future::pending().await;
             };
             tokio::time::sleep_until(first.into()).await;
@@ -144,19 +151,20 @@ impl PrefetchBuffer {
             if count == 0 {
                 continue;
             }
-            // The process stood still, or the server has not kept them in time: another client may have them by now, and what follows them must not come first.
+            // After a process pause or a late extension, another client may have these messages. Return all of them, so
+            // that later messages cannot overtake them.
             let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_in_time);
             let count = if is_lost { state.waiting.len() } else { count };
             return match state.keeps_order && !is_lost {
                 false => {
                     state.has_asked = false;
-                    // It may have to ask again.
+                    // The application may need to request a message again.
                     state.waker.take().into_iter().for_each(Waker::wake);
                     let gone = state.waiting.drain(..count);
                     gone.map(|message| (message.unused(), Some(message.size))).collect()
                 }
                 true => {
-                    // All at once: each was given at a time of its own.
+                    // Extend all messages at once, because their deadlines differ.
                     let kept = state.waiting.iter_mut();
                     kept.map(|message| {
                         message.stale_at = message.until;
@@ -168,7 +176,8 @@ impl PrefetchBuffer {
         }
     }
 
-    /// The server has confirmed acks that were sent at this time. Those that came in time have kept their messages for another ack wait.
+    /// Extends the deadlines of buffered messages whose in-progress acks, sent at `since`, have been confirmed.
+    /// Deadlines that have already passed are not extended.
     pub fn keep(&self, acks: &[Ack], since: Instant, wait: Duration) {
         let kept = acks.iter().filter(|ack| ack.kind() == AckKind::InProgress);
         let kept: HashSet<_> = kept.map(|ack| (ack.shard, ack.sequence, ack.attempt)).collect();
@@ -199,7 +208,7 @@ impl PrefetchBuffer {
         self.state.lock().keys.one_per_key = one_per_key;
     }
 
-    /// Takes messages out.
+    /// Removes and returns the messages that match the predicate.
     pub fn remove(&self, which: impl FnMut(&Delivered) -> bool) -> Vec<Delivered> {
         let mut state = self.state.lock();
         let waiting = std::mem::take(&mut state.waiting).into_iter();
@@ -212,7 +221,7 @@ impl PrefetchBuffer {
         removed.into()
     }
 
-    /// Takes nothing more. Returns what nobody has looked at.
+    /// Closes the buffer and returns the messages that the application has not received.
     pub fn close(&self) -> Vec<Delivered> {
         let mut state = self.state.lock();
         state.is_closed = true;
@@ -226,14 +235,14 @@ impl PrefetchBuffer {
         self.state.lock().is_closed
     }
 
-    /// Waits until the application takes nothing more.
+    /// Waits until the buffer is closed.
     pub async fn closed(&self) {
         while !self.is_closed() {
             self.closed.notified().await;
         }
     }
 
-    /// Nothing more comes.
+    /// Marks the end of the session and wakes the application.
     pub fn end(&self, error: Option<ClientError>) {
         let mut state = self.state.lock();
         (state.is_over, state.error) = (true, error);

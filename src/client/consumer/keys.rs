@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// A shard, and an ordering key within it.
 pub(super) type Key = (u32, u32);
 
-/// The task that takes a message, or the thread outside of a task.
+/// The task that received a message, or the thread if it was received outside a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
     Task(tokio::task::Id),
@@ -32,7 +32,7 @@ struct Use {
 #[derive(Default)]
 pub(super) struct KeysInUse {
     keys: HashMap<Key, Use>,
-    /// Even the task that has a key does not get its next message.
+    /// Whether a key's next message is withheld even from the task that holds the key.
     pub one_per_key: bool,
     pub ack_wait: Duration,
 }

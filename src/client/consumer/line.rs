@@ -1,4 +1,4 @@
-//! The connection of one session, and the acks that were sent on it.
+//! The gRPC stream of a consumer session, and the unconfirmed acks sent on it.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,10 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// False: the connection is broken, or stuck. Nothing is read meanwhile, and the server may wait for that.
+    /// Sends a frame. Returns `false` if the connection is broken or stalled.
+    ///
+    /// The timeout prevents a deadlock: nothing is read during a send, and the server may be waiting for the client to
+    /// read.
     pub async fn send(&self, frame: Out) -> bool {
         self.requests.send_timeout(request(frame), STUCK).await.is_ok()
     }
@@ -27,21 +30,21 @@ pub(super) fn request(frame: Out) -> v1::ConsumeSessionRequest {
     v1::ConsumeSessionRequest { frame: Some(frame) }
 }
 
-/// A message whose ack takes longer to be stored may be delivered again before that.
+/// If an ack takes longer than this to be confirmed, its message may already have been redelivered.
 pub(super) const SLOW: Duration = Duration::from_secs(1);
 
-/// Acks are given up when so many further sessions have not confirmed them, and they are this old. Their shard is away, and they would keep
-/// all later ones from being confirmed.
+/// Acks are abandoned once they have been resent in this many sessions and have reached this age. Their shard is
+/// unavailable, and they would block the confirmation of all later acks.
 pub(super) const GIVE_UP: (u32, Duration) = (3, Duration::from_secs(30));
 
-/// Acks that were sent and are not confirmed.
+/// A frame of acks that was sent but is not confirmed yet.
 pub(super) struct Sent {
     pub number: u64,
     pub acks: Vec<v1::Ack>,
     /// The callers that wait for a confirmation, each with the shard of its message.
     pub waiting: Vec<(u32, oneshot::Sender<()>)>,
     pub since: Instant,
-    /// In how many further sessions they were sent.
+    /// The number of later sessions in which the acks were resent.
     pub repeats: u32,
     pub has_unused: bool,
 }
@@ -67,13 +70,14 @@ impl Sent {
         }
     }
 
-    /// Whether a message comes again that should not, if these acks are lost. Others only come later.
+    /// Returns whether losing these acks would redeliver a finished message. Losing other acks only delays a
+    /// redelivery.
     pub fn is_final(&self) -> bool {
         let is_final = |ack: &v1::Ack| matches!(ack.kind(), v1::AckKind::Done | v1::AckKind::Dead);
         self.acks.iter().any(is_final)
     }
 
-    /// The messages that are done with.
+    /// Returns the positions of the acknowledged messages.
     pub fn settled(&self) -> impl Iterator<Item = (u32, u64)> {
         self.acks.iter().flat_map(settled_by)
     }

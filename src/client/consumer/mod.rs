@@ -1,4 +1,4 @@
-//! Consuming: the server remembers what was delivered and acknowledged.
+//! Consumers: at-least-once delivery with a position and acks that the server stores.
 
 mod admin;
 mod buffer;
@@ -25,9 +25,9 @@ use buffer::{KeyGuard, PrefetchBuffer};
 use outbox::{Command, Outbox};
 use session::Session;
 
-/// Settings of a [`Consumer`], made by [`Client::consumer`](crate::Client::consumer).
+/// A builder for a [`Consumer`], created by [`Client::consumer`](crate::Client::consumer).
 #[derive(Debug)]
-#[must_use = "nothing happens before `open`"]
+#[must_use = "a builder does nothing until `open` is called"]
 pub struct ConsumerBuilder {
     connection: Arc<Connection>,
     stream: String,
@@ -38,11 +38,13 @@ pub struct ConsumerBuilder {
     one_per_key: bool,
 }
 
-/// No session has this name. An ack with it is for its own messages only, whatever the consumer's ack policy: this client knows itself
-/// which earlier ones the application has taken.
+/// A session ID that the server never assigns.
+///
+/// An ack with this ID applies only to the messages that it lists, even under ack policy `All`. The client expands
+/// cumulative acks itself, because only it knows which earlier messages the application has received.
 const NO_SESSION: u64 = u64::MAX;
 
-/// When a client gets messages that others want, too.
+/// Options that decide which of a consumer's clients the server delivers to.
 #[derive(Debug, Default, Clone)]
 struct Standing {
     priority: u32,
@@ -51,7 +53,7 @@ struct Standing {
     client: String,
 }
 
-/// The program and its process.
+/// Returns the program name and process ID.
 fn this_process() -> String {
     let program = std::env::args_os().next().unwrap_or_default();
     let program = std::path::Path::new(&program).file_name().unwrap_or_default();
@@ -78,41 +80,46 @@ impl ConsumerBuilder {
         }
     }
 
-    /// How many messages may wait here, to be taken with [`Consumer::next`]. Other clients of the consumer do not get them
-    /// meanwhile. Default: 1,000, and 16 MiB. With 1 a message is asked for when [`Consumer::next`] waits for it, and not before:
-    /// that is best where a message takes long.
+    /// Sets the maximum number of messages that are buffered ahead of [`Consumer::next`]. The default is 1,000, and the
+    /// buffer is also limited to 16 MiB.
+    ///
+    /// Prefetched messages are not delivered to other clients of the consumer. With a value of 1, a message is
+    /// requested only when [`Consumer::next`] waits for one, which is best if processing is slow.
     pub fn prefetch(mut self, messages: u32) -> Self {
         self.credit.messages = u64::from(messages.max(1));
         self
     }
 
-    /// How long to look for a server before [`Consumer::next`] fails. Default: 60 s.
+    /// Sets how long to keep reconnecting before [`Consumer::next`] fails. The default is 60 s.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.retry_for = time;
         self
     }
 
-    /// Clients with a lower number come first: this one gets messages only while none of those takes any. Default: 0. Clients that come
-    /// first should have a small [`prefetch`](Self::prefetch): what waits in them, no other one gets.
+    /// Sets the client's priority. Lower numbers take precedence, and the default is 0.
+    ///
+    /// This client receives messages only while no client with a lower number is accepting any. Give preferred clients
+    /// a small [`prefetch`](Self::prefetch), because prefetched messages are unavailable to other clients.
     pub fn priority(mut self, priority: u32) -> Self {
         self.standing.priority = priority;
         self
     }
 
-    /// This client helps out: it gets messages of a shard only while there are at least so many that no client has got yet.
+    /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
+    /// undelivered.
     pub fn min_behind(mut self, messages: u64) -> Self {
         self.standing.min_behind = messages;
         self
     }
 
-    /// This client helps out: it gets messages of a shard only while at least so many are not acknowledged. With
-    /// [`min_behind`](Self::min_behind), one of the two is enough.
+    /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
+    /// unacknowledged. If [`min_behind`](Self::min_behind) is also set, either condition is sufficient.
     pub fn min_ack_pending(mut self, messages: u64) -> Self {
         self.standing.min_ack_pending = messages;
         self
     }
 
-    /// The name under which operators see this client, at most 128 bytes. Default: the program, and the number of its process.
+    /// Sets the client name shown to operators, at most 128 bytes. The default is the program name and process ID.
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
         self.standing.client = name.into();
         self
@@ -127,7 +134,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Begins to consume. Fails if there is no such consumer.
+    /// Opens a session and starts receiving messages. Fails if the consumer does not exist.
     pub async fn open(self) -> Result<Consumer, ClientError> {
         let outbox = Arc::new(Outbox::default());
         let buffer = Arc::new(PrefetchBuffer::default());
@@ -155,10 +162,10 @@ impl ConsumerBuilder {
     }
 }
 
-/// Gets the messages of a consumer, each until it is acknowledged.
+/// A client of a durable consumer, with at-least-once delivery.
 ///
-/// A message that is neither acknowledged nor returned in time is delivered again, here or to another client. When the
-/// connection breaks, the consumer connects again; acks that were on their way are repeated.
+/// A message that is not acknowledged within the ack wait is redelivered, to this client or another. If the connection
+/// breaks, the client reconnects and resends any unconfirmed acks.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError};
@@ -181,12 +188,12 @@ pub struct Consumer {
     buffer: Arc<PrefetchBuffer>,
     outbox: Arc<Outbox>,
     task: Option<tokio::task::JoinHandle<()>>,
-    /// No message is fetched before it is wanted.
+    /// Whether prefetching is disabled, so that each message is requested when the application waits for it.
     is_on_demand: bool,
 }
 
 impl Consumer {
-    /// The next message; waits for one. `None`: the consumer was closed.
+    /// Waits for the next message. Returns `None` if the consumer was closed.
     pub async fn next(&mut self) -> Result<Option<Delivered>, ClientError> {
         std::future::poll_fn(|cx| self.poll(cx)).await.transpose()
     }
@@ -206,10 +213,11 @@ impl Consumer {
                 continue;
             }
             let said = if self.outbox.was_settled(message.place()) {
-                // The first ack may not have come through.
+                // This is a redelivery of an acknowledged message, and the first ack may have been lost.
                 message.ack_of(AckKind::Done, Duration::ZERO)
             } else if !message.is_in_time() && !self.buffer.keeps_order() {
-                // Another client may have it by now. If none has, this delivery does not count. Where order matters, the buffer has
+                // The ack wait has expired, so another client may have the message. Otherwise, returning it as unused
+                // keeps this delivery from counting as an attempt. Ordered consumers skip this check: the buffer has
                 // just checked the deadline, and skipping the message now would let the next one overtake it.
                 message.unused()
             } else {
@@ -220,7 +228,7 @@ impl Consumer {
         }
     }
 
-    /// Ends the session: waits until all acks are durable, and returns messages that were not taken.
+    /// Closes the session. Returns the prefetched messages to the server and waits until all acks are durable.
     pub async fn close(mut self) -> Result<(), ClientError> {
         let unused = self.buffer.close();
         let unused = unused.iter().map(Delivered::unused).collect();
@@ -250,9 +258,9 @@ impl Stream for Consumer {
     }
 }
 
-/// A message, until it is acknowledged.
+/// A delivered message that has not been acknowledged yet. Dereferences to [`StoredMessage`].
 ///
-/// Dropping it does nothing: the message is delivered again after the consumer's ack wait.
+/// Dropping it sends nothing, so the message is redelivered after the consumer's ack wait.
 #[derive(Debug)]
 pub struct Delivered {
     message: StoredMessage,
@@ -262,15 +270,15 @@ pub struct Delivered {
     key: Option<u32>,
     key_guard: Option<KeyGuard>,
     size: u64,
-    /// Until then no other client gets it. `None`: never.
+    /// The time after which the message may be redelivered to another client. `None` means never.
     until: Option<Instant>,
-    /// Of an exclusive consumer: in which session it came.
+    /// For an exclusive consumer, the local number of the session that delivered the message.
     session: u64,
-    /// After how many resets of the consumer it came.
+    /// The number of consumer resets observed before this delivery.
     resets: u64,
-    /// What the server calls that session.
+    /// The server's ID of the session that delivered the message.
     holder: u64,
-    /// When it is given back, if nobody has looked at it.
+    /// When the message is returned or extended if it is still in the prefetch buffer.
     stale_at: Option<Instant>,
     outbox: Arc<Outbox>,
 }
@@ -296,23 +304,23 @@ impl Delivered {
         self.key.map(|key| (self.message.shard, key))
     }
 
-    /// The server has given it to this client for so long.
+    /// Sets the deadlines for an ack wait that starts at `now`.
     fn hold_for(&mut self, now: Instant, ack_wait: Duration) {
         self.until = now.checked_add(ack_wait);
         self.stale_at = now.checked_add(ack_wait.mul_f64(0.7));
     }
 
-    /// Nobody has looked at it.
+    /// Builds the ack that returns the message without counting a delivery attempt.
     fn unused(&self) -> Ack {
         self.ack_of(AckKind::Unused, Duration::ZERO)
     }
 
-    /// How often it was delivered, this time included.
+    /// Returns the number of delivery attempts, including this one.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// The message itself, without a way to acknowledge it.
+    /// Returns the message, giving up the ability to acknowledge it.
     pub fn into_message(self) -> StoredMessage {
         self.message
     }
@@ -333,7 +341,8 @@ impl Delivered {
         }
     }
 
-    /// After a reset it says nothing: the message comes again.
+    /// Queues an ack. It is dropped if the consumer was reset after the delivery, since the message will be
+    /// redelivered.
     fn send(&self, ack: Ack, confirmed: Option<oneshot::Sender<()>>) {
         let Some(_held) = self.outbox.unless_reset(self.resets) else {
             return;
@@ -347,11 +356,11 @@ impl Delivered {
         if kind != AckKind::InProgress {
             self.settle_earlier(kind == AckKind::Done);
         }
-        // Without a session, the message is delivered again.
+        // If the session has ended, the ack is dropped and the message is redelivered.
         self.outbox.push(Command::Ack(ack, confirmed));
     }
 
-    /// An ack may be for the messages before it, too.
+    /// Under ack policy `All`, also acknowledges the earlier messages that the application has received.
     fn settle_earlier(&self, is_done: bool) {
         let is_late = self.outbox.has_begun_again(self.session);
         for (sequence, count) in self.outbox.settle(self.place(), is_done) {
@@ -375,14 +384,17 @@ impl Delivered {
         }
     }
 
-    /// It is done. The ack is sent within 10 ms, and repeated until a server has confirmed it. If only its shard is away, it is given up
-    /// after half a minute, and the message may come again.
+    /// Acknowledges the message without waiting for confirmation.
+    ///
+    /// The ack is sent within 10 ms and resent until the server confirms it. If the message's shard stays unavailable
+    /// for about 30 s, the ack is abandoned and the message may be redelivered.
     pub fn ack(self) {
         self.send(self.ack_of(AckKind::Done, Duration::ZERO), None);
     }
 
-    /// It is done. Returns when the ack is durable: the message is never delivered again. Fails if the consumer was reset since
-    /// the message came.
+    /// Acknowledges the message and waits until the ack is durable, after which the message is never redelivered.
+    ///
+    /// Fails if the consumer was reset after the message was delivered.
     pub async fn ack_confirmed(self) -> Result<(), ClientError> {
         let (confirmed, confirmation) = oneshot::channel();
         self.send(self.ack_of(AckKind::Done, Duration::ZERO), Some(confirmed));
@@ -406,7 +418,7 @@ impl Delivered {
         self.send(self.ack_of(AckKind::Return, delay), None);
     }
 
-    /// More time is needed: the wait for the ack begins again.
+    /// Reports that the message is still being processed, which restarts its ack wait.
     pub fn in_progress(&self) {
         if let Some(guard) = &self.key_guard {
             guard.extend();
@@ -415,12 +427,12 @@ impl Delivered {
         self.outbox.push_if_idle(Command::Ack(ack, None));
     }
 
-    /// No client can handle it: it becomes a dead letter.
+    /// Stops redelivery of the message and makes it a dead letter.
     pub fn term(self) {
         self.term_with("");
     }
 
-    /// As [`term`](Self::term), with a reason that is listed with the dead letter. Its first 256 bytes are kept.
+    /// Like [`term`](Self::term), but stores a reason with the dead letter. The reason is truncated to 256 bytes.
     pub fn term_with(self, reason: &str) {
         let kept = reason.char_indices().take_while(|(at, _)| *at < DEAD_REASON_BYTES_MAX);
         self.send(

@@ -1,5 +1,6 @@
-//! What the application says about its messages, until the session's task takes it. Whoever acknowledges a message never waits. It
-//! is bounded by the messages that the application was given.
+//! The queue of acks and other commands from the application to the session task.
+//!
+//! Acknowledging a message never blocks. The queue is bounded by the number of messages handed to the application.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,31 +12,32 @@ use tonic::Code;
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::{Ack, AckKind};
 
-/// With so much waiting, messages that are only in progress are not reported.
+/// Queue length at which in-progress acks are dropped.
 const BUSY: usize = 100_000;
-/// A message that was settled too late comes again within this time, if at all. Then it may wait for the application for an ack wait.
+/// Maximum time between a late ack and the redelivery that it failed to prevent. The redelivered message may then spend
+/// one more ack wait in the prefetch buffer.
 const LATE: Duration = Duration::from_secs(60);
-/// A longer ack wait does not count for that: they are kept in memory.
+/// Cap on the ack wait that is added to [`LATE_REDELIVERY_LIMIT`], which bounds memory use.
 const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// So many of them are kept without looking at their age.
+/// Minimum number of late acks at which expired entries are pruned.
 const LATE_MIN: usize = 1_000;
-/// So many commands are worth a frame, however soon after the last one.
+/// Number of queued commands that are flushed without lingering.
 const WORTH_A_FRAME: usize = 32;
-/// The credit of a larger message is returned at once.
+/// The credit of a message larger than this is returned without lingering.
 const SMALL_BYTES: u64 = 16 << 10;
 
 pub(super) enum Command {
-    /// It waits for a message, and there is none.
+    /// The application is waiting and the buffer is empty.
     Want,
-    /// It has taken a message with so many bytes.
+    /// A message of this size has left the prefetch buffer.
     Taken(u64),
     Ack(Ack, Option<oneshot::Sender<()>>),
-    /// It ends, and has not looked at these.
+    /// Closes the session and returns these unused messages.
     Close(Vec<Ack>, oneshot::Sender<Result<(), ClientError>>),
 }
 
 impl Command {
-    /// Whether nobody is likely to wait for its effect.
+    /// Returns whether the command can be delayed because nothing is likely to be waiting for it.
     fn may_wait(&self) -> bool {
         match self {
             Command::Taken(bytes) => *bytes <= SMALL_BYTES,
@@ -50,31 +52,34 @@ type Taken = (u64, Option<Instant>);
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Command>,
-    /// Nobody takes them any more.
+    /// Whether the session task has exited.
     is_over: bool,
-    /// Why.
+    /// The error that ended the session.
     error: Option<ClientError>,
-    /// Of an exclusive consumer: the current session. What came in earlier ones comes again.
+    /// For an exclusive consumer, the local number of the current session. Messages from earlier sessions are
+    /// redelivered.
     session: u64,
-    /// Of a keyed consumer: for each shard, how many returned messages the server has not confirmed. Until then, later ones of their keys
-    /// may be here or on their way, and must not be handled first.
+    /// For a keyed consumer, the number of unconfirmed naks per shard. Until they are confirmed, later messages with
+    /// the same keys may be buffered or in flight, and must not be processed first.
     returning: Option<HashMap<u32, usize>>,
-    /// Of a consumer whose acks are for all earlier messages, too: those that the application has taken and not settled. They may have come
-    /// in an earlier session, of which the server cannot know that it was this client's.
-    /// Each with its place in the order in which they were taken, and the time until which no other client got it.
+    /// Under ack policy `All`, the messages that the application has received but not settled, each with its receive
+    /// order and ack deadline.
+    ///
+    /// The client tracks these because they may come from an earlier session, which the server cannot attribute to this
+    /// client.
     taken: Option<BTreeMap<(u32, u64), Taken>>,
     taken_count: u64,
     late: Late,
 }
 
-/// Messages that were settled, and may be on their way again all the same.
+/// Acknowledged messages that may still be redelivered because the ack reached the server too late.
 #[derive(Default)]
 struct Late {
-    /// By shard and sequence: when that was noted.
+    /// When each late ack was recorded, by shard and sequence.
     noted: HashMap<(u32, u64), Instant>,
-    /// With more of them, the old ones are looked for.
+    /// The size above which expired entries are pruned.
     max: usize,
-    /// How long a message may wait for the application.
+    /// How long a message may stay in the prefetch buffer.
     ack_wait: Duration,
 }
 
@@ -96,7 +101,7 @@ impl Late {
 pub(super) struct Outbox {
     state: Mutex<State>,
     more: Notify,
-    /// How often the consumer was seen to be reset.
+    /// The number of consumer resets observed.
     resets: Mutex<u64>,
 }
 
@@ -108,7 +113,8 @@ impl std::fmt::Debug for Outbox {
     }
 }
 
-/// The messages that are done with by an ack, by shard and sequence. Not dead letters: they may be replayed.
+/// Returns the shard and sequence of each message that an ack marks as done. Dead letters are excluded because they can
+/// be replayed.
 pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> {
     let is_over = ack.kind() == AckKind::Done;
     let (shard, count) = (ack.shard, if is_over { ack.count } else { 0 });
@@ -116,7 +122,8 @@ pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> 
 }
 
 impl Outbox {
-    /// Adds a command. If the session is over, whoever waits for its outcome is told so.
+    /// Queues a command. If the session has ended, the command is dropped, which fails any caller waiting for its
+    /// result.
     pub fn push(&self, command: Command) {
         let mut state = self.state.lock();
         if !state.is_over {
@@ -126,7 +133,7 @@ impl Outbox {
         }
     }
 
-    /// The same, for what may be left out.
+    /// Queues an optional command, unless the queue is already long.
     pub fn push_if_idle(&self, command: Command) {
         let is_busy = self.state.lock().waiting.len() >= BUSY;
         if !is_busy {
@@ -134,7 +141,8 @@ impl Outbox {
         }
     }
 
-    /// Waits for commands, and takes up to so many. Until `linger_until`, a few that may wait are left for more to come. Safe to cancel.
+    /// Waits for commands and dequeues up to `max` of them. A few non-urgent commands are held back until
+    /// `linger_until`, so that they can be batched. This method is cancel safe.
     pub async fn take(&self, max: usize, linger_until: Option<Instant>) -> Vec<Command> {
         loop {
             let more = self.more.notified();
@@ -153,7 +161,8 @@ impl Outbox {
         }
     }
 
-    /// What an exclusive consumer had goes to the next session.
+    /// Starts a new generation for an exclusive consumer, whose unacknowledged messages are redelivered in the next
+    /// session.
     pub fn begin_again(&self) -> u64 {
         let mut state = self.state.lock();
         state.session += 1;
@@ -164,12 +173,12 @@ impl Outbox {
         self.state.lock().session > since
     }
 
-    /// The order of a key's messages counts from now on.
+    /// Enables the tracking of naks that per-key ordering requires.
     pub fn keep_keys(&self) {
         self.state.lock().returning.get_or_insert_default();
     }
 
-    /// Whether an ack is for all earlier messages, too.
+    /// Enables or disables cumulative acks (ack policy `All`).
     pub fn ack_all(&self, is_all: bool) {
         let mut state = self.state.lock();
         match is_all {
@@ -178,17 +187,18 @@ impl Outbox {
         }
     }
 
-    /// The application has taken a message.
+    /// Records that the application has received a message.
     pub fn took(&self, place: (u32, u64), until: Option<Instant>) {
         let state = &mut *self.state.lock();
         if let Some(taken) = &mut state.taken {
             state.taken_count += 1;
-            // A second copy keeps the place of the first, which may be the one that is acknowledged.
+            // A redelivery keeps the order of the first delivery, which may be the one that gets acknowledged.
             taken.entry(place).or_insert((state.taken_count, until)).1 = until;
         }
     }
 
-    /// The application has settled a message. Returns the earlier ones that are done with it: the first, and how many.
+    /// Records that a message was settled. Returns the earlier messages that a cumulative ack covers, as runs of first
+    /// sequence and count.
     pub fn settle(&self, (shard, sequence): (u32, u64), is_done: bool) -> Vec<(u64, u64)> {
         let mut state = self.state.lock();
         let State {
@@ -203,7 +213,7 @@ impl Outbox {
             return Vec::new();
         };
         let (now, mut runs) = (Instant::now(), Vec::<(u64, u64)>::new());
-        // Not one that came again, after this one.
+        // Exclude lower sequences that were redelivered after this message.
         let before = taken
             .range((shard, 0)..(shard, sequence))
             .filter(|(_, taken)| taken.0 < number);
@@ -221,7 +231,7 @@ impl Outbox {
         runs
     }
 
-    /// A message of this shard is returned.
+    /// Records a nak on this shard.
     pub fn begin_return(&self, shard: u32) {
         if let Some(returning) = &mut self.state.lock().returning {
             *returning.entry(shard).or_default() += 1;
@@ -236,7 +246,7 @@ impl Outbox {
             .is_some_and(|returning| returning.contains_key(&shard))
     }
 
-    /// The server has taken back a message of this shard.
+    /// Records that the server has confirmed a nak on this shard.
     pub fn end_return(&self, shard: u32) {
         if let Some(returning) = &mut self.state.lock().returning
             && let Some(count) = returning.get_mut(&shard)
@@ -248,7 +258,7 @@ impl Outbox {
         }
     }
 
-    /// Messages were settled, and the server may not have heard it in time.
+    /// Records acks that may reach the server too late to prevent a redelivery.
     pub fn note_late(&self, places: impl IntoIterator<Item = (u32, u64)>) {
         let late = &mut self.state.lock().late;
         let now = Instant::now();
@@ -256,12 +266,12 @@ impl Outbox {
         late.drop_old();
     }
 
-    /// How long a message may wait for the application.
+    /// Sets how long a message may stay in the prefetch buffer.
     pub fn set_ack_wait(&self, ack_wait: Duration) {
         self.state.lock().late.ack_wait = ack_wait;
     }
 
-    /// The same for all acks that are not sent yet.
+    /// Records all queued acks as late.
     pub fn note_waiting_late(&self) {
         let mut places = Vec::new();
         for command in &self.state.lock().waiting {
@@ -272,8 +282,8 @@ impl Outbox {
         self.note_late(places);
     }
 
-    /// The consumer has begun again: what was settled before comes again, and what is said of earlier deliveries is dropped. Returns how
-    /// often that has happened.
+    /// Handles a consumer reset, after which acknowledged messages are redelivered. Discards all state about earlier
+    /// deliveries and returns the new reset count.
     pub fn reset(&self) -> u64 {
         let mut resets = self.resets.lock();
         *resets += 1;
@@ -285,12 +295,12 @@ impl Outbox {
         *resets
     }
 
-    /// Holds off a reset, unless there was one since it had this count.
+    /// Returns a guard that blocks resets, or `None` if the reset count is no longer `since`.
     pub fn unless_reset(&self, since: u64) -> Option<MutexGuard<'_, u64>> {
         Some(self.resets.lock()).filter(|resets| **resets == since)
     }
 
-    /// Whether a message that came was settled before.
+    /// Returns whether a delivered message has already been acknowledged.
     pub fn was_settled(&self, place: (u32, u64)) -> bool {
         let late = &mut self.state.lock().late;
         let noted = late.noted.remove(&place);
@@ -301,17 +311,18 @@ impl Outbox {
         self.state.lock().waiting.is_empty()
     }
 
-    /// Why an ack may not have come through.
+    /// Returns the error to report for an ack that may not have been stored.
     pub fn why_over(&self) -> ClientError {
         self.state.lock().error.clone().unwrap_or_else(|| {
             let message =
-                "an ack may not have come through: the consumer was closed or reset, or a shard was away for long";
+                "an ack may not have been stored: the consumer was closed or reset, or a shard was unavailable for \
+                 too long";
             ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, message)
                 .with_retry(RetryClass::MayHaveHappened)
         })
     }
 
-    /// Drops everything: whoever waits is told so.
+    /// Drops all queued commands, which fails any callers waiting for their results.
     pub fn end(&self, error: Option<ClientError>) {
         let mut state = self.state.lock();
         state.is_over = true;
@@ -334,7 +345,7 @@ mod tests {
         outbox.ack_all(true);
         [9, 10, 5, 10].into_iter().for_each(|at| outbox.took((0, at), None));
         assert_eq!(outbox.settle((0, 10), true), [(9, 1)]);
-        assert_eq!(outbox.settle((0, 10), true), [], "its second copy");
+        assert_eq!(outbox.settle((0, 10), true), [], "the redelivered copy covers nothing");
     }
 
     #[test]
@@ -342,7 +353,7 @@ mod tests {
         let outbox = Outbox::default();
         let ago = Instant::now()
             .checked_sub(LATE + Duration::from_secs(1))
-            .expect("a past");
+            .expect("the clock is past the limit");
         outbox.state.lock().late.noted.extend([((0, 1), ago), ((0, 2), ago)]);
         assert!(!outbox.was_settled((0, 1)));
         outbox.set_ack_wait(Duration::MAX);

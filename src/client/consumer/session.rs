@@ -1,4 +1,4 @@
-//! The task behind a consumer: one session after the other, and the acks that are not confirmed.
+//! The background task of a consumer. It reopens sessions as needed and tracks unconfirmed acks.
 
 mod settling;
 
@@ -23,13 +23,14 @@ use crate::reader::MessageBatch;
 use crate::wire::v1::consumer_service_client::ConsumerServiceClient;
 use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_session_response::Frame as In};
 
-/// Commands that one frame carries out.
+/// Maximum number of commands per frame.
 const ACKS_MAX: usize = 10_000;
-/// Frames that may wait for the connection.
+/// Capacity of the outgoing frame queue.
 const FRAMES: usize = 16;
-/// After a frame with acks, further ones wait this long for each other: each frame costs a synced write on every replica …
+/// Minimum interval between frames of non-urgent acks. Each frame costs an fsync on every replica.
 const ACKS_EVERY: Duration = Duration::from_millis(10);
-/// … unless the prefetch, or the consumer's limit of pending messages, is below this: then the next messages may depend on them.
+/// Acks are not delayed if the prefetch or `max_ack_pending` is below this, because further deliveries may depend on
+/// them.
 const ROOM_MIN: u64 = 256;
 
 pub(super) struct Session {
@@ -39,42 +40,42 @@ pub(super) struct Session {
     credit: v1::ReadCredit,
     standing: Standing,
     retry_for: Duration,
-    /// Messages that the application does not take for so long go to another client.
+    /// The client's conservative estimate of the ack wait, after which a message may go to another client.
     ack_wait: Duration,
-    /// What was given back would come after later messages.
+    /// Whether delivery is ordered, so that returning a buffered message would let later ones overtake it.
     keeps_order: bool,
     is_keyed: bool,
-    /// The server takes back what such a consumer has when its session ends.
+    /// Whether the server redelivers all unacknowledged messages when the session ends.
     is_exclusive: bool,
-    /// See [`ACKS_EVERY`].
+    /// See [`ACK_FLUSH_INTERVAL`].
     may_hold_acks: bool,
     last_acks: Option<Instant>,
-    /// The consumer's id; 0: not known yet.
+    /// The consumer's ID, or 0 if it is not known yet.
     consumer: u64,
-    /// With which revision it began again last.
+    /// The revision of the consumer's last reset.
     reset_revision: u64,
-    /// How often that was seen.
+    /// The number of resets observed.
     resets: u64,
-    /// Of an exclusive consumer.
+    /// For an exclusive consumer, the local number of the current session.
     session: u64,
-    /// What the server calls the current session.
+    /// The server's ID of the current session.
     holder: u64,
     buffer: Arc<PrefetchBuffer>,
     line: Option<Line>,
-    /// The application waits for a message, which it has asked for.
+    /// Whether an on-demand request for a message is outstanding.
     is_wanted: bool,
-    /// Credit that the application has used since it was last returned.
+    /// Consumed credit that has not been returned to the server yet.
     used: v1::ReadCredit,
-    /// What the application has not taken yet. It counts against the credit of a new session.
+    /// The size of the prefetch buffer, which is deducted from the credit of a new session.
     waiting: v1::ReadCredit,
     sent: VecDeque<Sent>,
     number: u64,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
-    /// The server was told to deliver nothing more.
+    /// Whether the server has been asked to stop delivering.
     is_stopped: bool,
-    /// Final acks have timed out: see [`GIVE_UP`](super::line::GIVE_UP).
+    /// Whether final acks were abandoned. See [`ACK_RESEND_LIMIT`](super::transport::ACK_RESEND_LIMIT).
     has_given_up: bool,
-    /// With [`v1::AckPolicy::All`]: the acks that were given up. The next ack for their shard includes them.
+    /// Under [`v1::AckPolicy::All`], the abandoned acks. They are resent with the next ack for their shard.
     given_up: Vec<v1::Ack>,
     /// The consumer's settings and revision when the current session began.
     spec: v1::ConsumerSpec,
@@ -87,10 +88,10 @@ fn lost(what: &str) -> ClientError {
     ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, what).with_retry(RetryClass::DidNotHappen)
 }
 
-/// What was acknowledged and not confirmed is of another consumer than the one that has the name now.
+/// Returns the error for a consumer that was deleted and recreated. Unconfirmed acks belong to the old consumer and
+/// must not be resent.
 fn replaced(name: &str) -> ClientError {
-    let message =
-        format!("consumer {name:?} was removed, with or without its stream, and another one has its name now");
+    let message = format!("consumer {name:?} or its stream was deleted, and a different consumer now has this name");
     ClientError::local(Code::NotFound, reason::CONSUMER_NOT_FOUND, message)
 }
 
@@ -138,12 +139,12 @@ impl Session {
         }
     }
 
-    /// Messages are asked for one by one.
+    /// Returns whether messages are requested one at a time instead of being prefetched.
     fn is_on_demand(&self) -> bool {
         self.credit.messages == 1
     }
 
-    /// Opens a session, with retries where they can help.
+    /// Opens a session, retrying after retryable errors.
     pub(super) async fn open(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
         let begun = Instant::now();
         let mut backoff = Backoff::new();
@@ -200,13 +201,15 @@ impl Session {
                     };
                     Ok((line, opened.session, opened.consumer.unwrap_or_default()))
                 }
-                Some(_) => Err(ClientError::bad_answer("the session did not begin with `opened`")),
-                None => Err(lost("the server ended the session before it began")),
+                Some(_) => Err(ClientError::bad_answer(
+                    "the first frame of the session was not `opened`",
+                )),
+                None => Err(lost("the server closed the session before opening it")),
             }
         };
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(lost("the server did not open the session")),
+            Err(_) => Err(lost("timed out while opening the session")),
         };
         let (line, holder, consumer) = match connection.vet(address, &same, opened).await {
             Ok(opened) => opened,
@@ -220,10 +223,10 @@ impl Session {
         if self.consumer != 0 && consumer.id != self.consumer {
             return Err(replaced(&self.name));
         }
-        // Messages may come again before the server has the acks that were given without a session.
+        // Messages may be redelivered before the server receives the acks that were queued while disconnected.
         outbox.note_waiting_late();
         if self.consumer != 0 && consumer.reset_revision > self.reset_revision {
-            // Its messages come again, also those whose acks are not confirmed.
+            // The consumer was reset, so its messages are redelivered regardless of unconfirmed acks.
             self.resets = outbox.reset();
             self.sent.clear();
             self.given_up.clear();
@@ -239,14 +242,14 @@ impl Session {
         let spec = consumer.spec.unwrap_or_default();
         self.spec = spec.clone();
         let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
-        // Less than the server waits, which began before the messages were sent.
         self.is_keyed = spec.sharing() == v1::ConsumerSharing::Keyed;
         self.keeps_order =
             self.is_keyed || spec.sharing() == v1::ConsumerSharing::Exclusive || spec.ack() == v1::AckPolicy::All;
         self.ack_wait = match spec.ack() {
-            // Nobody else gets them.
+            // Without acks, messages are never redelivered.
             v1::AckPolicy::None => Duration::MAX,
             v1::AckPolicy::Unspecified | v1::AckPolicy::Explicit | v1::AckPolicy::All => {
+                // Stay below the server's ack wait, which started before the messages were sent.
                 Duration::from_micros(shortest.unwrap_or(ACK_WAIT_DEFAULT_US)).mul_f64(0.9)
             }
         };
@@ -260,8 +263,8 @@ impl Session {
         self.used = v1::ReadCredit::default();
         outbox.ack_all(spec.ack() == v1::AckPolicy::All);
         self.holder = holder;
-        // What was not confirmed is said again: a message that is done twice is done, and one that was returned stays with whoever has
-        // it by now.
+        // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
+        // from its new holder.
         self.give_up_old_acks(outbox);
         for sent in &mut self.sent {
             sent.repeats += 1;
@@ -276,20 +279,20 @@ impl Session {
         }
         self.line = Some(line);
         self.is_stopped = false;
-        // Without acks, what was sent is done, and does not come again.
+        // Without acks, a delivered message counts as done and is not redelivered.
         self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
         Ok(())
     }
 
-    /// Whether the order of each key's messages counts.
+    /// Returns whether the consumer preserves order per key.
     pub(super) fn is_keyed(&self) -> bool {
         self.is_keyed
     }
 
-    /// Serves the application until it closes the consumer, drops it, or no server can be found.
+    /// Runs until the application closes or drops the consumer, or until reconnecting fails.
     pub(super) async fn run(mut self, outbox: Arc<Outbox>) {
         let ended = self.serve(&outbox).await;
-        // Closing this side tells the server that everything else may go to other clients.
+        // Closing the request stream tells the server that it can redeliver the remaining messages to other clients.
         if let Some(Line {
             requests, mut frames, ..
         }) = self.line.take()
@@ -320,7 +323,7 @@ impl Session {
                     Ok(())
                 };
             }
-            // The consumer was dropped, and every message that it had given out: nothing can be acknowledged any more.
+            // Once the consumer and all its delivered messages are dropped, no further ack can be queued.
             let is_alone = self.buffer.is_closed() && Arc::strong_count(outbox) <= 1;
             let has_said_so = self.is_stopped || self.line.is_none();
             if is_alone && has_said_so && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
@@ -338,7 +341,7 @@ impl Session {
                     }
                     self.waiting = v1::ReadCredit::default();
                 }
-                // Messages may come again before the server has the acks that are repeated.
+                // Messages may be redelivered before the server receives the resent acks.
                 outbox.note_late(self.sent.iter().flat_map(Sent::settled));
                 self.open(outbox).await?;
             }
@@ -350,7 +353,7 @@ impl Session {
             tokio::select! {
                 stale = self.buffer.stale() => {
                     if self.keeps_order && stale.iter().any(|(_, gone)| gone.is_some()) {
-                        // What is on its way must not come before what is given back.
+                        // Reconnect, so that messages in flight cannot overtake the returned ones.
                         self.line = None;
                     }
                     for (ack, gone) in stale {
@@ -361,7 +364,7 @@ impl Session {
                     }
                 }
                 () = self.buffer.closed(), if !self.is_stopped => {
-                    // When it is confirmed, everything that was on its way has come.
+                    // Once the stop is confirmed, all messages in flight have arrived.
                     self.is_stopped = true;
                     self.number += 1;
                     self.sent.push_back(Sent::new(self.number, Vec::new(), Vec::new()));
@@ -414,7 +417,7 @@ impl Session {
             let stop = false;
             self.send(Out::Acks(v1::ConsumeAcks { acks, number, stop })).await;
         }
-        // Often enough that the server never waits, and rarely enough to cost nothing.
+        // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
         let is_due = wanted > 0
             || (!self.is_on_demand() && self.used.messages >= self.credit.messages.div_ceil(4))
             || self.used.bytes >= self.credit.bytes.div_ceil(4);
@@ -444,8 +447,8 @@ impl Session {
                 self.discard_if_deleted(&error);
                 self.line = None;
                 if !may_repeat(&error, Repeat::Safe) {
-                    // Opening another session tells whether it can go on.
-                    tracing::debug!(%error, "a consumer's session has ended");
+                    // Reopening the session shows whether the error is permanent.
+                    tracing::debug!(%error, "consumer session ended");
                 }
                 return;
             }
@@ -456,7 +459,11 @@ impl Session {
             Some(In::GoAway(away)) => {
                 let away = ClientError {
                     leader: away.addresses.first().cloned(),
-                    ..ClientError::local(Code::Unavailable, reason::GO_AWAY, "the server asks to reconnect")
+                    ..ClientError::local(
+                        Code::Unavailable,
+                        reason::GO_AWAY,
+                        "the server asked the client to reconnect",
+                    )
                 };
                 self.connection.move_on(address, &away);
                 self.return_prefetched(outbox);
@@ -468,14 +475,15 @@ impl Session {
         }
     }
 
-    /// The server has what the application has returned.
+    /// Handles the naks among confirmed or abandoned acks.
     fn note_returned(&self, sent: &Sent, outbox: &Outbox) {
         for returned in sent.acks.iter().filter(|ack| ack.kind() == v1::AckKind::Return) {
             self.take_back(returned.shard, outbox);
         }
     }
 
-    /// A message of this shard is with the server again. What is here of the shard goes back as well: it may have the same key.
+    /// Completes a nak on a keyed consumer. The shard's buffered messages are returned too, because they may have the
+    /// same key.
     fn take_back(&self, shard: u32, outbox: &Outbox) {
         if !self.is_keyed {
             return;
@@ -487,7 +495,8 @@ impl Session {
         outbox.end_return(shard);
     }
 
-    /// These have come again, under the same attempt: said once more, that they were not used would take them back.
+    /// Drops unconfirmed `Unused` acks for messages that have just been redelivered. The attempt number is unchanged,
+    /// so resending such an ack would return the new delivery.
     fn forget_unused(&mut self, came: &[Delivered]) {
         let has_come = |ack: &v1::Ack| {
             came.binary_search_by_key(&(ack.shard, ack.sequence), Delivered::place)
@@ -512,8 +521,8 @@ impl Session {
         let batch = match MessageBatch::parse(frame.batch.unwrap_or_default()) {
             Ok(batch) => batch,
             Err(error) => {
-                // What was damaged on its way is delivered again.
-                tracing::warn!(%error, "a consumer's session is opened again");
+                // Reconnecting makes the server redeliver the corrupted batch.
+                tracing::warn!(%error, "received an invalid batch; reopening the consumer session");
                 return self.line = None;
             }
         };

@@ -1,7 +1,7 @@
-//! Compaction: removes the markers and the history of removed keys.
+//! Compaction: removes the delete markers and history of deleted keys.
 //!
-//! Each marker is replaced by one that rolls up the key's history and expires after a second. The replacement is conditional on the
-//! old marker's revision, so a value that is written concurrently is never removed.
+//! Each marker is replaced by one that rolls up the key's history and expires after a second. The replacement is
+//! conditional on the old marker's revision, so a value that is written concurrently is never removed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Bucket {
         Ok(compacted)
     }
 
-    /// The markers that are the last message of their key, by shard, oldest first.
+    /// Returns the delete markers that are the last message of their key, grouped by shard and oldest first.
     async fn markers(&self) -> Result<BTreeMap<u32, Vec<Marker>>, ClientError> {
         let mut reader = self.client.reader(&self.stream).stop_at_tail().open().await?;
         let mut last = HashMap::new();
@@ -92,7 +92,7 @@ impl Bucket {
         Ok(shards)
     }
 
-    /// Those of the markers that are still the last message of their key.
+    /// Returns the markers that are still the last message of their key.
     async fn unchanged(&self, markers: Vec<Marker>) -> Result<Vec<Marker>, ClientError> {
         let subjects = markers.iter().map(|(subject, _)| subject.clone());
         let wanted = subjects.map(|subject| By::LastBySubject(v1::GetLastBySubject { subject }));
@@ -108,7 +108,7 @@ impl Bucket {
         Ok(unchanged)
     }
 
-    /// Replaces all of these markers, or none. Returns the sequences of the new markers.
+    /// Replaces the markers atomically and returns the sequences of the new markers.
     async fn replace_markers(&self, markers: &[Marker]) -> Result<Vec<u64>, ClientError> {
         let (mut messages, mut unchanged) = (Vec::new(), Expectations::new());
         for (subject, sequence) in markers {
@@ -129,7 +129,7 @@ impl Bucket {
         Ok(acks.iter().filter_map(|ack| ack.sequence).collect())
     }
 
-    /// Waits until the messages with these shards and sequences are gone. Earlier markers of a shard expire before them.
+    /// Waits until the markers at these positions have expired. Earlier markers in the same shard expire before them.
     async fn wait_until_expired(&self, mut markers: Vec<(u32, u64)>) -> Result<(), ClientError> {
         if markers.is_empty() {
             return Ok(());
@@ -138,7 +138,7 @@ impl Bucket {
         let deadline = Instant::now() + EXPIRY_TIMEOUT;
         while let Some(&(shard, sequence)) = markers.last() {
             match self.client.get_by_sequence(&self.stream, shard, sequence).await {
-                // The others of its batch were due at the same time.
+                // The other markers of this batch had the same deadline.
                 Err(error) if matches!(error.reason.as_str(), "NOT_RETAINED" | "DELETED") => {
                     markers.retain(|(other, _)| *other != shard);
                 }
@@ -155,7 +155,7 @@ impl Bucket {
     }
 }
 
-/// Whether parts of a batch may succeed although the whole has failed with this error.
+/// Returns whether part of a batch may succeed after the whole batch failed with this error.
 fn is_divisible(error: &ClientError) -> bool {
     error.is_expectation_failed() || error.reason == "ROLLUP_TOO_LARGE"
 }

@@ -67,12 +67,12 @@ fn problem(prefix: &str, key: &str, error: Option<SubjectError>) -> Option<Strin
     })
 }
 
-/// The same error, with a message about the bucket instead of its stream.
+/// Rewrites the error message to refer to the bucket instead of its stream.
 pub(super) fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError {
     let stream = format!("stream {:?}", stream_of(bucket));
     error.message = error.message.replace(&stream, &format!("bucket {bucket:?}"));
     match error.reason.as_str() {
-        "STREAM_NOT_FOUND" if error.cluster().is_none() => error.message = format!("there is no bucket {bucket:?}"),
+        "STREAM_NOT_FOUND" if error.cluster().is_none() => error.message = format!("bucket {bucket:?} was not found"),
         "STREAM_REMOVED" => error.message = format!("bucket {bucket:?} was removed"),
         "STREAM_DIFFERS" => error.message = error.message.replace("max_per_subject", "history"),
         _ => {}
@@ -80,7 +80,7 @@ pub(super) fn about_bucket(bucket: &str, mut error: ClientError) -> ClientError 
     error
 }
 
-/// As [`about_bucket`], for an operation on one key.
+/// Like [`about_bucket`], for an operation on one key.
 pub(super) fn about_key(bucket: &str, key: &str, error: ClientError) -> ClientError {
     let mut error = about_bucket(bucket, error);
     if error.is_expectation_failed() {

@@ -87,7 +87,7 @@ impl BucketSettings {
         self
     }
 
-    /// The spec of the stream that stores a bucket with this name and these settings.
+    /// Returns the spec of the stream that stores a bucket with this name and these settings.
     pub fn stream_spec(&self, name: &str) -> v1::StreamSpec {
         let fits_marker = self.max_value_bytes.is_none_or(|max| max >= MARKER_BYTES);
         let marker_ttl = self.marker_ttl.or(fits_marker.then_some(MARKER_TTL_DEFAULT));
@@ -120,13 +120,13 @@ impl Client {
         created.map(drop).map_err(|error| about_bucket(name, error))
     }
 
-    /// The stream that stores a bucket, with the bucket's settings and size.
+    /// Returns the stream that stores a bucket, which reports the bucket's settings and size.
     pub async fn bucket_stream(&self, name: &str) -> Result<v1::Stream, ClientError> {
         let stream = self.get_stream(&stream_of(name)).await;
         stream.map_err(|error| about_bucket(name, error))
     }
 
-    /// The names of the buckets.
+    /// Lists the names of all buckets.
     pub async fn buckets(&self) -> Result<Vec<String>, ClientError> {
         let streams = self.list_streams("KV_").await?;
         let specs = streams.into_iter().filter_map(|stream| stream.spec);
@@ -135,7 +135,7 @@ impl Client {
             .collect())
     }
 
-    /// Removes a bucket with all its values.
+    /// Deletes a bucket and all of its values.
     pub async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
         let deleted = self.delete_stream(&stream_of(name), None).await;
         deleted.map(drop).map_err(|error| about_bucket(name, error))

@@ -13,7 +13,7 @@ use crate::error::{ClientError, reason};
 use crate::message::StoredMessage;
 use crate::reader::{ReadEvent, Reader, Start};
 
-/// What a watch delivers before the live changes.
+/// The entries that a watch delivers before the live changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum WatchFrom {
@@ -22,7 +22,7 @@ pub enum WatchFrom {
     CurrentValues,
     /// Every retained revision, including removals, oldest first.
     History,
-    /// Nothing: only changes from now on.
+    /// Only changes made after the watch is opened.
     Now,
 }
 
@@ -88,7 +88,7 @@ impl Watch {
         std::future::poll_fn(|cx| self.poll_event(cx)).await.transpose()
     }
 
-    /// Converts the watch into a stream that also has the [`CaughtUp`](WatchEvent::CaughtUp) events.
+    /// Converts the watch into a stream that includes the [`CaughtUp`](WatchEvent::CaughtUp) events.
     pub fn into_events(self) -> impl Stream<Item = Result<WatchEvent, ClientError>> + Send + Unpin {
         self.events.into_inner()
     }
@@ -265,7 +265,7 @@ impl Bucket {
         self.watch_from(keys, from).await
     }
 
-    /// As [`watch`](Self::watch), with a choice of what is delivered before the live changes.
+    /// Like [`watch`](Self::watch), but `from` selects what is delivered before the live changes.
     pub async fn watch_from(&self, keys: &str, from: WatchFrom) -> Result<Watch, ClientError> {
         let events = stream::unfold(
             Watcher::open(self, keys, from, false).await?,
@@ -280,12 +280,12 @@ impl Bucket {
         })
     }
 
-    /// The keys that have a value, sorted.
+    /// Returns the keys that have a value, in sorted order.
     pub async fn keys(&self) -> Result<Vec<String>, ClientError> {
         self.keys_matching(">").await
     }
 
-    /// The keys that have a value and match a filter such as `shop.*`, sorted.
+    /// Returns the keys that have a value and match a filter such as `shop.*`, in sorted order.
     pub async fn keys_matching(&self, filter: &str) -> Result<Vec<String>, ClientError> {
         let mut watcher = Watcher::open(self, filter, WatchFrom::CurrentValues, true).await?;
         while let Some(WatchEvent::Entry(_)) = watcher.next().await? {}

@@ -1,4 +1,4 @@
-//! Publishers that have ended: every waiting caller gets an error.
+//! Tests that every waiting caller gets an error when a publisher stops.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::error::{RetryClass, reason};
 use crate::testing::{Fault, Peer};
 use crate::{ClientError, Message};
 
-/// Nothing is taken, flushed or waited for any more.
+/// Asserts that the publisher rejects new messages, and that `flush` and `finish` return.
 async fn has_ended(publisher: &super::Publisher) {
     let again = async {
         loop {

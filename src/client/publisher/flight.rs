@@ -1,13 +1,13 @@
-//! Batches in flight: which to send, which to resend, and in what order their outcomes are reported. There is no I/O
-//! and no clock here, so that every case can be tested.
+//! Tracks in-flight batches: which to send or resend, and the order in which their outcomes are reported. The module
+//! performs no I/O and reads no clock, so that every case can be unit tested.
 //!
-//! Each shard has its entries in the order of their producer sequences, and outcomes are reported in that order. When a
-//! batch is refused without having been stored, the server refuses those behind it as out of order. Once none is
-//! unanswered, they are all sent again from the first refused one. The server recognises a repeated batch by its
-//! producer sequence and by its bytes, which are the same each time.
+//! Each shard's batches are kept, and reported, in producer sequence order. If the server rejects a batch without
+//! consuming its sequence, it rejects all later batches as out of order. Once every sent batch has a response, they are
+//! resent starting from the first rejected one. The server deduplicates a resent batch by its producer sequence and its
+//! bytes, which are identical in every attempt.
 //!
-//! A server forgets a producer that is idle for an hour. The shard's sequences then start again under the same epoch:
-//! the application assigns epochs, and a higher one may already belong to this publisher's successor.
+//! The server expires a producer's state after an idle hour. The shard's sequences then restart under the same epoch,
+//! because the application assigns epochs and a higher one may already belong to this publisher's successor.
 
 mod divide;
 mod resume;
@@ -33,19 +33,19 @@ pub(super) struct Entry {
     pub(super) batch: Encoded,
     sequence: u64,
     state: State,
-    /// An earlier attempt may have been applied.
+    /// Whether an earlier attempt may have been applied.
     uncertain: bool,
-    /// When it was first sent, not counting attempts that certainly failed.
+    /// When the batch was first sent, ignoring attempts that are known to have failed.
     sent_at: Option<Moment>,
-    /// The session in which it was last sent; 0 before the first attempt.
+    /// The session in which the batch was last sent, or 0 before the first attempt.
     session: u64,
-    /// It was sent in more than one session.
+    /// Whether the batch was sent in more than one session.
     travelled: bool,
-    /// Positions of its messages that the stream does not take.
+    /// Positions of the messages that the stream rejected.
     unfit: Vec<u32>,
-    /// The batches behind it are not sent until it is answered.
+    /// Whether later batches are held back until this one gets a response.
     is_probe: bool,
-    /// It has several messages, and was last sent to be stored or refused whole.
+    /// Whether the batch has several messages and was last sent as indivisible.
     is_whole: bool,
 }
 
@@ -56,23 +56,23 @@ pub(super) struct Encoded {
     pub(super) bytes: Bytes,
     pub(super) expect: Option<v1::Expectation>,
     pub(super) ticket: Arc<Ticket>,
-    /// Position of its first message in the ticket's batch …
+    /// Position of the first message within the ticket's original batch.
     pub(super) begin: u32,
-    /// … and whether it ends with that batch's last message.
+    /// Whether this is the last part of the ticket's original batch.
     pub(super) is_last: bool,
     pub(super) messages: u32,
-    /// Ordinals of its messages as inclusive ranges, if a hook wants them.
+    /// The ordinals of the messages, as inclusive ranges.
     pub(super) ordinals: Vec<(u64, u64)>,
-    /// Bytes that it counts towards the publisher's memory limit.
+    /// The bytes counted against the publisher's memory limit.
     pub(super) memory: usize,
-    /// When its first message was pushed.
+    /// When the first message was queued.
     pub(super) since: Instant,
-    /// The ticket has its outcome.
+    /// Whether the outcome has been passed to the ticket.
     pub(super) is_resolved: bool,
 }
 
 impl Encoded {
-    /// Passes the outcome on to the callers that wait.
+    /// Passes the outcome to the waiting callers.
     pub(super) fn resolve(&mut self, outcome: Outcome) {
         self.is_resolved = true;
         match self.is_last {
@@ -84,13 +84,13 @@ impl Encoded {
 
 #[derive(Debug)]
 enum State {
-    /// To be sent.
+    /// Waiting to be sent.
     Waiting,
-    /// Sent in this session, not yet answered.
+    /// Sent in this session and awaiting a response.
     Sent,
-    /// To be sent again.
+    /// Rejected with a retryable error.
     Refused(ClientError),
-    /// Its outcome is known and is reported after those of the batches before it.
+    /// Complete. The outcome is reported after those of all earlier batches.
     Done(Result<BatchReceipt, ClientError>),
 }
 
@@ -102,63 +102,66 @@ pub(super) struct Landed {
 }
 
 #[derive(Debug, Default)]
+/// The in-flight batches of one shard.
 struct Lane {
     entries: VecDeque<Entry>,
     /// Sequence of the last entry admitted.
     last_sequence: u64,
-    /// How many entries are `Sent`.
+    /// Number of entries in the `Sent` state.
     sent: usize,
-    /// How many entries are `Waiting`.
+    /// Number of entries in the `Waiting` state.
     waiting: usize,
-    /// Some entry is `Refused`.
+    /// Whether any entry is in the `Rejected` state.
     refused: bool,
-    /// When the refused are sent again, once none is unanswered.
+    /// When to resend the rejected entries. Set once every sent entry has a response.
     resend_at: Option<Instant>,
-    /// When an outcome was last reported, or when the first entry came to an empty lane.
+    /// When an outcome was last reported, or when the lane last became non-empty.
     last_progress: Option<Instant>,
-    /// Consecutive refusals, for growing pauses.
+    /// Number of consecutive rejections, for exponential backoff.
     strikes: u32,
-    /// Nothing may be stored behind a refused message.
+    /// Whether no message may be stored after a rejected one (`stop_at_failure`).
     strict: bool,
-    /// The next session is in another cluster, which knows only the batches that it has.
+    /// Whether the next session goes to another cluster, which knows only the batches that were replicated to it.
     has_moved: bool,
-    /// What a cluster that was left may know as the last sequence, if the numbers went back in the next one.
+    /// The values that the previous cluster may report as its last sequence. Set if the sequences were rewound after a
+    /// region failover.
     former: Range<u64>,
 }
 
-/// What the session has to do after an answer.
+/// The action that the session must take after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Need {
     Nothing,
-    /// The server remembers less of this producer than it has acknowledged: open a new session to learn what it
-    /// remembers.
+    /// The server has lost producer state that it had acknowledged. Reopen the session to fetch its current sequences.
     Reopen,
 }
 
 #[derive(Debug)]
 pub(super) struct Flight {
     strict: bool,
-    /// Any batch may be refused whole, which uses up its sequence: a counter's total may leave its range.
+    /// Whether the stream has counters. Any batch may then overflow a counter, which rejects the whole batch and
+    /// consumes its sequence.
     pub(super) has_counters: bool,
     lanes: Vec<Lane>,
     window: v1::PublishWindow,
-    /// This session's number, from 1.
+    /// The number of the current session, starting at 1.
     session: u64,
     sent_batches: usize,
     sent_bytes: u64,
-    /// The lane with which `next_to_send` begins, so that all lanes get their turn.
+    /// The lane that `next_to_send` checks first, for round-robin fairness.
     turn: usize,
 }
 
-/// For how long after a batch with sequence 1 was first sent the server certainly recognises a repetition. A server
-/// that has forgotten the producer would store it a second time. This is a minute less than the shortest time for which
-/// producers are remembered, because clocks differ.
+/// How long after the first attempt a batch with sequence 1 can be resent safely.
+///
+/// A server that has expired the producer would store the batch again. The limit is the minimum lifetime of producer
+/// state, less one minute for clock differences.
 const KNOWN_FOR: Duration = Duration::from_micros(PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS - 60_000_000);
 const RESEND_FIRST: Duration = Duration::from_millis(5);
 const RESEND_MAX: Duration = Duration::from_millis(1_000);
 
 impl Flight {
-    /// `strict`: a message that the stream may refuse is sent alone, and answered before anything behind it is sent.
+    /// If `strict` is set, a message that the stream may reject is sent alone, and later batches wait for its response.
     pub(super) fn new(strict: bool) -> Self {
         Flight {
             strict,
@@ -172,7 +175,7 @@ impl Flight {
         }
     }
 
-    /// A session was opened on a stream with this many shards.
+    /// Records that a session was opened on a stream with this many shards.
     pub(super) fn opened(&mut self, shards: usize, window: v1::PublishWindow) {
         self.session += 1;
         if self.lanes.len() < shards {
@@ -190,42 +193,43 @@ impl Flight {
         self.window = window;
     }
 
-    /// No batch is queued or in flight.
+    /// Returns whether no batch is queued or in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.lanes.iter().all(|l| l.entries.is_empty())
     }
 
-    /// No sent batch is unanswered.
+    /// Returns whether every sent batch has received a response.
     pub(super) fn is_quiet(&self) -> bool {
         self.sent_batches == 0
     }
 
-    /// This shard has no batches queued or in flight.
+    /// Returns whether this shard has no batches queued or in flight.
     pub(super) fn shard_is_idle(&self, shard: u32) -> bool {
         self.lanes.get(shard as usize).is_some_and(|l| l.entries.is_empty())
     }
 
-    /// Whether the window has room for a batch of this size. An empty window takes any one batch.
+    /// Returns whether a batch of this size fits in the window. An empty window accepts a batch of any size.
     fn has_room(&self, bytes: usize) -> bool {
         self.sent_batches == 0
             || (self.sent_batches < self.window.batches as usize
                 && self.sent_bytes.saturating_add(bytes as u64) <= self.window.bytes)
     }
 
-    /// Whether there is room for a new batch. If the batch turns out larger than the room, it waits, and no other is
-    /// taken meanwhile.
+    /// Returns whether a new batch can be admitted. If that batch is too large for the window, it waits and blocks
+    /// further admissions.
     pub(super) fn wants_more(&self) -> bool {
         self.has_room(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.refused)
     }
 
-    /// Whether this shard takes new batches: not while refused ones wait to be resent, or a new one could not be divided.
+    /// Returns whether this shard admits new batches. It does not while rejected batches await a resend, or while a new
+    /// batch could not be split.
     pub(super) fn shard_is_open(&self, shard: u32) -> bool {
         self.lanes
             .get(shard as usize)
             .is_some_and(|l| !l.refused && l.is_divisible())
     }
 
-    /// Gives the batch its producer sequence. It is sent when its turn comes.
+    /// Assigns the next producer sequence to a batch and queues it for sending.
     pub(super) fn admit(&mut self, batch: Encoded, now: Instant) {
         let lane = &mut self.lanes[batch.shard as usize];
         if lane.entries.is_empty() {
@@ -236,7 +240,7 @@ impl Flight {
         lane.entries.push_back(Entry::new(lane.last_sequence, batch));
     }
 
-    /// Whether `next_to_send` would return something.
+    /// Returns whether `next_to_send` has a batch to send.
     pub(super) fn can_send(&self) -> bool {
         self.lanes
             .iter()
@@ -245,8 +249,10 @@ impl Flight {
             .any(|e| self.has_room(e.batch.bytes.len()))
     }
 
-    /// The next batch to send, now counted as sent. Fails if the server may have stored the batch, forgotten the
-    /// producer, and would store it again.
+    /// Returns the next batch to send and marks it as sent.
+    ///
+    /// Fails if a resend could create a duplicate, because the server may have stored the batch and then expired the
+    /// producer.
     pub(super) fn next_to_send(
         &mut self,
         map_epoch: u64,
@@ -267,9 +273,9 @@ impl Flight {
             let divisible = lane.is_divisible() && lane.entries[index].batch.messages > 1;
             let entry = &mut lane.entries[index];
             entry.is_whole = !divisible && entry.batch.messages > 1;
-            // If it is refused, it uses up its number, and the batches behind it would be stored.
+            // A rejection would consume this batch's sequence, so later batches would be stored.
             entry.is_probe |= lane.strict && (!divisible || self.has_counters);
-            // With any other sequence, a server that has forgotten the producer answers with an error.
+            // For any later sequence, a server that has expired the producer returns an error instead.
             if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= KNOWN_FOR) {
                 return Err(forgotten());
             }
@@ -310,16 +316,16 @@ impl Flight {
         Ok(lane.settle(now))
     }
 
-    /// Handles a refusal. What can be retried is sent again; other failures are returned in their turn.
+    /// Handles a batch error. Retryable batches are resent, and permanent failures are returned in order.
     pub(super) fn refused(&mut self, error: &v1::BatchError, now: Instant) -> Result<(Vec<Landed>, Need), ClientError> {
         let found = ClientError::from_batch_error(error);
         let found_retry = found.retry;
-        // The server does not know the producer, so it did not store this attempt. Attempts in earlier sessions that
-        // were never answered are already marked as uncertain.
+        // `UNKNOWN_PRODUCER` means that this attempt was not stored. Attempts from earlier sessions that got no
+        // response are already marked as uncertain.
         let uncertain = found.retry == RetryClass::MayHaveHappened && found.reason != reason::UNKNOWN_PRODUCER;
         let state = match found.retry {
             RetryClass::CannotWork => State::Done(Err(found)),
-            // Its sequence is used up, and no later attempt learns more.
+            // The sequence is consumed, and another attempt would not reveal the outcome.
             RetryClass::MayHaveHappened if found.reason == reason::ANSWER_FORGOTTEN => State::Done(Err(found)),
             RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Refused(found),
         };
@@ -330,11 +336,11 @@ impl Flight {
         Ok(lane.settle(now))
     }
 
-    /// Marks a sent batch as answered.
+    /// Records the response to a sent batch.
     fn answered(&mut self, shard: u32, sequence: u64, state: State, uncertain: bool) -> Result<&mut Lane, ClientError> {
         let stray = || {
             ClientError::bad_answer(format!(
-                "the server answered batch {sequence} of shard {shard}, which was not sent"
+                "the server responded to batch {sequence} of shard {shard}, which was not sent"
             ))
             .with_retry(RetryClass::MayHaveHappened)
         };
@@ -365,12 +371,12 @@ impl Flight {
         Ok(lane)
     }
 
-    /// When some refused batches are to be sent again.
+    /// Returns the earliest time at which rejected batches are due to be resent.
     pub(super) fn resend_at(&self) -> Option<Instant> {
         self.lanes.iter().filter_map(|l| l.resend_at).min()
     }
 
-    /// Makes refused batches whose pause is over ready to be sent.
+    /// Queues the rejected batches whose backoff has elapsed for sending.
     pub(super) fn rewind_due(&mut self, now: Instant) {
         for lane in &mut self.lanes {
             if lane.resend_at.is_some_and(|at| at <= now) {
@@ -379,7 +385,7 @@ impl Flight {
         }
     }
 
-    /// The session is over: unanswered batches are sent again in the next one.
+    /// Handles the end of a session. Batches without a response are resent in the next session.
     pub(super) fn disconnected(&mut self) {
         self.sent_batches = 0;
         self.sent_bytes = 0;
@@ -394,13 +400,13 @@ impl Flight {
         }
     }
 
-    /// Since when no shard has made progress. None if nothing is in flight.
+    /// Returns when any shard last made progress, or `None` if nothing is in flight.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         let last = self.lanes.iter().filter_map(|l| l.last_progress).max();
         last.filter(|_| !self.is_empty())
     }
 
-    /// Since when the shard that is stuck longest has made no progress. None if nothing is in flight.
+    /// Returns when the longest-stalled shard last made progress, or `None` if nothing is in flight.
     pub(super) fn stuck_since(&self) -> Option<Instant> {
         self.lanes
             .iter()
@@ -420,7 +426,7 @@ impl Flight {
                 let outcome = match entry.state {
                     State::Done(outcome) => outcome,
                     State::Waiting | State::Sent | State::Refused(_) if uncertain => Err(error.of_uncertain()),
-                    // An error that is permanent for the session still means that this batch was never stored.
+                    // The batch was never stored, whatever the retry class of the session's error.
                     State::Waiting | State::Sent | State::Refused(_) => Err(error.of_unsent()),
                 };
                 landed.push(Landed {
@@ -463,8 +469,8 @@ impl Lane {
         (!self.entries.range(..first).any(is_held)).then_some(first)
     }
 
-    /// Removes the batches with a known outcome. Once everything is answered and something was refused, decides what to
-    /// do next.
+    /// Removes completed batches. If some batch was rejected and none is awaiting a response, also decides how to
+    /// retry.
     fn settle(&mut self, now: Instant) -> (Vec<Landed>, Need) {
         let mut landed = self.land();
         if !landed.is_empty() {
@@ -485,10 +491,10 @@ impl Lane {
         }) = self.entries.front_mut()
         {
             if matches!(why.reason.as_str(), reason::OUT_OF_ORDER | reason::UNKNOWN_PRODUCER) {
-                // Everything before the first entry was answered, so the server should have known it.
+                // All earlier batches have completed, so the server must have lost the producer's state.
                 return (landed, Need::Reopen);
             }
-            // Until this one is accepted, resending all the others over and over is useless.
+            // Hold back the later batches, which cannot succeed until this one is accepted.
             *is_probe = true;
         }
         self.pause(now);
@@ -503,8 +509,8 @@ impl Lane {
         }
     }
 
-    /// Refused batches are to be sent again. Batches behind them with a known outcome keep it: their sequences are used
-    /// up.
+    /// Queues the rejected batches for resending. Later batches that have completed keep their outcomes, because their
+    /// sequences are consumed.
     fn rewind(&mut self) {
         self.resend_at = None;
         self.refused = false;
@@ -526,14 +532,14 @@ fn forgotten() -> ClientError {
     ClientError::local(
         tonic::Code::Aborted,
         "PRODUCER_FORGOTTEN",
-        "the server has forgotten this producer while batches were unanswered: whether they were stored is unknown",
+        "the server expired this producer while batches were in flight, so it is unknown whether they were stored",
     )
     .with_retry(RetryClass::MayHaveHappened)
 }
 
 impl Drop for Encoded {
     fn drop(&mut self) {
-        // A dropped batch must not leave its callers waiting for ever.
+        // A dropped batch must not leave its callers waiting forever.
         if !self.is_resolved {
             self.resolve(Err(Arc::new(closed_error(true))));
         }

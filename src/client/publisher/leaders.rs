@@ -1,4 +1,4 @@
-//! Where a publisher's session should be: at the node that leads most of the stream's shards.
+//! Chooses the node for a publish session: the one that leads most of the stream's shards.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ pub(super) struct Leaders {
     /// The node that serves the session.
     here: u64,
     by_shard: BTreeMap<u32, v1::ShardLeader>,
-    /// There is news, and the session may be at the wrong node.
+    /// Whether leaders have changed since the session's node was last found to be the best.
     unsettled: bool,
     /// When a move was last suggested.
     suggested: Option<Instant>,
@@ -31,8 +31,8 @@ impl Leaders {
         self.by_shard.extend(leaders.into_iter().map(|l| (l.shard, l)));
     }
 
-    /// The address of the node that leads most shards, if that is more than the session's own node leads and the last
-    /// move was long enough ago.
+    /// Returns the address of the node that leads the most shards, if it leads more than the session's node and no move
+    /// was suggested recently.
     pub(super) fn elsewhere(&mut self, now: Instant) -> Option<&str> {
         // An older server does not send its node id. Usually there is nothing to do.
         if !self.unsettled || self.here == 0 {
@@ -91,9 +91,9 @@ mod tests {
         assert_eq!(
             leaders.elsewhere(now + MOVE_EVERY / 2),
             None,
-            "it was thought of just now"
+            "a move was suggested too recently"
         );
-        // As many here as there: the session stays, and reconsiders when there is news.
+        // On a tie, the session stays until the leaders change again.
         announce(&mut leaders, &[(1, 1)]);
         assert_eq!(leaders.elsewhere(now + MOVE_EVERY), None);
         announce(&mut leaders, &[(2, 3), (3, 3)]);

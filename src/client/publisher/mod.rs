@@ -1,4 +1,4 @@
-//! Publishing a steady flow: batches, acks in order, resends that are never stored twice.
+//! The streaming publisher: batching, pipelining, ordered acks and idempotent retries.
 
 mod flight;
 mod leaders;
@@ -45,22 +45,22 @@ use crate::wire::v1;
 /// The outcome of a batch, for [`PublisherBuilder::on_batch`].
 #[derive(Debug)]
 pub struct BatchReport<'a> {
-    /// Messages in the batch.
+    /// The number of messages in the batch.
     pub messages: u32,
     /// Encoded size, in bytes.
     pub bytes: usize,
-    /// Which messages, as inclusive ranges of their ordinals: the publisher's first message has ordinal 0.
+    /// The ordinals of the messages, as inclusive ranges. The publisher's first message has ordinal 0.
     pub ordinals: &'a [(u64, u64)],
-    /// When the first message of the batch was given to the publisher.
+    /// When the first message of the batch was queued.
     pub since: Instant,
-    /// Where it was stored, or why it was not.
+    /// The receipt if the batch was stored, or else the error.
     pub outcome: Result<&'a BatchReceipt, &'a ClientError>,
 }
 
 type Hook = Arc<dyn Fn(&BatchReport<'_>) + Send + Sync>;
 type WaitHook = Arc<dyn Fn(&WaitReport<'_>) + Send + Sync>;
 
-/// How long after a session was opened an earlier attempt may still arrive.
+/// How long after a session opens a failed earlier open request may still reach the server.
 const LATE_OPEN: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
@@ -73,8 +73,8 @@ struct PublisherConfig {
     on_wait: Option<WaitHook>,
 }
 
-/// Settings of a [`Publisher`], made by [`Client::publisher`](super::Client::publisher).
-#[must_use = "nothing happens before `open`"]
+/// A builder for a [`Publisher`], created by [`Client::publisher`](super::Client::publisher).
+#[must_use = "a builder does nothing until `open` is called"]
 pub struct PublisherBuilder {
     connection: Arc<Connection>,
     config: PublisherConfig,
@@ -105,94 +105,101 @@ impl PublisherBuilder {
         }
     }
 
-    /// How long a batch that is not full waits for more messages while earlier ones of its shard are on their way. With
-    /// none on their way, a batch is sent at once. Default: 1 ms.
+    /// Sets how long a partial batch waits for more messages while earlier batches of its shard are in flight. If none
+    /// is in flight, the batch is sent immediately. The default is 1 ms.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.sizes.linger = linger;
         self
     }
 
-    /// Size at which a batch is sent, in bytes before compression, at most 8 MiB. Default: 256 KiB.
+    /// Sets the uncompressed size at which a batch is sent, at most 8 MiB. The default is 256 KiB.
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.sizes.batch_bytes = bytes;
         self
     }
 
-    /// Number of messages at which a batch is sent, 1–100,000. Default: 10,000.
+    /// Sets the number of messages at which a batch is sent, from 1 to 100,000. The default is 10,000.
     pub fn batch_messages(mut self, messages: u32) -> Self {
         self.sizes.batch_messages = messages.clamp(1, crate::model::limits::BATCH_RECORDS_MAX as u32);
         self
     }
 
-    /// Upper bound of the messages kept until they are acknowledged, in bytes; `publish` waits while it is reached.
-    /// Default: 64 MiB.
+    /// Sets the memory limit for unacknowledged messages. At the limit, publishing waits (backpressure). The default is
+    /// 64 MiB.
     pub fn memory_bytes(mut self, bytes: usize) -> Self {
         self.sizes.memory_bytes = bytes;
         self
     }
 
-    /// Compression of the batches. Default: none.
+    /// Sets the compression codec. The default is no compression.
     pub fn codec(mut self, codec: Codec) -> Self {
         self.config.codec = codec;
         self
     }
 
-    /// How long the publisher retries while a shard makes no progress, before it gives everything up. Zero: every batch
-    /// is tried once, and that attempt may take as long as a call
-    /// ([`ClientConfig::call_timeout`](super::ClientConfig::call_timeout)). Default: 60 s.
+    /// Sets how long the publisher retries while a shard makes no progress. The default is 60 s, and `Duration::MAX`
+    /// retries forever.
     ///
-    /// If a shard already remembers the maximum number of message ids, the publisher waits until the first ones expire,
-    /// even if that takes longer.
+    /// With zero, each batch gets one attempt, which may take up to
+    /// [`ClientConfig::call_timeout`](super::ClientConfig::call_timeout). If a shard's deduplication table is full, the
+    /// publisher waits for the oldest IDs to expire even if that takes longer than this limit.
     ///
-    /// A publisher that has given up takes nothing more: its errors are [`CLOSED`](reason::CLOSED) from then on. Open a
-    /// new one, or set a longer time; `Duration::MAX` is for ever.
+    /// When the limit is reached, all pending messages fail and the publisher closes permanently. Later calls fail with
+    /// [`CLOSED`](reason::CLOSED), so open a new publisher.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.config.retry_for = time.min(FOREVER);
         self
     }
 
-    /// Replaces an earlier publisher: a higher epoch fences those with a lower one; with the same epoch, sequences
-    /// continue where the earlier one's ended. Two publishers must not use the same epoch at the same time.
+    /// Sets the producer ID and epoch, to take over from an earlier publisher.
     ///
-    /// Batches that the earlier one has sent without getting an answer may be stored or not; [`open`](Self::open) waits
-    /// until that is decided. If the earlier one's server is cut off from the cluster it may be decided later: use a
-    /// higher epoch then.
+    /// A higher epoch fences publishers with a lower one. With the same epoch, producer sequences continue where the
+    /// earlier publisher stopped. Two publishers must not use the same epoch concurrently.
+    ///
+    /// [`open`](Self::open) waits until the earlier publisher's unacknowledged batches have been stored or dropped. If
+    /// that publisher's server is partitioned from the cluster, they may still be stored later. Use a higher epoch in
+    /// that case.
     pub fn producer(mut self, id: u64, epoch: u64) -> Self {
         self.producer = Some(Producer { id, epoch });
         self
     }
 
-    /// Stores nothing after a message that fails: the publisher ends there, and all later messages fail, too. For
-    /// imports, which continue from there once the cause is removed. Without this the publisher continues, and only the
-    /// message itself is missing.
+    /// Stops the publisher at the first failed message, so that all later messages fail too.
     ///
-    /// With a single caller, this holds across all shards if the message's subject or size is the reason. For other reasons, such
-    /// as a full shard, other shards may have later messages: [`on_batch`](Self::on_batch) reports what is stored.
-    /// If the connection broke just then, later messages that fail as "may have happened" can be stored all the same.
+    /// This is intended for imports, which can resume from the failed message once the cause is fixed. By default, only
+    /// the failed message is missing and the publisher continues.
     ///
-    /// A batch of one message is answered before the next one is sent, so messages that fill a batch go one at a time.
-    /// So do all batches of a stream of counters.
+    /// # Limitations
+    ///
+    /// - With a single caller, no shard stores a later message if the failure is due to the message's subject or size.
+    ///   After other failures, such as a full shard, other shards may have stored later messages. Use
+    ///   [`on_batch`](Self::on_batch) to find out which.
+    /// - If the connection breaks at the time of the failure, later messages that fail with `MayHaveHappened` can still
+    ///   be stored.
+    /// - Single-message batches are not pipelined, so messages that each fill a batch are sent one at a time. On a
+    ///   stream with counters, no batches are pipelined.
     pub fn stop_at_failure(mut self, stop: bool) -> Self {
         self.config.stop_at_failure = stop;
         self
     }
 
-    /// Calls `hook` for each batch when its outcome is known, in order per shard. It must be quick. Every message that
-    /// the publisher took is reported once, unless the publisher is dropped before that.
+    /// Calls `hook` with the outcome of each batch, in order per shard. The hook must not block.
+    ///
+    /// Every accepted message is reported exactly once, unless the publisher is dropped first.
     pub fn on_batch(mut self, hook: impl Fn(&BatchReport<'_>) + Send + Sync + 'static) -> Self {
         self.config.on_batch = Some(Arc::new(hook));
         self
     }
 
-    /// Calls `hook` with the reason when messages have to wait for more than a moment; again when the reason changes,
-    /// and once a minute. It must be quick.
+    /// Calls `hook` with the cause when publishing stalls for about two seconds, again when the cause changes, and then
+    /// once a minute. The hook must not block.
     pub fn on_wait(mut self, hook: impl Fn(&WaitReport<'_>) + Send + Sync + 'static) -> Self {
         self.config.on_wait = Some(Arc::new(hook));
         self
     }
 
-    /// Connects and opens the session. Fails if the stream does not exist or no server answers for as long as the
-    /// client tries again ([`ClientConfig::retry_for`](super::ClientConfig::retry_for)).
+    /// Connects and opens the session. Fails if the stream does not exist, or if no server is reachable within
+    /// [`ClientConfig::retry_for`](super::ClientConfig::retry_for).
     pub async fn open(mut self) -> Result<Publisher, ClientError> {
         let retry_for = self.connection.config.retry_for;
         let (home, mut failed) = (Arc::clone(&self.connection), 0);
@@ -207,7 +214,7 @@ impl PublisherBuilder {
         let (line, opened) = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                // A linked cluster may have the stream.
+                // The stream may live in a linked cluster.
                 self.connection = self.connection.toward(&error).ok_or(error)?;
                 open_retrying(
                     &self.connection,
@@ -272,16 +279,19 @@ impl PublisherBuilder {
     }
 }
 
-/// Publishes a steady flow of messages to one stream.
+/// A batching, pipelined publisher for one stream.
 ///
-/// Messages are gathered into batches, by size and by time, and sent without waiting for earlier ones. Acks come in
-/// the order of the messages of each shard. When the connection breaks or the server is busy, batches are sent again
-/// under the numbers they had, so that none is stored twice. Memory is bounded: `publish` waits while too much is
-/// unacknowledged. A message that the stream does not take fails alone, whatever else was in its batch. Only a
-/// batch that was under way when a connection broke fails whole, as [`DidNotHappen`](crate::RetryClass::DidNotHappen).
+/// Messages are batched by size and time, and batches are sent without waiting for earlier acks. Acks arrive in publish
+/// order within each shard. After a connection failure or a retryable error, batches are resent with their original
+/// producer sequences, so no message is stored twice. Publishing waits when unacknowledged messages reach the [memory
+/// limit](PublisherBuilder::memory_bytes).
 ///
-/// **End it with [`close`](Self::close), or [`finish`](Self::finish) where it is shared.** Messages are sent in the
-/// background: what is not yet sent when a publisher is dropped is lost, and only a warning in the log shows it.
+/// If the stream rejects a message, the other messages in its batch are still stored. The exception is a batch that was
+/// in flight when a connection broke: all of its messages then fail with
+/// [`DidNotHappen`](crate::RetryClass::DidNotHappen).
+///
+/// **Call [`close`](Self::close) when done, or [`finish`](Self::finish) if the publisher is shared.** Messages are sent
+/// in the background. Dropping the publisher discards unsent messages and only logs a warning.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError, Message};
@@ -290,11 +300,11 @@ impl PublisherBuilder {
 /// let client = Client::connect("127.0.0.1:7411").await?;
 /// let publisher = client.publisher("orders").open().await?;
 ///
-/// // One by one: the first await waits for room, the second for the ack.
+/// // The first await waits for buffer space, and the second for the ack.
 /// let ack = publisher.publish(&Message::new("orders.eu", "hello")).await?.await?;
 /// println!("stored at {:?} of shard {}", ack.sequence, ack.shard);
 ///
-/// // In bulk: no single acks, `flush` returns whether all were stored.
+/// // `send` returns no ack. `flush` reports whether all messages were stored.
 /// for n in 0..1_000_000 {
 ///     publisher.send("orders.eu", format!("message {n}").as_bytes()).await?;
 /// }
@@ -307,20 +317,20 @@ impl PublisherBuilder {
 pub struct Publisher {
     queue: Arc<Queue>,
     identity: Identity,
-    /// Only with [`stop_at_failure`](PublisherBuilder::stop_at_failure).
+    /// Set only with [`stop_at_failure`](PublisherBuilder::stop_at_failure).
     rules: Option<Rules>,
     abort: AbortHandle,
-    /// None once it has ended.
+    /// `None` once the task has been joined.
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Publisher {
-    /// Gives a message to the publisher, waiting while there is no room for it. The future returned is its ack.
+    /// Queues a message, waiting for buffer space if necessary. The returned future resolves to the message's ack.
     pub async fn publish(&self, message: &Message) -> Result<PendingAck, ClientError> {
         self.publish_inner(message, None).await
     }
 
-    /// The same under a condition. The message goes in a batch of its own.
+    /// Like [`publish`](Self::publish), with a precondition. The message is sent in a batch of its own.
     pub async fn publish_expecting(&self, message: &Message, expect: Expect) -> Result<PendingAck, ClientError> {
         self.publish_inner(message, Some(&expect.into())).await
     }
@@ -339,14 +349,14 @@ impl Publisher {
             .await
     }
 
-    /// The message's place, or its size if there is no room for it yet.
+    /// Queues a message and returns its position. If the buffer is full, returns the required size as the inner error.
     fn push(
         &self,
         fields: &RecordFields<'_>,
         expect: Option<&v1::Expectation>,
     ) -> Result<Result<Queued, usize>, ClientError> {
         Ok(match self.queue.push(fields, expect, true)? {
-            Some(place) => Ok(place.expect("the place was asked for")),
+            Some(place) => Ok(place.expect("the position was requested")),
             None => Err(RECORD_PREFIX_BYTES + content_bytes(fields)),
         })
     }
@@ -369,32 +379,36 @@ impl Publisher {
         }
     }
 
-    /// Whether the message can share a batch. Always, unless the publisher stops at failures.
+    /// Returns whether the message can share a batch. This is always true unless `stop_at_failure` is set.
     fn fits(&self, fields: &RecordFields<'_>) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.fits(fields))
     }
 
-    /// Publishes a message that the stream will probably refuse in a batch of its own, after everything pushed before
-    /// it and before anything else. An expectation, even an empty one, gives a message its own batch.
+    /// Publishes a message that the stream will probably reject in a batch of its own, after all earlier messages have
+    /// completed and before any later ones.
+    ///
+    /// `push` must attach an expectation, possibly empty, because that is what isolates a message in its own batch.
     async fn apart(
         &self,
         push: impl Fn() -> Result<Result<Queued, usize>, ClientError>,
     ) -> Result<PendingAck, ClientError> {
         for ticket in self.queue.flush() {
-            // If it failed, the publisher has ended and `push` returns the error.
+            // After a failure, the publisher is closed and `push` returns the error.
             let _ = ticket.wait().await;
         }
         let ack = self.placed(push).await?;
         ack.fate.ticket().wait().await.map_err(|e| ClientError::clone(&e))?;
-        // It was stored, so the stream has changed since this publisher was opened.
+        // The message was stored, so the cached rules are out of date.
         if let Some(rules) = &self.rules {
             rules.forget();
         }
         Ok(ack)
     }
 
-    /// Gives a message without key, id and headers to the publisher. The cheapest way: nothing is allocated, and there
-    /// is no ack for this message; [`Publisher::flush`] reports failures.
+    /// Queues a message that has only a subject and a payload.
+    ///
+    /// This is the cheapest way to publish: it does not allocate and returns no ack. [`Publisher::flush`] reports
+    /// failures.
     pub async fn send(&self, subject: &str, payload: &[u8]) -> Result<(), ClientError> {
         self.send_fields(&RecordFields {
             subject,
@@ -404,7 +418,7 @@ impl Publisher {
         .await
     }
 
-    /// Gives any message to the publisher without waiting for its ack; [`Publisher::flush`] reports failures.
+    /// Queues a message from borrowed fields, without returning an ack. [`Publisher::flush`] reports failures.
     pub async fn send_fields(&self, fields: &RecordFields<'_>) -> Result<(), ClientError> {
         if !self.fits(fields) {
             let alone = v1::Expectation::default();
@@ -419,8 +433,9 @@ impl Publisher {
         Ok(())
     }
 
-    /// Gives many messages to the publisher without waiting for their acks; [`Publisher::flush`] reports failures. If this
-    /// fails, the messages before the failing one were taken: [`taken`](Self::taken) tells how many.
+    /// Queues several messages without returning acks. [`Publisher::flush`] reports failures.
+    ///
+    /// If this call fails, the messages before the failing one remain queued. Use [`taken`](Self::taken) to count them.
     pub async fn send_all(&self, messages: &[Message]) -> Result<(), ClientError> {
         if self.rules.is_some() {
             for message in messages {
@@ -450,8 +465,8 @@ impl Publisher {
                 queue::add_failure(&mut of_tickets, &error);
             }
         }
-        // The queue keeps failures in order, including those of batches that were answered before. A failure that only
-        // a ticket has means that the session ended without reporting it.
+        // The queue records failures in order, including those of batches that completed earlier. A failure appears
+        // only in a ticket if the session ended without reporting it.
         let mut failure = self.queue.take_failure();
         if let Some(error) = of_tickets {
             queue::add_failure(&mut failure, &error);
@@ -459,45 +474,45 @@ impl Publisher {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Takes no more messages, waits until all are answered, and ends the session. Fails as
+    /// Stops accepting messages, waits for all outstanding acks and closes the session. Reports failures as
     /// [`flush`](Self::flush) does.
     ///
-    /// Cancelling this call, as a timeout does, drops the publisher and loses what it has not sent yet.
-    /// [`finish`](Self::finish) can be cancelled and called again.
+    /// This method is not cancel safe: cancelling it, for example with a timeout, drops the publisher and discards
+    /// unsent messages. [`finish`](Self::finish) can be cancelled and called again.
     pub async fn close(self) -> Result<(), ClientError> {
         self.finish().await
     }
 
-    /// The same for a publisher that is shared, as in an `Arc`.
+    /// Like [`close`](Self::close), for a publisher that is shared, for example in an `Arc`.
     pub async fn finish(&self) -> Result<(), ClientError> {
         self.queue.close(closed());
         drop(self.queue.flush());
-        // The task ends by itself when everything is answered.
+        // The task exits once every batch has completed.
         let mut task = self.task.lock().await;
         if let Some(running) = task.as_mut() {
             let _ = running.await;
             *task = None;
         }
-        // Last: a call that is cancelled must not take the failure with it.
+        // Take the failure last, so that it is not lost if this call is cancelled.
         self.flush().await
     }
 
-    /// How many messages were given to the publisher: the ordinal of the next.
+    /// Returns the number of messages accepted so far, which is also the ordinal of the next message.
     pub fn taken(&self) -> u64 {
         self.queue.taken()
     }
 
-    /// The stream's immutable id, 32 hex digits.
+    /// Returns the stream's immutable ID as 32 hex digits.
     pub fn stream_id(&self) -> &str {
         &self.identity.stream_id
     }
 
-    /// This publisher's producer id, to take its place later: see [`PublisherBuilder::producer`].
+    /// Returns the producer ID, which a successor can pass to [`PublisherBuilder::producer`].
     pub fn producer_id(&self) -> u64 {
         self.identity.producer.id
     }
 
-    /// The epoch that goes with [`producer_id`](Self::producer_id).
+    /// Returns the epoch of the [producer](Self::producer_id).
     pub fn producer_epoch(&self) -> u64 {
         self.identity.producer.epoch
     }
@@ -511,15 +526,15 @@ impl Drop for Publisher {
         if unsent > 0 {
             tracing::warn!(
                 messages = unsent,
-                "a publisher was dropped with messages that were never sent: end it with `close` or `finish`"
+                "publisher dropped with unsent messages; call `close` or `finish` before dropping it"
             );
         }
-        // The end of the task resolves batches that were sent; these never were.
+        // Fail the unsent batches. Sent batches fail when the aborted task is dropped.
         drop(self.queue.drain());
     }
 }
 
-/// Ends all waits when the session's task is gone, also if its runtime was dropped or a hook panicked.
+/// Fails all pending operations when the session task exits, even if its runtime was dropped or a hook panicked.
 struct Ends(Arc<Queue>);
 
 impl Drop for Ends {
@@ -532,13 +547,13 @@ impl Drop for Ends {
     }
 }
 
-/// A caller that never yields would keep the session's task, which it has just woken, from running on its thread.
+/// Yields occasionally. Otherwise a caller that never blocks could starve the session task on the same thread.
 async fn give_way() {
     tokio::task::coop::consume_budget().await;
 }
 
 fn gone() -> ClientError {
-    let why = "the publisher has ended: its runtime is gone, or one of its hooks has panicked; open a new one";
+    let why = "the publisher has stopped because its runtime shut down or a hook panicked; open a new one";
     ClientError::local(tonic::Code::Cancelled, reason::CLOSED, why).with_retry(RetryClass::CannotWork)
 }
 

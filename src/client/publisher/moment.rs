@@ -1,8 +1,9 @@
-//! Elapsed time with respect to a server that forgets after a while.
+//! Conservative measurement of elapsed time, for comparison with the server's deduplication windows.
 
 use std::time::{Duration, Instant, SystemTime};
 
-/// A point in time by two clocks: one stops while the machine sleeps, the other may be set.
+/// A point in time on both the monotonic and the wall clock. The monotonic clock stops during system suspend, and the
+/// wall clock can be set back.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Moment {
     steady: Instant,
@@ -17,14 +18,14 @@ impl Moment {
         }
     }
 
-    /// The longer time of both clocks: overestimating does no harm here.
+    /// Returns the larger of the two clocks' elapsed times, because overestimating is safe.
     pub(crate) fn since(self, earlier: Moment) -> Duration {
         let steady = self.steady.saturating_duration_since(earlier.steady);
         let wall = self.wall.duration_since(earlier.wall).unwrap_or_default();
         steady.max(wall)
     }
 
-    /// The time since then, as requests tell it.
+    /// Returns the elapsed time in microseconds, for `first_sent_us_ago`.
     pub(crate) fn ago_us(self) -> u64 {
         u64::try_from(Moment::now().since(self).as_micros()).unwrap_or(u64::MAX)
     }
@@ -32,7 +33,7 @@ impl Moment {
 
 #[cfg(test)]
 impl Moment {
-    /// The moment after a sleep of the machine.
+    /// Simulates a system suspend, which advances only the wall clock.
     pub(super) fn after_sleep(self, time: Duration) -> Self {
         Moment {
             wall: self.wall + time,
@@ -40,7 +41,7 @@ impl Moment {
         }
     }
 
-    /// The moment after this time, with a wall clock that was set back meanwhile.
+    /// Simulates a wait during which the wall clock was set back.
     pub(super) fn after_wait(self, time: Duration) -> Self {
         Moment {
             steady: self.steady + time,

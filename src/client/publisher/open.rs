@@ -13,17 +13,17 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
-/// Requests buffered between the session's task and the connection. Few, because each holds a batch and the window
-/// bounds them anyway.
+/// Capacity of the outgoing request queue. It is small because each request holds a batch, and the window already
+/// bounds them.
 const OUTBOX: usize = 4;
-/// How long the server may take to end a session in which everything is answered.
+/// How long to wait for the server to close a session that has no outstanding batches.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An open connection.
+/// The gRPC stream of a publish session.
 pub(super) struct Line {
     pub(super) outbox: mpsc::Sender<v1::PublishSessionRequest>,
     pub(super) inbox: Inbox<v1::PublishSessionResponse>,
-    /// Index of the address it goes to.
+    /// Index of the server's address.
     pub(super) address: usize,
 }
 
@@ -34,7 +34,8 @@ impl Line {
         let done = v1::PublishSessionRequest {
             frame: Some(request::Frame::Done(v1::PublishDone {})),
         };
-        // With a full outbox the connection is stuck; the server then forgets the producer a little later.
+        // A full outbox means that the connection is stalled. Without `Done`, the server only expires the producer
+        // later.
         let _ = outbox.try_send(done);
         drop(outbox);
         let ended = async { while let Ok(Some(_)) = inbox.message(None).await {} };
@@ -42,7 +43,8 @@ impl Line {
     }
 }
 
-/// Opens a session, in one attempt. With `some_shards`, also while others do not answer which batches they have.
+/// Makes one attempt to open a session. If `some_shards` is set, it succeeds even if some shards cannot report their
+/// last producer sequence.
 pub(super) async fn open(
     connection: &Connection,
     stream: &str,
@@ -79,8 +81,10 @@ pub(super) async fn open(
                 | response::Frame::Map(_)
                 | response::Frame::Leaders(_)
                 | response::Frame::Nodes(_),
-            ) => Err(ClientError::bad_answer("the session did not begin with `opened`")),
-            None => Err(lost("the server ended the session before it began")),
+            ) => Err(ClientError::bad_answer(
+                "the first frame of the session was not `opened`",
+            )),
+            None => Err(lost("the server closed the session before opening it")),
         }
     };
     let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
@@ -88,7 +92,7 @@ pub(super) async fn open(
         Err(_) => Err(ClientError::local(
             Code::Unavailable,
             reason::TIMED_OUT,
-            "the server did not open the session",
+            "timed out while opening the session",
         )),
     };
     match connection.vet(address, &same, opened).await {
@@ -104,7 +108,7 @@ pub(super) async fn open(
     }
 }
 
-/// Opens a session, with retries where they can help. Adds those that failed to `tried`.
+/// Opens a session, retrying after retryable errors. Adds the number of failed attempts to `tried`.
 pub(super) async fn open_retrying(
     connection: &Connection,
     stream: &str,
@@ -144,7 +148,7 @@ pub(super) fn away_error(away: &v1::PublishGoAway) -> ClientError {
         ..ClientError::local(
             Code::Unavailable,
             reason::GO_AWAY,
-            format!("the server asks to reconnect: {}", away.reason),
+            format!("the server asked the client to reconnect: {}", away.reason),
         )
     }
 }

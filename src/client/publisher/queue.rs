@@ -1,5 +1,6 @@
-//! Messages without a producer sequence yet: one open batch per shard, and full batches. A push takes one short lock
-//! and copies the message straight into its batch, without a channel or an allocation.
+//! The queue of messages that have no producer sequence yet: one open batch per shard, and a list of full batches.
+//!
+//! A push takes one short lock and copies the message directly into its batch, without a channel or an allocation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::wire::v1;
 pub(super) struct Sizes {
     pub(super) batch_bytes: usize,
     pub(super) batch_messages: u32,
-    /// Messages with an id.
+    /// Maximum number of messages with an ID per batch.
     pub(super) batch_ids: u32,
     pub(super) memory_bytes: usize,
     pub(super) linger: Duration,
@@ -30,11 +31,11 @@ pub(super) struct Sizes {
 
 const TIDY_TICKETS: usize = 1_024;
 
-/// Shared by the callers and the session.
+/// The queue, shared by the callers and the session task.
 #[derive(Debug)]
 pub(super) struct Queue {
     inner: Mutex<Inner>,
-    /// Wakes the session: there is work.
+    /// Wakes the session task when there is work.
     pub(super) work: Notify,
     /// Wakes callers that wait for memory.
     pub(super) space: Notify,
@@ -52,19 +53,19 @@ struct Inner {
     next_batch: u64,
     next_ordinal: u64,
     memory: usize,
-    /// Tickets of unanswered batches, and some answered ones, oldest first.
+    /// Tickets of outstanding batches, oldest first. May include some that are already resolved.
     unanswered: VecDeque<Arc<Ticket>>,
-    /// How many tickets are kept before the answered ones are removed.
+    /// The number of tickets at which resolved ones are pruned.
     tidy_at: usize,
     /// Open batches below this number are sent without waiting for more messages.
     flush_below: u64,
-    /// Set when no more messages are taken, with the reason.
+    /// The error for new messages once the queue is closed.
     closed: Option<ClientError>,
     /// The failures since the last `take_failure`, combined by [`add_failure`].
     failure: Option<ClientError>,
 }
 
-/// A batch that still takes messages or waits to be sent.
+/// A batch that is being filled or is waiting to be sent.
 #[derive(Debug)]
 pub(super) struct Open {
     number: u64,
@@ -73,14 +74,14 @@ pub(super) struct Open {
     ticket: Arc<Ticket>,
     expect: Option<v1::Expectation>,
     ordinals: Vec<(u64, u64)>,
-    /// Messages with an id.
+    /// Number of messages with an ID.
     ids: u32,
     memory: usize,
     since: Instant,
     sent_off: bool,
 }
 
-/// Where a message was put.
+/// The location of a queued message.
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) ticket: Arc<Ticket>,
@@ -89,7 +90,7 @@ pub(super) struct Queued {
 }
 
 /// Combines the failures of several batches. The result has the first failure's reason, and the retry class that is safe for all of
-/// them: a retry can duplicate messages if any batch may be stored, and cannot succeed if any batch cannot work.
+/// them: a retry can duplicate messages if any batch may be stored, and cannot succeed if any batch failed permanently.
 pub(super) fn add_failure(combined: &mut Option<ClientError>, next: &ClientError) {
     let severity = |error: &ClientError| match error.retry {
         RetryClass::DidNotHappen => 0,
@@ -128,7 +129,8 @@ impl Queue {
         }
     }
 
-    /// Adds a message; `None` if there is no memory for it now. `place` says whether the caller wants its place.
+    /// Adds a message. Returns `None` if the memory limit is reached. The inner value is the message's location,
+    /// returned only if `place` is set.
     pub(super) fn push(
         &self,
         fields: &RecordFields<'_>,
@@ -143,7 +145,7 @@ impl Queue {
         answer
     }
 
-    /// Adds as many of the messages, from the first on, as there is memory for, under one lock. Returns how many.
+    /// Adds the longest prefix of `messages` that fits the memory limit, under a single lock. Returns its length.
     pub(super) fn push_many(&self, messages: &[Message]) -> Result<usize, ClientError> {
         let mut wake = false;
         let mut taken = 0;
@@ -165,7 +167,7 @@ impl Queue {
         result
     }
 
-    /// Waits until there may be memory again.
+    /// Waits until memory may be available.
     pub(super) async fn wait_for_space(&self, bytes: usize) {
         let freed = self.space.notified();
         tokio::pin!(freed);
@@ -176,8 +178,9 @@ impl Queue {
         }
     }
 
-    /// The next batch to be sent, encoded: a full one, or an open one that need not wait. `shard_open` returns whether
-    /// a shard takes new batches, `shard_idle` whether it has none in flight.
+    /// Removes and encodes the next batch to send: a full batch, or an open batch that is due.
+    ///
+    /// `shard_open` returns whether a shard admits new batches, and `shard_idle` whether it has none in flight.
     pub(super) fn take(
         &self,
         now: Instant,
@@ -189,7 +192,7 @@ impl Queue {
         Some(open.encode(codec))
     }
 
-    /// Whether `take` would return something, and if not, when it will if nothing else happens.
+    /// Returns whether `take` has a batch now, and otherwise when the next open batch finishes lingering.
     pub(super) fn ready(
         &self,
         now: Instant,
@@ -209,7 +212,7 @@ impl Queue {
     }
 
     /// Records a batch's failure. Must be called before its ticket is resolved, because a caller that waits for the
-    /// ticket checks for a failure at once. `ordinals` are those of its messages, as inclusive ranges.
+    /// ticket checks for a failure immediately. `ordinals` are those of its messages, as inclusive ranges.
     pub(super) fn failed(&self, failure: &ClientError, ordinals: &[(u64, u64)]) {
         let which = match (ordinals.first(), ordinals.last()) {
             (Some((first, _)), Some((_, last))) if first == last => Some(format!("message {first}")),
@@ -218,12 +221,12 @@ impl Queue {
         };
         let mut failure = failure.clone();
         if let Some(which) = which {
-            failure.message = format!("{which} of this publisher, counted from 0: {}", failure.message);
+            failure.message = format!("{which} of this publisher (numbered from 0): {}", failure.message);
         }
         add_failure(&mut self.inner.lock().failure, &failure);
     }
 
-    /// A batch was answered: frees its memory.
+    /// Frees the memory of a completed batch.
     pub(super) fn release(&self, memory: usize) {
         let mut inner = self.inner.lock();
         inner.memory -= memory;
@@ -242,12 +245,12 @@ impl Queue {
         waiting
     }
 
-    /// The combined failures since the last call.
+    /// Returns and clears the combined failures since the last call.
     pub(super) fn take_failure(&self) -> Option<ClientError> {
         self.inner.lock().failure.take()
     }
 
-    /// Refuses further messages with this error.
+    /// Rejects further messages with this error.
     pub(super) fn close(&self, why: ClientError) {
         self.inner.lock().closed.get_or_insert(why);
         self.work.notify_one();
@@ -258,25 +261,25 @@ impl Queue {
         self.inner.lock().closed.is_some()
     }
 
-    /// Whether there are messages whose outcome was not reported.
+    /// Returns whether any message's outcome has not been reported.
     pub(super) fn has_unreported(&self) -> bool {
         self.inner.lock().memory > 0
     }
 
-    /// Whether no message is here.
+    /// Returns whether no messages are queued.
     pub(super) fn is_empty(&self) -> bool {
         let inner = self.inner.lock();
         inner.full.is_empty() && inner.open.iter().all(Option::is_none)
     }
 
-    /// Messages that were not sent.
+    /// Returns the number of unsent messages.
     pub(super) fn unsent(&self) -> u64 {
         let inner = self.inner.lock();
         let batches = inner.full.iter().chain(inner.open.iter().flatten());
         batches.map(|batch| u64::from(batch.builder.len())).sum()
     }
 
-    /// Removes all batches, unsent.
+    /// Removes and returns all unsent batches.
     pub(super) fn drain(&self) -> Vec<Open> {
         let mut inner = self.inner.lock();
         let mut all: Vec<_> = inner.full.drain(..).collect();
@@ -285,7 +288,7 @@ impl Queue {
         all
     }
 
-    /// Messages are split by this map from now on.
+    /// Sets the shard map for future messages.
     pub(super) fn set_splitter(&self, splitter: Splitter) {
         let mut inner = self.inner.lock();
         if inner.open.len() < splitter.shards() {
@@ -298,7 +301,7 @@ impl Queue {
         self.inner.lock().splitter.clone()
     }
 
-    /// How many messages were pushed.
+    /// Returns the number of messages pushed so far.
     pub(super) fn taken(&self) -> u64 {
         self.inner.lock().next_ordinal
     }
@@ -306,11 +309,11 @@ impl Queue {
 
 impl Inner {
     fn has_memory(&self, bytes: usize) -> bool {
-        // A closed queue returns its error from `push`; an empty one takes any one message.
+        // A closed queue fails in `push` instead of blocking. An empty queue accepts a message of any size.
         self.closed.is_some() || self.memory == 0 || self.memory + bytes <= self.sizes.memory_bytes
     }
 
-    /// Returns the message's place; sets `wake` if the session has to be woken.
+    /// Implements [`Queue::push`]. Sets `wake` if the session task must be woken.
     fn push(
         &mut self,
         fields: &RecordFields<'_>,
@@ -370,7 +373,7 @@ impl Inner {
                         format!("the message cannot be sent: {e}"),
                     ));
                 }
-                BuildError::Full { .. } => format!("a message of {bytes} bytes fits no batch"),
+                BuildError::Full { .. } => format!("a message of {bytes} bytes exceeds the maximum batch size"),
             };
             if fresh {
                 *slot = None;
@@ -408,7 +411,7 @@ impl Inner {
         while self.unanswered.front().is_some_and(|t| t.is_resolved()) {
             self.unanswered.pop_front();
         }
-        // One shard that waits must not let the tickets of the others accumulate behind its own.
+        // A stalled shard must not cause the resolved tickets of other shards to accumulate.
         if self.unanswered.len() >= self.tidy_at {
             self.unanswered.retain(|t| !t.is_resolved());
             self.tidy_at = TIDY_TICKETS.max(2 * self.unanswered.len());
@@ -431,7 +434,7 @@ impl Inner {
         }
     }
 
-    /// Index in `by_age` of the oldest open batch that need not wait for more messages.
+    /// Returns the index in `by_age` of the oldest open batch that is due to be sent.
     fn due(&self, now: Instant, shard_open: &impl Fn(u32) -> bool, shard_idle: &impl Fn(u32) -> bool) -> Option<usize> {
         self.by_age.iter().position(|&(shard, number)| {
             self.open[shard as usize].as_ref().is_some_and(|b| {

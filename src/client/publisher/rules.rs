@@ -1,5 +1,7 @@
-//! What a stream accepts, as of the opening of the publisher. It may have changed since, so nothing is refused because
-//! of it: a message that seems not to fit is sent alone, and the server decides.
+//! A cached copy of the stream's subjects and size limits, taken when the publisher opened.
+//!
+//! The copy may be out of date, so it never rejects a message. A message that violates it is sent alone, and the server
+//! decides.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,7 +15,7 @@ use crate::wire::v1;
 pub(super) struct Rules {
     subjects: FilterSet,
     message_bytes_max: u64,
-    /// The stream has accepted a message that these rules refuse.
+    /// Whether the stream has accepted a message that violates these rules.
     forgotten: AtomicBool,
 }
 
@@ -22,7 +24,7 @@ impl Rules {
         let subjects = spec.map(|spec| spec.subjects.as_slice()).unwrap_or_default();
         let limits = spec.and_then(|spec| spec.limits).unwrap_or_default();
         Rules {
-            // A filter of a newer server may not be understood here; then every subject fits.
+            // If a newer server uses filter syntax that this client cannot parse, accept every subject.
             subjects: match subjects {
                 [] => FilterSet::all(),
                 subjects => FilterSet::parse(subjects).unwrap_or_else(|_| FilterSet::all()),
@@ -35,20 +37,20 @@ impl Rules {
         }
     }
 
-    /// Whether the stream accepted such a message.
+    /// Returns whether the stream is expected to accept this message.
     pub(super) fn fits(&self, fields: &RecordFields<'_>) -> bool {
         let fits = self.subjects.matches(fields.subject) && content_bytes(fields) as u64 <= self.message_bytes_max;
         fits || self.forgotten.load(Ordering::Relaxed)
     }
 
-    /// The stream has changed: from now on only the server decides.
+    /// Disables the rules because the stream's settings have changed.
     pub(super) fn forget(&self) {
         self.forgotten.store(true, Ordering::Relaxed);
     }
 }
 
 impl Sizes {
-    /// Limits batches to the size that the stream stores at once.
+    /// Caps the batch limits at the amount that the stream can accept in one batch.
     pub(super) fn within(mut self, spec: Option<&v1::StreamSpec>) -> Self {
         let Some(spec) = spec else { return self };
         if let Some(limits) = spec.limits.filter(|l| l.discard() == v1::DiscardPolicy::New) {

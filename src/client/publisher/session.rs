@@ -1,4 +1,4 @@
-//! The task that owns a publisher's connection: sends batches, takes answers, reconnects, sends again.
+//! The background task of a publisher. It sends batches, handles responses, reconnects and resends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::model::Codec;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
-/// How long to wait for outstanding answers after the server has asked the client to leave.
+/// How long to wait for outstanding responses after the server has asked the client to reconnect.
 const GO_AWAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node that has not reached a shard's leader for this long may be partitioned: another one is tried.
+/// A node that has not reached a shard's leader for this long may be partitioned, so another node is tried.
 const ASTRAY: Duration = Duration::from_secs(3);
 
 /// Identifies a producer.
@@ -44,46 +44,46 @@ pub(super) struct Identity {
 }
 
 pub(super) struct Session {
-    /// To the client's own cluster.
+    /// The connection to the client's own cluster.
     pub(super) home: Arc<Connection>,
-    /// To the one that writes the stream, through the own one.
+    /// The connection to the cluster that writes the stream, forwarded by the home cluster if they differ.
     pub(super) connection: Arc<Connection>,
-    /// So many nodes of the own cluster have not reached it.
+    /// Number of home cluster nodes that have failed to reach the linked cluster.
     pub(super) unreached: usize,
-    /// Until then, an attempt to open the first session that has failed may still arrive, and replace the session. The next
-    /// answer after that shows whether one did.
+    /// Until this time, a failed attempt to open the first session may still reach the server and replace the current
+    /// session. The first response after the deadline shows whether that happened.
     pub(super) late_opens: Option<Instant>,
     pub(super) config: PublisherConfig,
     pub(super) queue: Arc<Queue>,
     pub(super) flight: Flight,
     pub(super) identity: Identity,
     pub(super) map_epoch: u64,
-    /// Since when messages have waited without a session.
+    /// When messages started waiting for a session.
     pub(super) waiting_since: Option<Instant>,
     /// The most informative error since the last ack.
     pub(super) trouble: Option<ClientError>,
     pub(super) waiting: Waiting,
-    /// A message was not stored, so nothing may be stored after it.
+    /// With `stop_at_failure`, the failure after which no message may be stored.
     pub(super) stop: Option<ClientError>,
     pub(super) leaders: Leaders,
 }
 
-/// Why a connection is over.
+/// The reason why a session ended.
 enum End {
-    /// Everything is answered and the publisher is closed.
+    /// The publisher is closed and all batches have completed.
     Done,
-    /// The connection broke, or the server asked the client to leave: open another.
+    /// The connection broke or the server asked the client to reconnect.
     Again(ClientError),
-    /// The server remembers less of this producer than it should: open a new session to learn what it remembers.
+    /// The server's producer state is behind the client's. Reopen the session to fetch its current sequences.
     Reopen,
-    /// The node at this address leads: open the next session there.
+    /// The node at this address index leads most shards, so the next session goes there.
     Move(usize),
     /// A permanent error.
     Fatal(ClientError),
 }
 
 impl Session {
-    /// Runs until everything is answered and the publisher is closed, or until an error that no retry can cure.
+    /// Runs until the publisher is closed and all batches have completed, or until a permanent error.
     pub(super) async fn run(mut self, line: Line) {
         let mut line = Some(line);
         let mut backoff = Backoff::new();
@@ -134,8 +134,8 @@ impl Session {
         self.queue.is_closed() && self.flight.is_empty() && self.queue.is_empty()
     }
 
-    /// Waits between two connections; with nothing to send, until there is something. Fails if there was no progress
-    /// for too long.
+    /// Waits before reconnecting, and then until there is something to send. Fails if there has been no progress for
+    /// too long.
     async fn pause(&mut self, error: ClientError, pause: Duration) -> Result<(), ClientError> {
         tokio::time::sleep(pause).await;
         let mut idle = false;
@@ -150,13 +150,13 @@ impl Session {
         let now = Instant::now();
         self.waiting_since.get_or_insert(now);
         if idle {
-            // Messages that arrived meanwhile have not been tried yet.
+            // Messages that arrived during the wait have not been tried yet.
             return Ok(());
         }
         self.check_timeout(now, error)
     }
 
-    /// Whether another node may reach the leader where this one does not.
+    /// Returns whether this node may be partitioned from the shard's leader, so that another node should be tried.
     fn is_astray(&self, now: Instant, error: &ClientError) -> bool {
         let lacks_leader =
             ["NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&error.reason.as_str());
@@ -166,7 +166,7 @@ impl Session {
             && stuck.is_some_and(|since| now.saturating_duration_since(since) >= ASTRAY)
     }
 
-    /// Connects again as the same producer.
+    /// Opens a new session as the same producer.
     async fn reopen(&mut self) -> Result<Line, End> {
         let opened = open(
             &self.connection,
@@ -186,7 +186,7 @@ impl Session {
                 Code::FailedPrecondition,
                 "STREAM_REPLACED",
                 format!(
-                    "the stream is not the one that was published to: it was {} (epoch {}), it is {} (epoch {})",
+                    "the stream was replaced while publishing: it was {} (epoch {}) and is now {} (epoch {})",
                     self.identity.stream_id, self.identity.stream_epoch, opened.stream_id, opened.epoch
                 ),
             )));
@@ -204,8 +204,8 @@ impl Session {
         Ok(line)
     }
 
-    /// Follows a change of the stream's shard map. Batches were split by the old map, so while there are any, only a
-    /// new epoch of the same map can be followed.
+    /// Applies a new shard map. Pending batches were partitioned by the old map, so while there are any, the new map
+    /// must assign the same slots.
     fn take_map(&mut self, map: Option<&v1::ShardMap>) -> Result<(), End> {
         let Some(map) = map else { return Ok(()) };
         if map.epoch == self.map_epoch {
@@ -218,7 +218,7 @@ impl Session {
             return Err(End::Fatal(ClientError::local(
                 Code::Aborted,
                 reason::MAP_CHANGED,
-                "the stream's shards have changed while messages were on their way: open a new publisher",
+                "the stream's shard map changed while messages were in flight: open a new publisher",
             )));
         }
         self.map_epoch = new.epoch();
@@ -226,7 +226,7 @@ impl Session {
         Ok(())
     }
 
-    /// Uses a connection until it ends. Also returns whether anything was answered.
+    /// Runs one session until it ends. Also returns whether any frame was received.
     async fn serve(&mut self, mut line: Line) -> (End, bool) {
         let mut progress = false;
         let mut going: Option<(Instant, End)> = None;
@@ -240,7 +240,7 @@ impl Session {
                 return (End::Done, progress);
             }
             if let Some(error) = self.stop.clone().filter(|_| going.is_none()) {
-                // Batches in flight in other shards are answered first.
+                // Wait for the in-flight batches of other shards first.
                 going = Some((now + GO_AWAY_TIMEOUT, End::Fatal(error)));
             }
             if going.is_none()
@@ -273,9 +273,12 @@ impl Session {
                 }
             }
             if let Some(since) = self.flight.stuck_since() {
-                let silence =
-                    ClientError::local(Code::DeadlineExceeded, reason::TIMED_OUT, "the server does not answer");
-                // Without retries, the one attempt still has the time of a call.
+                let silence = ClientError::local(
+                    Code::DeadlineExceeded,
+                    reason::TIMED_OUT,
+                    "the server is not responding",
+                );
+                // With retries disabled, the single attempt gets the call timeout.
                 let timeout = match self.config.retry_for {
                     Duration::ZERO => self.connection.config.call_timeout,
                     _ => self.timeout(self.trouble.as_ref()),
@@ -308,7 +311,7 @@ impl Session {
                 answer = line.inbox.message(timeout) => {
                     let frame = match answer {
                         Ok(Some(answer)) => answer.frame,
-                        Ok(None) => return (End::Again(lost("the server ended the session")), progress),
+                        Ok(None) => return (End::Again(lost("the server closed the session")), progress),
                         Err(status) => return (self.broken(status, line.address), progress),
                     };
                     let now = Instant::now();
@@ -319,7 +322,7 @@ impl Session {
                             if let End::Again(error) = &wish {
                                 self.connection.move_on(line.address, error);
                             }
-                            // Outstanding batches are answered first.
+                            // Wait for outstanding batches first.
                             going.get_or_insert((now + GO_AWAY_TIMEOUT, wish));
                         }
                         Err(end) => return (end, progress),
@@ -347,7 +350,7 @@ impl Session {
                 found = probed => {
                     probe = None;
                     if let Some(index) = found.filter(|index| *index != line.address) {
-                        // Outstanding batches are answered first, so that order and outcomes stay clear.
+                        // Wait for outstanding batches first, to preserve order and avoid unknown outcomes.
                         going.get_or_insert((Instant::now() + GO_AWAY_TIMEOUT, End::Move(index)));
                     }
                 }
@@ -355,20 +358,20 @@ impl Session {
         }
     }
 
-    /// Whether another cluster writes the stream now: the next session goes there. It knows the batches that it has by their
-    /// numbers.
+    /// Returns whether the error indicates that another cluster may now write the stream, and if so switches to that
+    /// cluster. It deduplicates the batches that were replicated to it by their producer sequences.
     fn goes_elsewhere(&mut self, error: &ClientError) -> bool {
         let is_lost = error.reason == "CLUSTER_UNREACHABLE" && !Arc::ptr_eq(&self.connection, &self.home);
         if is_lost {
             self.unreached += 1;
-            // Another node of the own cluster may reach it.
+            // Another node of the home cluster may reach the linked cluster.
             if self.unreached < self.connection.choices() {
                 return false;
             }
         }
         self.unreached = 0;
         let other = match is_lost {
-            // The own one knows whether another cluster has gone on with the stream.
+            // Ask the home cluster, which knows whether a region failover has happened.
             true => Some(Arc::clone(&self.home)),
             false => self.connection.toward(error),
         };
@@ -410,7 +413,7 @@ impl Session {
         self.flight.next_to_send(self.map_epoch, Moment::now())
     }
 
-    /// Handles a frame. Returns how the session must end once everything sent is answered, if it must.
+    /// Handles a frame. Returns `Some` if the session must end once all sent batches have responses.
     fn take(&mut self, frame: Option<response::Frame>, now: Instant) -> Result<Option<End>, End> {
         let (landed, need) = match frame {
             Some(response::Frame::Ack(ack)) => {
@@ -429,7 +432,7 @@ impl Session {
                     return Ok(Some(End::Reopen));
                 }
                 if error.retry != RetryClass::CannotWork {
-                    tracing::debug!(reason = %error.reason, "a batch was refused: {}", error.message);
+                    tracing::debug!(reason = %error.reason, "batch rejected: {}", error.message);
                     let is_astray = self.is_astray(now, &error);
                     self.check_timeout(now, error.clone()).map_err(End::Fatal)?;
                     if is_astray && need == Need::Nothing {
@@ -494,12 +497,12 @@ impl Session {
         }
     }
 
-    /// A permanent failure: all waiting callers get the error.
+    /// Closes the publisher permanently and fails all pending messages with `error`.
     fn fail(&mut self, error: ClientError) {
-        tracing::debug!(reason = %error.reason, "the publisher stops: {}", error.message);
+        tracing::debug!(reason = %error.reason, "publisher stopped: {}", error.message);
         let of_unsent = error.of_unsent();
-        // Retrying is useless here: this publisher takes nothing more.
-        let ended = format!("the publisher has ended, open a new one: {}", error.message);
+        // Report later calls as permanent failures, because this publisher cannot recover.
+        let ended = format!("the publisher has stopped; open a new one: {}", error.message);
         let ended = ClientError::local(Code::Cancelled, reason::CLOSED, ended);
         self.queue.close(ended.with_retry(RetryClass::CannotWork));
         let mut landed = self.flight.give_up(&error);

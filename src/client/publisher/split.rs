@@ -7,11 +7,11 @@ use crate::model::transform::Transform;
 use crate::model::{Partitioning, ShardMap};
 use crate::wire::v1;
 
-/// How a stream is cut into shards.
+/// Maps messages to the shards of a stream.
 #[derive(Debug, Clone)]
 pub(super) struct Splitter {
     partitioning: Partitioning,
-    /// The stream stores messages under other subjects, which decide their shards.
+    /// The stream's subject transform. Messages are partitioned by the transformed subject.
     transform: Option<Transform>,
     map: ShardMap,
 }
@@ -22,7 +22,7 @@ impl Splitter {
             None | Some(v1::partitioning::By::Subject(_)) => Partitioning::Subject,
             Some(v1::partitioning::By::SubjectTokens(t)) => {
                 let positions = TokenPositions::new(t.positions.clone())
-                    .map_err(|e| ClientError::bad_answer(format!("the stream's partitioning: {e}")))?;
+                    .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid partitioning: {e}")))?;
                 Partitioning::SubjectTokens(positions)
             }
             Some(v1::partitioning::By::Key(_)) => Partitioning::Key,
@@ -34,12 +34,12 @@ impl Splitter {
             partitioning,
             transform: transform
                 .transpose()
-                .map_err(|e| ClientError::bad_answer(format!("the stream's transform: {e}")))?,
+                .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid subject transform: {e}")))?,
             map: read_map(map)?,
         })
     }
 
-    /// The same partitioning under another map.
+    /// Returns a copy that uses another shard map.
     pub(super) fn with_map(&self, map: &v1::ShardMap) -> Result<Self, ClientError> {
         Ok(Splitter {
             partitioning: self.partitioning.clone(),
@@ -56,7 +56,7 @@ impl Splitter {
         self.map.shards() as usize
     }
 
-    /// Index of the shard that a message belongs to.
+    /// Returns the index of the shard for a message.
     pub(super) fn shard_of(&self, fields: &RecordFields<'_>) -> Result<u32, ClientError> {
         if self.map.shards() == 1 && self.partitioning != Partitioning::Key {
             return Ok(0);
@@ -71,7 +71,7 @@ impl Splitter {
         slot.map(|slot| self.map.shard(slot)).map_err(|e| invalid(&e))
     }
 
-    /// Whether every slot is in the same shard under both maps.
+    /// Returns whether both maps assign every slot to the same shard.
     pub(super) fn places_like(&self, other: &Splitter) -> bool {
         self.map.ranges() == other.map.ranges()
     }
@@ -88,5 +88,5 @@ fn read_map(map: &v1::ShardMap) -> Result<ShardMap, ClientError> {
         })
         .collect();
     ShardMap::from_ranges(map.epoch, ranges)
-        .map_err(|e| ClientError::bad_answer(format!("the stream's shard map: {e}")))
+        .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid shard map: {e}")))
 }

@@ -24,7 +24,9 @@ const FULL: Fault = Fault::Refuse {
 };
 
 pub(super) async fn within<T>(f: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), f).await.expect("in time")
+    tokio::time::timeout(Duration::from_secs(30), f)
+        .await
+        .expect("the test timed out")
 }
 
 fn message(n: usize) -> Message {
@@ -108,7 +110,7 @@ async fn messages_behind_one_on_its_way_share_a_batch() {
     assert_eq!(within(first).await.unwrap_err().retry, RetryClass::MayHaveHappened);
 }
 
-/// Whatever goes wrong, each message is stored once, in order, and where its ack says.
+/// Under random faults, each message is stored exactly once, in order, at the sequence in its ack.
 #[tokio::test]
 async fn trouble_neither_loses_nor_repeats_nor_reorders() {
     for _ in 0..8 {
@@ -188,7 +190,7 @@ async fn trouble_neither_loses_nor_repeats_nor_reorders() {
         }
         numbers.sort_unstable();
         assert!(numbers.iter().copied().eq(0..count), "seed {seed}: lost or repeated");
-        // The hook got every message once, with its place.
+        // The hook received every message exactly once, with its sequence.
         let mut ordinals = Vec::new();
         for (ranges, receipt) in reports.lock().iter() {
             let mut sequence = receipt.first.unwrap();
@@ -326,7 +328,7 @@ async fn a_message_that_cannot_be_is_refused_at_once() {
     }
     let ack = publisher.publish(&message(1)).await.unwrap();
     assert_eq!(within(ack).await.unwrap().sequence, Some(1));
-    // Larger than a batch is meant to be, but allowed.
+    // A message may exceed the configured batch size.
     within(publisher.publish(&Message::new("a", vec![0; 4_000_000])).await.unwrap())
         .await
         .unwrap();
@@ -357,9 +359,12 @@ async fn when_timeout_ends_each_message_says_whether_it_may_have_happened() {
     assert_eq!(
         classes[19],
         RetryClass::DidNotHappen,
-        "it is past the window, so it never was"
+        "it was beyond the window and never sent"
     );
-    assert!(publisher.publish(&message(0)).await.is_err(), "the publisher is over");
+    assert!(
+        publisher.publish(&message(0)).await.is_err(),
+        "the publisher has stopped"
+    );
     assert!(within(publisher.flush()).await.is_err());
 }
 
@@ -391,7 +396,7 @@ async fn nobody_listening_is_unavailable_and_did_not_happen() {
     .await;
     assert!(e.is_unavailable());
     assert_eq!(e.reason, reason::UNREACHABLE);
-    assert!(e.message.contains("no server answers at 127.0.0.1"), "{e}");
+    assert!(e.message.contains("cannot reach a server at 127.0.0.1"), "{e}");
 }
 
 #[tokio::test]
@@ -448,7 +453,7 @@ async fn a_server_that_never_answers_is_given_up() {
     );
 }
 
-/// On being woken with a batch's outcome, checks at once for a failure, as `flush` does on another thread.
+/// A waker that checks for a recorded failure as soon as it is woken, as `flush` would on another thread.
 struct Asks(Arc<Queue>, Mutex<Vec<bool>>);
 
 impl std::task::Wake for Asks {
@@ -466,7 +471,7 @@ async fn a_failure_is_known_before_anybody_who_waits_is_woken() {
     peer.state.lock().refuse_open = Some((Code::Unavailable, "not now"));
     let asks = Arc::new(Asks(Arc::clone(&publisher.queue), Mutex::default()));
     let waker = std::task::Waker::from(Arc::clone(&asks));
-    // More than the window: some were sent, others never are.
+    // Exceed the window, so that some batches are never sent.
     for n in 0..20 {
         let mut ack = std::pin::pin!(publisher.publish(&message(n)).await.unwrap());
         assert!(
@@ -517,13 +522,13 @@ async fn without_retries_every_batch_is_tried_once() {
     for ack in acks {
         within(ack).await.unwrap();
     }
-    // A refused batch is not sent again …
+    // A rejected batch is not resent.
     peer.state.lock().faults.push_back(OVERLOAD);
     let ack = publisher.publish(&message(200)).await.unwrap();
     let e = within(ack).await.unwrap_err();
     assert_eq!((e.reason.as_str(), e.retry), ("OVERLOADED", RetryClass::DidNotHappen));
     assert_eq!(peer.stored()[0].len(), 200);
-    // … nor is one that may have been stored.
+    // A batch with an unknown outcome is not resent either.
     let publisher = open().await;
     peer.state.lock().faults.push_back(Fault::StoreAndBreak);
     let ack = publisher.publish(&message(201)).await.unwrap();
@@ -531,7 +536,7 @@ async fn without_retries_every_batch_is_tried_once() {
     assert_eq!(peer.stored()[0].len(), 201);
 }
 
-/// An idle producer is forgotten after a while; the publisher continues, and nothing is lost.
+/// The server expires idle producers. The publisher continues without losing messages.
 #[tokio::test]
 async fn a_producer_that_was_forgotten_begins_again() {
     let peer = Peer::start(3).await;
@@ -557,9 +562,9 @@ async fn a_producer_that_was_forgotten_begins_again() {
     assert_eq!(stored, expected);
 }
 
-/// Not a test: prints what publishing costs, the peer's work included. `--ignored --nocapture`.
+/// Prints the CPU cost of publishing, including the mock server. Run with `--ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement"]
+#[ignore = "microbenchmark"]
 async fn cost() {
     let ticks = || {
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap();

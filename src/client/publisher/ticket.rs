@@ -10,55 +10,57 @@ use parking_lot::Mutex;
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1;
 
-/// Where and how durably one message was stored.
+/// The acknowledgement of one published message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PubAck {
-    /// The stream's immutable id, 32 hex digits.
+    /// The stream's immutable ID, as 32 hex digits.
     pub stream_id: Arc<str>,
     /// The stream's epoch.
     pub epoch: u64,
     /// Index of the shard in the stream.
     pub shard: u32,
-    /// The message's place in the shard. Absent for a duplicate that a [`Publisher`](super::Publisher) has sent, and
-    /// for a message that had been stored before the connection broke and whose place the server no longer knows.
+    /// The message's sequence in the shard.
+    ///
+    /// It is `None` for a duplicate sent by a [`Publisher`](super::Publisher). It is also `None` if the message was
+    /// stored before a connection failure and the server no longer knows its sequence.
     pub sequence: Option<u64>,
-    /// A message with this id had been stored before: this one was not.
+    /// Whether the message was skipped because its ID had already been stored.
     pub duplicate: bool,
-    /// Next sequence of the shard when the batch was stored.
+    /// The shard's next sequence at the time the batch was stored.
     pub tail: u64,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// When it was appended, in microseconds since the Unix epoch.
+    /// The append time, in microseconds since the Unix epoch.
     pub append_time_us: u64,
-    /// What the ack promises.
+    /// The durability guarantee of this ack.
     pub durability: v1::Durability,
 }
 
-/// Where and how durably one batch was stored.
+/// The acknowledgement of one published batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BatchReceipt {
-    /// The stream's immutable id, 32 hex digits.
+    /// The stream's immutable ID, as 32 hex digits.
     pub stream_id: Arc<str>,
     /// The stream's epoch.
     pub epoch: u64,
     /// Index of the shard in the stream.
     pub shard: u32,
-    /// First sequence stored, inclusive. Absent when every message was a duplicate, or when the place is not known
-    /// any more (see [`PubAck::sequence`]).
+    /// The first stored sequence. It is `None` if every message was a duplicate, or if the sequence is no longer known
+    /// (see [`PubAck::sequence`]).
     pub first: Option<u64>,
-    /// Last sequence stored, inclusive.
+    /// The last stored sequence, inclusive.
     pub last: Option<u64>,
-    /// Next sequence of the shard.
+    /// The shard's next sequence.
     pub tail: u64,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// Microseconds since the Unix epoch.
+    /// The append time, in microseconds since the Unix epoch.
     pub append_time_us: u64,
-    /// Positions in the batch of messages whose id had been stored before. Ascending.
+    /// The ascending positions of the messages that were skipped as duplicates.
     pub duplicates: Vec<u32>,
-    /// The batch had been applied before the connection broke; this is the answer to its repetition.
+    /// Whether this acknowledges a resend of a batch that had already been applied.
     pub repeated: bool,
-    /// What the ack promises.
+    /// The durability guarantee of this ack.
     pub durability: v1::Durability,
 }
 
@@ -79,8 +81,8 @@ impl BatchReceipt {
         }
     }
 
-    /// The answer to a repetition may no longer list the duplicates, once the batch is trimmed. Then `first` is
-    /// removed, because it would yield wrong sequences.
+    /// Clears `first` if it would yield wrong sequences. This happens if a batch was trimmed before it was resent,
+    /// because the ack then no longer lists its duplicates.
     pub(super) fn drop_uncertain_place(&mut self, messages: u32) {
         let stored = self.first.zip(self.last).map(|(first, last)| last + 1 - first);
         if self.repeated && stored.is_some_and(|stored| stored + self.duplicates.len() as u64 != u64::from(messages)) {
@@ -88,7 +90,7 @@ impl BatchReceipt {
         }
     }
 
-    /// The ack of the message at `position` of the batch.
+    /// Returns the ack of the message at `position` in the batch.
     fn of(&self, position: u32) -> PubAck {
         let (duplicate, before) = match self.duplicates.binary_search(&position) {
             Ok(_) => (true, 0),
@@ -114,7 +116,7 @@ impl BatchReceipt {
 
 pub(super) type Outcome = Result<Arc<BatchReceipt>, Arc<ClientError>>;
 
-/// Set by the session, once for each part of the batch; awaited by any number of callers.
+/// The shared outcome of a batch. The session resolves each part once, and any number of callers can wait for it.
 #[derive(Debug, Default)]
 pub(super) struct Ticket {
     state: Mutex<State>,
@@ -122,25 +124,25 @@ pub(super) struct Ticket {
 
 #[derive(Debug, Default)]
 struct State {
-    /// In the order of the messages. A batch that was not divided has one.
+    /// The resolved parts in message order. A batch that was not split has one part.
     parts: Vec<Part>,
-    /// The last part has its outcome.
+    /// Whether the last part is resolved.
     complete: bool,
-    /// In the order of arrival, so that acks wake in the order of the messages.
+    /// Wakers in registration order, so that acks wake in message order.
     wakers: Vec<Waker>,
-    /// How often the wakers were taken: an index into them is valid for one turn only.
+    /// Incremented whenever the wakers are drained, which invalidates indexes into them.
     turn: u32,
 }
 
 #[derive(Debug)]
 struct Part {
-    /// Position behind its last message.
+    /// The position after the part's last message.
     end: u32,
     outcome: Outcome,
 }
 
 impl State {
-    /// The outcome of the message at this position, and the position of the first message of its part.
+    /// Returns the outcome of the message at `position`, and the position at which its part starts.
     fn of(&self, position: u32) -> Option<(Outcome, u32)> {
         let index = self.parts.partition_point(|part| part.end <= position);
         let part = self.parts.get(index)?;
@@ -148,7 +150,7 @@ impl State {
         Some((part.outcome.clone(), begin))
     }
 
-    /// The outcome of the whole batch: the first failure, if there was one.
+    /// Returns the outcome of the whole batch once it is complete: the first failure, if any.
     fn of_all(&self) -> Option<Outcome> {
         let failed = self.parts.iter().find(|part| part.outcome.is_err());
         let first_failure_or_last = failed.or(self.parts.last()).filter(|_| self.complete)?;
@@ -161,12 +163,12 @@ impl Ticket {
         Arc::new(Ticket::default())
     }
 
-    /// Sets the outcome of all messages that have none. Only the first call counts; returns whether this was it.
+    /// Resolves all remaining messages. Returns `false`, with no effect, if the ticket was already resolved.
     pub(super) fn resolve(&self, outcome: Outcome) -> bool {
         self.resolve_below(u32::MAX, outcome)
     }
 
-    /// Sets the outcome of the messages below this position that have none.
+    /// Resolves the remaining messages below position `end`.
     pub(super) fn resolve_below(&self, end: u32, outcome: Outcome) -> bool {
         let wakers = {
             let mut state = self.state.lock();
@@ -219,12 +221,12 @@ impl Ticket {
     }
 }
 
-/// The error of a batch that is dropped without an answer.
+/// Returns the error for a batch that is dropped without a response.
 pub(super) fn closed_error(sent: bool) -> ClientError {
     let (retry, what) = if sent {
         (
             RetryClass::MayHaveHappened,
-            "the publisher was closed before the server answered",
+            "the publisher was closed before the server responded",
         )
     } else {
         (
@@ -235,7 +237,7 @@ pub(super) fn closed_error(sent: bool) -> ClientError {
     ClientError::local(tonic::Code::Cancelled, reason::CLOSED, what).with_retry(retry)
 }
 
-/// A future of the batch's outcome.
+/// A future that resolves to the outcome of a batch.
 #[derive(Debug)]
 pub(super) struct Fate {
     ticket: Arc<Ticket>,
@@ -257,9 +259,9 @@ impl Future for Fate {
     }
 }
 
-/// A message in flight: a future of its [`PubAck`]. Dropping it does not take the message back.
+/// A future that resolves to the [`PubAck`] of a queued message. Dropping it does not cancel the publish.
 #[derive(Debug)]
-#[must_use = "an ack that nobody waits for tells nobody that the message was lost"]
+#[must_use = "await the ack to find out whether the message was stored"]
 pub struct PendingAck {
     pub(super) fate: Fate,
     pub(super) position: u32,
@@ -299,7 +301,7 @@ mod tests {
         }
     }
 
-    /// A batch of a duplicate and a new message was stored as one message, and trimmed before it was sent again.
+    /// A batch with one duplicate and one new message was stored, and then trimmed before it was resent.
     #[test]
     fn a_repeated_ack_that_lacks_its_duplicates_names_no_sequence() {
         for (repeated, messages, first) in [(true, 2, None), (true, 1, Some(10)), (false, 1, Some(10))] {
@@ -353,8 +355,8 @@ mod tests {
         );
     }
 
-    /// Each message gets the outcome of its own part as soon as that is known; a caller that waits for all gets the
-    /// failure.
+    /// Each message gets the outcome of its part as soon as that is known. A caller that waits for the whole batch gets
+    /// the first failure.
     #[tokio::test]
     async fn a_divided_batch_has_several_fates() {
         let ticket = Ticket::new();
@@ -367,7 +369,7 @@ mod tests {
         tokio::task::yield_now().await;
         ticket.resolve_below(5, Ok(Arc::new(receipt(Some(10), vec![]))));
         assert_eq!(message(4).await.expect("stored").sequence, Some(14));
-        // Both were woken, and wait again: each for itself.
+        // Both tasks were woken and must register their wakers again.
         tokio::task::yield_now().await;
         ticket.resolve_below(6, Err(Arc::new(closed_error(false))));
         assert!(message(5).await.is_err());

@@ -1,4 +1,4 @@
-//! How long a publisher retries, and how it reports waits.
+//! The publisher's retry timeout, and its reports of stalls.
 
 use std::time::{Duration, Instant};
 
@@ -7,31 +7,31 @@ use crate::error::ClientError;
 use crate::model::limits::DUPLICATE_WINDOW_DEFAULT_US;
 use crate::wire::v1;
 
-/// Most faults are over sooner: a leader is elected, a node restarts.
+/// How long a stall lasts before it is reported. Most faults, such as a leader election, end sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// Minimum time between two reports of the same reason.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
-/// Conditions that last, and are reported at once.
+/// Long-lasting conditions, which are reported immediately.
 const LASTING: [&str; 3] = [IDS_FULL, "DISK_LOW", "TOO_MANY_PRODUCERS"];
 const IDS_FULL: &str = "MESSAGE_IDS_FULL";
-/// Added to the time after which the first message ids expire.
+/// Margin added to the deduplication window when waiting for message IDs to expire.
 const IDS_SLACK: Duration = Duration::from_secs(30);
 
-/// Why messages wait, for [`PublisherBuilder::on_wait`](super::PublisherBuilder::on_wait).
+/// A report of a stalled publisher, for [`PublisherBuilder::on_wait`](super::PublisherBuilder::on_wait).
 #[derive(Debug)]
 pub struct WaitReport<'a> {
-    /// The error for which messages wait.
+    /// The error that is causing the stall.
     pub reason: &'a ClientError,
-    /// For how long nothing has been stored.
+    /// The time since the last progress.
     pub waited: Duration,
-    /// How long the publisher waits without progress before it gives up.
+    /// The time without progress after which the publisher fails.
     pub timeout: Duration,
 }
 
-/// State of the reports.
+/// State for timing out and reporting stalls.
 #[derive(Debug)]
 pub(super) struct Waiting {
-    /// How long the stream remembers message ids.
+    /// The stream's deduplication window.
     ids_window: Duration,
     /// Reason and time of the last report.
     last_report: Option<(String, Instant)>,
@@ -57,7 +57,7 @@ impl Session {
                 return Ok(());
             }
         };
-        // The last attempt may have had no time to be answered: the server's earlier error explains more.
+        // The last attempt may have been cut short, so prefer a more informative earlier error.
         let error = error.after(self.trouble.take());
         let timeout = self.timeout(Some(&error));
         if stuck < timeout {
@@ -66,18 +66,18 @@ impl Session {
             return Ok(());
         }
         let message = format!(
-            "gave up after {:.1} s without progress; the last reason given: {}",
+            "gave up after {:.1} s without progress; last error: {}",
             stuck.as_secs_f64(),
             error.message
         );
         Err(ClientError { message, ..error })
     }
 
-    /// How long messages that are stuck for this reason are retried.
+    /// Returns how long to retry messages that are stalled for this reason.
     pub(super) fn timeout(&self, reason: Option<&ClientError>) -> Duration {
         let retry_for = self.config.retry_for;
         match reason {
-            // This condition ends by itself, at a known time.
+            // This condition clears automatically within the deduplication window.
             Some(e) if e.reason == IDS_FULL && !retry_for.is_zero() => {
                 retry_for.max(self.waiting.ids_window + IDS_SLACK)
             }
@@ -85,7 +85,8 @@ impl Session {
         }
     }
 
-    /// Nothing was answered for this long. Returns when to report that, if it is too early now.
+    /// Reports that the server has not responded for `stuck`. If it is too early to report, returns the stall duration
+    /// at which to call again.
     pub(super) fn report_silence(
         &mut self,
         stuck: Duration,

@@ -1,4 +1,4 @@
-//! A batch as a reader gets it: the producer's bytes, and which of its records are delivered.
+//! A batch received by a reader: the producer's bytes, and the sequences of the records to deliver.
 
 use bytes::Bytes;
 
@@ -8,37 +8,37 @@ use crate::model::BatchView;
 use crate::model::batch::{RecordView, Records};
 use crate::wire::v1;
 
-/// Messages of one shard, in order. Holds the batch as it came; iterating copies nothing.
+/// An ordered batch of messages from one shard. It holds the encoded batch, so iterating does not copy.
 #[derive(Debug, Clone)]
 pub struct MessageBatch {
     /// Index of the shard in the stream.
     pub shard: u32,
-    /// When the batch was appended, in microseconds since the Unix epoch.
+    /// The append time, in microseconds since the Unix epoch.
     pub append_time_us: u64,
-    /// Raft term.
+    /// The Raft term.
     pub term: u64,
-    /// Where to continue after this batch: [`Start::Cursor`](super::Start::Cursor).
+    /// The cursor after this batch, for [`Start::Cursor`](super::Start::Cursor).
     pub cursor: Bytes,
     view: BatchView,
     base: u64,
     layout: SequenceLayout,
     /// The reader did not request messages below this sequence.
     skip_below: u64,
-    /// How many messages it delivers.
+    /// The number of messages to deliver.
     messages: u32,
 }
 
 /// The sequences of the records.
 #[derive(Debug, Clone)]
 enum SequenceLayout {
-    /// They count up from the base, except that the records at these positions have none. Ascending.
+    /// Consecutive from the base, skipping the records at these ascending positions.
     DenseBut(Vec<u32>),
-    /// Offset from the base of each record. Ascending.
+    /// The ascending offset of each record from the base.
     Offsets(Vec<u32>),
 }
 
 impl MessageBatch {
-    /// Checks a frame: the batch with its checksums, and that the sequences are possible.
+    /// Parses a frame, verifying the batch's checksums and that the sequences are consistent.
     pub(crate) fn parse(frame: v1::ReadBatch) -> Result<Self, ClientError> {
         let at = (frame.shard, frame.base_sequence);
         let bad =
@@ -47,12 +47,12 @@ impl MessageBatch {
         let ascending = |list: &[u32]| list.windows(2).all(|w| w[0] < w[1]);
         let layout = if frame.sequence_offsets.is_empty() {
             if !ascending(&frame.absent) || frame.absent.last().is_some_and(|&p| p >= view.len()) {
-                return Err(bad("names absent records that it does not have".to_owned()));
+                return Err(bad("lists invalid positions of absent records".to_owned()));
             }
             SequenceLayout::DenseBut(frame.absent)
         } else {
             if !ascending(&frame.sequence_offsets) || frame.sequence_offsets.len() != view.len() as usize {
-                return Err(bad("does not tell the sequence of each record".to_owned()));
+                return Err(bad("has invalid sequence offsets".to_owned()));
             }
             SequenceLayout::Offsets(frame.sequence_offsets)
         };
@@ -92,22 +92,22 @@ impl MessageBatch {
         };
     }
 
-    /// How many messages it delivers.
+    /// Returns the number of messages.
     pub fn len(&self) -> u32 {
         self.messages
     }
 
-    /// Whether it delivers none.
+    /// Returns whether the batch has no messages.
     pub fn is_empty(&self) -> bool {
         self.messages == 0
     }
 
-    /// Encoded size, in bytes.
+    /// Returns the encoded size in bytes.
     pub fn encoded_bytes(&self) -> usize {
         self.view.encoded().len()
     }
 
-    /// Sequence after the last record of the batch.
+    /// Returns the sequence after the last record of the batch.
     pub(super) fn end(&self) -> u64 {
         match &self.layout {
             SequenceLayout::DenseBut(absent) => self.base + u64::from(self.view.len()) - absent.len() as u64,
@@ -115,7 +115,7 @@ impl MessageBatch {
         }
     }
 
-    /// The messages with their sequences, borrowed from the batch.
+    /// Iterates over the sequences and messages, borrowing from the batch.
     pub fn iter(&self) -> Messages<'_> {
         Messages {
             batch: self,
@@ -125,8 +125,7 @@ impl MessageBatch {
         }
     }
 
-    /// A copy of a message that outlives the batch; its payload shares the batch's memory if the batch is not
-    /// compressed.
+    /// Converts a record to an owned message. If the batch is not compressed, the payload shares the batch's memory.
     pub fn to_owned_message(&self, sequence: u64, record: &RecordView<'_>) -> StoredMessage {
         StoredMessage {
             shard: self.shard,
@@ -166,14 +165,14 @@ impl<'a> IntoIterator for &'a MessageBatch {
     }
 }
 
-/// The messages of a batch with their sequences.
+/// An iterator over the sequences and messages of a [`MessageBatch`].
 #[derive(Debug, Clone)]
 pub struct Messages<'a> {
     batch: &'a MessageBatch,
     records: Records<'a>,
     /// Sequence of the next record that has one.
     next: u64,
-    /// How many records without a sequence were passed.
+    /// Number of absent records skipped so far.
     absent: usize,
 }
 
@@ -182,7 +181,7 @@ impl<'a> Iterator for Messages<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let record = self.records.next()?.expect("the batch was checked when it came");
+            let record = self.records.next()?.expect("the batch was validated on arrival");
             let sequence = match &self.batch.layout {
                 SequenceLayout::DenseBut(absent) => {
                     if absent.get(self.absent) == Some(&record.position) {
@@ -218,7 +217,7 @@ mod tests {
                 key: Some(b"k"),
                 ..RecordFields::default()
             };
-            builder.push(&fields).expect("room");
+            builder.push(&fields).expect("the batch has space");
         }
         builder.build(codec).expect("records")
     }

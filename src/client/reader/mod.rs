@@ -1,5 +1,5 @@
-//! Reading: batches as they are stored, with flow control by credit. After a broken connection, reading resumes where
-//! it ended.
+//! The streaming reader. It receives stored batches with credit-based flow control, and resumes from its cursor after a
+//! connection failure.
 
 mod batch;
 mod partly;
@@ -34,52 +34,52 @@ use crate::wire::v1::{self, read_session_request as request, read_session_respon
 /// A page of messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetched {
-    /// In the order of each shard.
+    /// The messages, in order within each shard.
     pub messages: Vec<StoredMessage>,
-    /// Where to continue.
+    /// The cursor at which the next page starts.
     pub cursor: Bytes,
-    /// Nothing more was stored when the server answered.
+    /// Whether the page reached the end of the stream.
     pub caught_up: bool,
-    /// Of a local read: how recent the replicas are.
+    /// For a local read, the freshness of each replica.
     pub freshness: Vec<v1::Freshness>,
 }
 
-/// An event of a reader.
+/// An event returned by [`Reader::next_event`].
 #[derive(Debug, Clone)]
 pub enum ReadEvent {
-    /// Messages.
+    /// A batch of messages.
     Batch(MessageBatch),
-    /// Everything that was committed has been read.
+    /// The reader has received every committed message.
     CaughtUp {
-        /// Next sequence of each shard, by index.
+        /// The index and next sequence of each shard.
         tails: Vec<(u32, u64)>,
-        /// Where to continue.
+        /// The cursor at which to resume.
         cursor: Bytes,
-        /// Of a local read: how recent the replicas are.
+        /// For a local read, the freshness of each replica.
         freshness: Vec<v1::Freshness>,
     },
     /// Requested messages are no longer retained.
     Truncated {
         /// Index of the shard in the stream.
         shard: u32,
-        /// First sequence that is gone, inclusive.
+        /// The first missing sequence.
         from: u64,
-        /// Exclusive.
+        /// The sequence after the last missing one.
         to: u64,
     },
-    /// Nothing happened for a while.
+    /// The session is idle but still alive.
     Heartbeat {
-        /// Next sequence of each shard, by index.
+        /// The index and next sequence of each shard.
         tails: Vec<(u32, u64)>,
-        /// Of a local read: how recent the replicas are.
+        /// For a local read, the freshness of each replica.
         freshness: Vec<v1::Freshness>,
     },
 }
 
-/// Reads the messages of one stream, in the order of each shard.
+/// Reads the messages of one stream, in order within each shard. The server stores no position for a reader.
 ///
-/// When the connection breaks, the reader continues after the last batch that it returned: no message is missed and
-/// none is delivered twice. Every batch's checksums are verified.
+/// If the connection breaks, the reader resumes after the last batch that it returned, without gaps or duplicates. The
+/// checksums of every batch are verified.
 ///
 /// ```no_run
 /// use mainstem_client::{Client, ClientError, Start};
@@ -107,30 +107,32 @@ pub struct Reader {
     connection: Arc<Connection>,
     config: ReaderConfig,
     line: Option<Line>,
-    /// Id and epoch of the stream, once known.
+    /// The stream's ID and epoch, once known.
     identity: Option<(String, u64)>,
-    /// Where to continue, once something was read.
+    /// The cursor at which to resume, once known.
     cursor: Option<Bytes>,
     /// The sequence after the last one received, per shard.
     next: BTreeMap<u32, u64>,
-    /// A batch of which `next` has returned a part.
+    /// A batch that `next` has partially returned.
     partly: Option<Partly>,
-    /// For a reader that starts at the beginning: the first retained sequence of each shard. It advances while nothing
-    /// of the shard was read, until the reader has caught up: whatever is removed unread after that is a gap.
+    /// For a reader that starts at the beginning, the first retained sequence of each shard.
+    ///
+    /// It follows truncation until the shard's first message is read or the reader catches up. After that, a message
+    /// that is deleted unread is reported as a gap.
     beginnings: BTreeMap<u32, u64>,
     ended: bool,
-    /// The last frame left nothing to read.
+    /// Whether the last frame was `caught_up`.
     caught_up: bool,
-    /// Consecutive sessions that ended without a frame.
+    /// Number of consecutive sessions that ended without a frame.
     fruitless: u32,
 }
 
-/// How many clusters a session may be sent to.
+/// Maximum number of attempts that may follow a redirect to a linked cluster.
 const HOPS_MAX: usize = 3;
 
-/// How long reading is retried by default.
+/// Default time for which a read is retried.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// Sessions that may end without a frame before reading fails: each costs a connection.
+/// Maximum number of consecutive sessions that may end without a frame. Each one costs a connection.
 const FRUITLESS_MAX: u32 = 20;
 
 #[derive(Debug)]
@@ -147,14 +149,14 @@ fn lost(what: &str) -> ClientError {
 }
 
 fn replaced(before: &str, what: &str) -> ClientError {
-    let message = format!("the stream is not the one that was read, {before}: {what}");
+    let message = format!("stream {before} was replaced while it was being read: {what}");
     ClientError::local(Code::FailedPrecondition, "STREAM_REPLACED", message)
 }
 
 fn truncated(shard: u32, from: u64, to: u64) -> ClientError {
     let last = to - 1;
     let message =
-        format!("sequences {from} to {last} of shard {shard} are no longer stored; reading goes on behind them");
+        format!("sequences {from} to {last} of shard {shard} are no longer stored; reading continues after them");
     ClientError::local(Code::OutOfRange, reason::TRUNCATED, message)
 }
 
@@ -163,14 +165,15 @@ fn positions(list: &[v1::ShardPosition]) -> Vec<(u32, u64)> {
 }
 
 impl Reader {
-    /// The stream's immutable id, 32 hex digits.
+    /// Returns the stream's immutable ID as 32 hex digits.
     pub fn stream_id(&self) -> &str {
         self.identity.as_ref().map_or("", |(id, _)| id)
     }
 
-    /// Where reading would continue: pass it to [`Start::Cursor`]. It is behind the last message that was returned,
-    /// also within a batch, and behind messages that were reported as trimmed. Before a reader has returned anything,
-    /// it is where the reader began; `None` from servers that do not send that.
+    /// Returns a cursor from which a later reader can resume, using [`Start::Cursor`].
+    ///
+    /// The cursor points after the last returned message, even within a batch, and after any gap that has been
+    /// reported. Before the first message it points at the start position, except that older servers yield `None`.
     pub fn cursor(&self) -> Option<&Bytes> {
         match &self.partly {
             Some(partly) => partly.standing(&self.next).cursor.as_ref(),
@@ -178,13 +181,13 @@ impl Reader {
         }
     }
 
-    /// Whether the server has opened this reader as a watch. Older servers ignore that option.
+    /// Returns whether the server opened this reader as a watch. Older servers ignore that option.
     pub(crate) fn has_snapshot(&self) -> bool {
         let watch = self.config.watch.as_ref();
         watch.is_some_and(|watch| !watch.snapshot_end.is_empty())
     }
 
-    /// Next sequence to be returned, per shard.
+    /// Returns the next sequence to be read from each shard.
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
         match &self.partly {
             Some(partly) => &partly.standing(&self.next).positions,
@@ -192,11 +195,12 @@ impl Reader {
         }
     }
 
-    /// The next message; `None` at the end, which only a reader with `stop_at_tail` has.
+    /// Waits for the next message. Returns `None` at the end of the stream if
+    /// [`stop_at_tail`](ReaderBuilder::stop_at_tail) is set.
     ///
-    /// Messages that were trimmed before this reader got to them are reported by one error with the reason
-    /// [`TRUNCATED`](reason::TRUNCATED), which names them. The next call continues behind them, and so does a reader
-    /// that starts from the [`cursor`](Self::cursor) saved then.
+    /// If messages were deleted before the reader reached them, one error with the reason
+    /// [`TRUNCATED`](reason::TRUNCATED) reports their sequences. The next call continues after the gap, as does a
+    /// reader that starts from the current [`cursor`](Self::cursor).
     pub async fn next(&mut self) -> Result<Option<StoredMessage>, ClientError> {
         loop {
             if let Some(partly) = &mut self.partly {
@@ -216,14 +220,12 @@ impl Reader {
         }
     }
 
-    /// The next messages; `None` at the end, which only a reader with `stop_at_tail` has. Trimmed messages are reported
-    /// as by [`next`](Self::next).
+    /// Waits for the next batch of messages. The end of the stream and gaps are reported as by [`next`](Self::next).
     pub async fn next_batch(&mut self) -> Result<Option<MessageBatch>, ClientError> {
         loop {
             match self.next_event().await? {
                 Some(ReadEvent::Batch(batch)) => return Ok(Some(batch)),
-                // The first retained message has changed since the reader was opened: nothing is missing between two
-                // that are returned.
+                // The start of the shard advanced before anything was read, which is not a gap.
                 Some(ReadEvent::Truncated { shard, to, .. }) if self.beginnings.get(&shard) == Some(&to) => {}
                 Some(ReadEvent::Truncated { shard, from, to }) => return Err(truncated(shard, from, to)),
                 Some(ReadEvent::CaughtUp { .. } | ReadEvent::Heartbeat { .. }) => {}
@@ -232,7 +234,8 @@ impl Reader {
         }
     }
 
-    /// The next event; `None` at the end, which only a reader with `stop_at_tail` has.
+    /// Waits for the next event. Returns `None` at the end of the stream if
+    /// [`stop_at_tail`](ReaderBuilder::stop_at_tail) is set.
     pub async fn next_event(&mut self) -> Result<Option<ReadEvent>, ClientError> {
         if let Some(partly) = self.partly.take() {
             return Ok(Some(ReadEvent::Batch(partly.rest())));
@@ -252,7 +255,7 @@ impl Reader {
                     self.fruitless = 0;
                     answer.frame
                 }
-                // If the session ends before that, the stream has not ended.
+                // A closed session marks the end of the stream only if the reader had caught up.
                 Ok(None) if self.config.stop_at_tail && self.caught_up => {
                     self.ended = true;
                     return Ok(None);
@@ -261,7 +264,7 @@ impl Reader {
                     self.line = None;
                     self.fruitless += 1;
                     if self.fruitless > FRUITLESS_MAX {
-                        return Err(lost("the server ends every session at once"));
+                        return Err(lost("the server keeps closing sessions immediately"));
                     }
                     continue;
                 }
@@ -300,7 +303,8 @@ impl Reader {
                 }
                 Some(response::Frame::Truncated(gone)) => {
                     let next = self.next.entry(gone.shard).or_insert(gone.from);
-                    // A repeated session reports this again, or reports messages that were never requested.
+                    // After a reconnect, the server may report the same gap again, or sequences that were never
+                    // requested.
                     let (from, to) = (gone.from.max(*next), gone.to);
                     if !gone.cursor.is_empty() {
                         self.cursor = Some(gone.cursor);
@@ -318,7 +322,11 @@ impl Reader {
                 Some(response::Frame::GoAway(away)) => {
                     let away = ClientError {
                         leader: away.addresses.first().cloned(),
-                        ..ClientError::local(Code::Unavailable, reason::GO_AWAY, "the server asks to reconnect")
+                        ..ClientError::local(
+                            Code::Unavailable,
+                            reason::GO_AWAY,
+                            "the server asked the client to reconnect",
+                        )
                     };
                     self.connection.move_on(address, &away);
                     self.line = None;
@@ -333,19 +341,20 @@ impl Reader {
         }
     }
 
-    /// Checks a batch and returns its credit. `None` if all of it has been returned to the caller before.
+    /// Validates a batch and returns its credit to the server. Returns `None` if all of its messages were already
+    /// delivered.
     fn take_batch(&mut self, frame: v1::ReadBatch) -> Result<Option<MessageBatch>, ClientError> {
         if let Some(line) = &mut self.line {
             line.used.messages += u64::from(frame.messages);
             line.used.bytes += frame.batch.len() as u64;
-            // Often enough that the server never waits, and rarely enough to cost nothing.
+            // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
             if line.used.messages >= self.config.credit_messages.div_ceil(4)
                 || line.used.bytes >= self.config.credit_bytes.div_ceil(4)
             {
                 let credit = v1::ReadSessionRequest {
                     frame: Some(request::Frame::Credit(line.used)),
                 };
-                // If the connection does not take it now, it is sent with the next batch.
+                // If the request queue is full, the credit is returned with the next batch.
                 if line.requests.try_send(credit).is_ok() {
                     line.used = v1::ReadCredit::default();
                 }
@@ -354,7 +363,7 @@ impl Reader {
         let mut batch = match MessageBatch::parse(frame) {
             Ok(batch) => batch,
             Err(e) => {
-                // Continuing after damage would skip messages silently.
+                // Continuing after a corrupted batch would skip messages silently.
                 self.line = None;
                 return Err(e);
             }
@@ -366,12 +375,12 @@ impl Reader {
         Ok(Some(batch).filter(|b| !b.is_empty()))
     }
 
-    /// Where a new session starts: after what was returned.
+    /// Returns the start position for a new session, after the messages already received.
     fn resume_at(&self) -> Start {
         if let Some(cursor) = &self.cursor {
             return Start::Cursor(cursor.clone());
         }
-        // Opened before, but nothing has arrived yet: "new" or "the last N" must not be evaluated a second time.
+        // If a session was opened before, `New` and `Last` must not be evaluated a second time.
         match self.next.values().min() {
             Some(&lowest) => Start::Sequence(lowest),
             None => self.config.start.clone(),
@@ -382,7 +391,8 @@ impl Reader {
         self.config.retry_for.unwrap_or(RETRY_FOR)
     }
 
-    /// Opens a session, with retries where they can help. `silence`: how long to retry if no server answers at all.
+    /// Opens a session, retrying after retryable errors. `unreachable_limit` is how long to retry if no server is
+    /// reachable.
     async fn reopen(&mut self, silence: Duration) -> Result<(), ClientError> {
         let begun = Instant::now();
         let mut backoff = Backoff::new();
@@ -394,7 +404,7 @@ impl Reader {
                 Err(e) => e,
             };
             tried += 1;
-            // A linked cluster may have the stream.
+            // The stream may live in a linked cluster.
             if let Some(other) = self.connection.toward(&error).filter(|_| tried < HOPS_MAX) {
                 self.connection = other;
                 continue;
@@ -458,7 +468,7 @@ impl Reader {
                 )),
                 Some(response::Frame::GoAway(away)) => Err(ClientError {
                     leader: away.addresses.first().cloned(),
-                    ..lost(&format!("the server asks to reconnect: {}", away.reason))
+                    ..lost(&format!("the server asked the client to reconnect: {}", away.reason))
                 }),
                 Some(
                     response::Frame::Batch(_)
@@ -466,20 +476,22 @@ impl Reader {
                     | response::Frame::Heartbeat(_)
                     | response::Frame::Truncated(_)
                     | response::Frame::Nodes(_),
-                ) => Err(ClientError::bad_answer("the session did not begin with `opened`")),
-                None => Err(lost("the server ended the session before it began")),
+                ) => Err(ClientError::bad_answer(
+                    "the first frame of the session was not `opened`",
+                )),
+                None => Err(lost("the server closed the session before opening it")),
             }
         };
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(lost("the server did not open the session")),
+            Err(_) => Err(lost("timed out while opening the session")),
         };
         let (line, opened) = match connection.vet(address, &same, opened).await {
             Ok(opened) => opened,
             Err(e) => {
                 connection.failed(address, same, &e).await;
                 return Err(match &self.identity {
-                    // The cursor came from the stream that was read.
+                    // The cursor was valid for the original stream, so the stream must have been replaced.
                     Some((id, _)) if e.reason == "BAD_CURSOR" => replaced(id, &e.message),
                     Some(_) | None => connection.explain(e),
                 });
@@ -490,7 +502,12 @@ impl Reader {
         match &self.identity {
             None => self.identity = Some((opened.stream_id, opened.epoch)),
             Some((id, epoch)) if *id == opened.stream_id && *epoch == opened.epoch => {}
-            Some((id, _)) => return Err(replaced(id, &format!("it is {}", opened.stream_id))),
+            Some((id, _)) => {
+                return Err(replaced(
+                    id,
+                    &format!("the name now refers to stream {}", opened.stream_id),
+                ));
+            }
         }
         if let Some(watch) = self.config.watch.as_mut().filter(|_| self.cursor.is_none()) {
             watch.snapshot_end = opened.snapshot_end;

@@ -1,4 +1,4 @@
-//! A batch that is returned message by message.
+//! A batch that is returned to the caller one message at a time.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -9,18 +9,18 @@ use super::MessageBatch;
 use crate::message::StoredMessage;
 use crate::model::{Cursor, Sequence};
 
-/// A batch, and which part of it has not been returned.
+/// A batch and the messages that have not been returned yet.
 #[derive(Debug)]
 pub(super) struct Partly {
     batch: MessageBatch,
     left: std::vec::IntoIter<StoredMessage>,
     /// The cursor before this batch.
     before: Option<Bytes>,
-    /// Made on request, and again after each message.
+    /// Computed lazily and invalidated after each message.
     standing: OnceLock<Standing>,
 }
 
-/// The position of a reader that has returned a part of a batch.
+/// The position of a reader within a partially returned batch.
 #[derive(Debug)]
 pub(super) struct Standing {
     pub(super) cursor: Option<Bytes>,
@@ -43,7 +43,7 @@ impl Partly {
         self.left.next()
     }
 
-    /// Whether everything was returned.
+    /// Returns whether all messages have been returned.
     pub(super) fn is_over(&self) -> bool {
         self.left.as_slice().is_empty()
     }
@@ -52,7 +52,7 @@ impl Partly {
         self.left.as_slice().first().map_or(self.batch.end(), |m| m.sequence)
     }
 
-    /// The remaining messages, as a batch.
+    /// Returns the remaining messages as a batch.
     pub(super) fn rest(self) -> MessageBatch {
         let next = self.next_sequence();
         let mut batch = self.batch;
@@ -60,7 +60,7 @@ impl Partly {
         batch
     }
 
-    /// `next`: the next sequence of each shard after this batch.
+    /// Returns the reader's position. `next` holds the next sequence of each shard after this batch.
     pub(super) fn standing(&self, next: &BTreeMap<u32, u64>) -> &Standing {
         self.standing.get_or_init(|| {
             let (shard, sequence) = (self.batch.shard, self.next_sequence());
@@ -68,14 +68,14 @@ impl Partly {
             positions.insert(shard, sequence);
             let cursor = match Cursor::decode(&self.batch.cursor) {
                 Ok(mut cursor) => {
-                    // In place: the cursor's marks are in the same order.
+                    // Update in place, because the epoch markers are in the same order as the entries.
                     for (_, next) in cursor.next.iter_mut().filter(|(of, _)| *of == shard) {
                         *next = Sequence::new(sequence);
                     }
                     Some(cursor.encode())
                 }
-                // A cursor of a newer server. Then the returned part of this batch is delivered again, but nothing is
-                // skipped.
+                // The cursor uses a newer format. Fall back to the previous cursor, which repeats part of this batch
+                // but skips nothing.
                 Err(_) => self.before.clone(),
             };
             Standing { cursor, positions }

@@ -11,10 +11,10 @@ use crate::connection::Connection;
 use crate::error::ClientError;
 use crate::wire::v1::{self, start_position::At};
 
-/// Where reading begins, in each shard read.
+/// The position at which reading starts in each shard.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Start {
-    /// The first message retained.
+    /// The first retained message.
     #[default]
     Beginning,
     /// Only messages written after the reader was opened.
@@ -25,7 +25,7 @@ pub enum Start {
     TimeUs(u64),
     /// The last N messages of each shard, before filters.
     Last(u64),
-    /// Where an earlier read of the stream ended.
+    /// A cursor from an earlier read of the same stream.
     Cursor(Bytes),
 }
 
@@ -52,16 +52,16 @@ pub(super) struct ReaderConfig {
     pub(super) stop_at_tail: bool,
     pub(super) credit_messages: u64,
     pub(super) credit_bytes: u64,
-    /// As set by the caller.
+    /// `None` unless the caller has set it.
     pub(super) retry_for: Option<Duration>,
     pub(super) consistency: v1::Consistency,
     /// Set for the reader of a watch. The first session fills in `snapshot_end`.
     pub(super) watch: Option<v1::ReadWatch>,
 }
 
-/// Settings of a [`Reader`], made by [`Client::reader`](crate::Client::reader).
+/// A builder for a [`Reader`], created by [`Client::reader`](crate::Client::reader).
 #[derive(Debug)]
-#[must_use = "nothing happens before `open`"]
+#[must_use = "a builder does nothing until `open` is called"]
 pub struct ReaderBuilder {
     connection: Arc<Connection>,
     config: ReaderConfig,
@@ -86,41 +86,44 @@ impl ReaderBuilder {
         }
     }
 
-    /// Where reading begins. Default: the first message retained.
+    /// Sets the start position. The default is the first retained message.
     pub fn from(mut self, start: Start) -> Self {
         self.config.start = start;
         self
     }
 
-    /// Reads these shards only. Default: all.
+    /// Reads only these shards. The default is all shards.
     pub fn shards(mut self, shards: impl IntoIterator<Item = u32>) -> Self {
         self.config.shards = shards.into_iter().collect();
         self
     }
 
-    /// Reads messages whose subject matches one more filter, such as `orders.*.eu` or `orders.>`. Default: all.
+    /// Adds a subject filter, such as `orders.*.eu` or `orders.>`. A message is read if it matches any filter, or if
+    /// there are no filters.
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.config.filters.push(filter.into());
         self
     }
 
-    /// Ends when everything that is stored has been read. Default: waits for more.
+    /// Ends the reader once it has read all stored messages. By default, it waits for new ones.
     pub fn stop_at_tail(mut self) -> Self {
         self.config.stop_at_tail = true;
         self
     }
 
-    /// How much the server may send ahead. Default: 1,000,000 messages, 16 MiB. The reader's memory is bounded by it
-    /// (and by one batch, 8 MiB).
+    /// Sets how much the server may send ahead of the application. The default is 1,000,000 messages and 16 MiB.
+    ///
+    /// The reader's memory use is bounded by this credit plus one batch (8 MiB).
     pub fn credit(mut self, messages: u64, bytes: u64) -> Self {
         self.config.credit_messages = messages.max(1);
         self.config.credit_bytes = bytes.max(1);
         self
     }
 
-    /// How long reading is retried before it fails, at the start and after a broken connection. Default: 60 s; but if
-    /// no server answers at all at the start, as long as every call of the client
-    /// ([`ClientConfig::retry_for`](crate::ClientConfig::retry_for)).
+    /// Sets how long to retry when opening the reader or after a connection failure.
+    ///
+    /// The default is 60 s. If no server is reachable when the reader is first opened, the default is
+    /// [`ClientConfig::retry_for`](crate::ClientConfig::retry_for) instead.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.config.retry_for = Some(time.min(super::super::config::FOREVER));
         self
@@ -135,7 +138,7 @@ impl ReaderBuilder {
         self
     }
 
-    /// Connects and begins.
+    /// Connects and starts reading.
     pub async fn open(self) -> Result<Reader, ClientError> {
         let mut reader = Reader {
             connection: self.connection,

@@ -36,7 +36,7 @@ async fn rest(reader: &mut Reader) -> Vec<u64> {
     };
     tokio::time::timeout(Duration::from_secs(30), all)
         .await
-        .expect("in time");
+        .expect("the test timed out");
     got
 }
 
@@ -50,7 +50,7 @@ async fn everything_once_and_in_order() {
 #[tokio::test]
 async fn a_broken_session_goes_on_where_it_ended() {
     let peer = filled(20, 50).await;
-    // Each session delivers two batches at most, the first ones begin in the middle of a batch.
+    // Each session delivers at most two batches, and the first starts in the middle of a batch.
     peer.state.lock().break_reads_after = Some(3);
     let start = Start::Sequence(77);
     let mut reader = peer
@@ -63,10 +63,10 @@ async fn a_broken_session_goes_on_where_it_ended() {
         .unwrap();
     let before = peer.state.lock().sessions;
     assert!(rest(&mut reader).await.into_iter().eq(77..=1_000));
-    assert!(peer.state.lock().sessions > before + 5, "it did break");
+    assert!(peer.state.lock().sessions > before + 5, "the session broke repeatedly");
 }
 
-/// A node whose replica is catching up refuses the read, and the client was given no other address.
+/// A node whose replica is catching up rejects the read, and it is the only configured address.
 #[tokio::test]
 async fn a_node_that_cannot_serve_a_read_is_left_for_another_one() {
     let (busy, other) = (Peer::start(1).await, filled(1, 10).await);
@@ -104,7 +104,7 @@ async fn new_is_judged_once() {
         .open()
         .await
         .unwrap();
-    // Written after the reader was opened, and before it comes back after the break.
+    // Published after the reader was opened, but before it reconnects.
     let publisher = peer.client().publisher("s").open().await.unwrap();
     for n in 21..=25 {
         publisher
@@ -130,7 +130,10 @@ async fn credit_is_given_back() {
         .await
         .unwrap();
     assert!(rest(&mut reader).await.into_iter().eq(1..=2_000));
-    assert!(peer.state.lock().stop_reads_for_credit > 0, "the credit did bound it");
+    assert!(
+        peer.state.lock().stop_reads_for_credit > 0,
+        "the server waited for credit"
+    );
 }
 
 #[tokio::test]
@@ -150,7 +153,7 @@ async fn a_cursor_takes_reading_up_again() {
     assert!(rest(&mut again).await.into_iter().eq(11..=40));
 }
 
-/// A program saves the cursor after each message, ends, and begins again.
+/// Simulates a program that saves its cursor and restarts after each message.
 #[tokio::test]
 async fn a_cursor_covers_no_message_that_was_not_returned() {
     let peer = filled(3, 10).await;
@@ -230,7 +233,7 @@ async fn what_is_removed_unread_after_the_reader_has_caught_up_is_a_gap() {
     let mut reader = peer.client().reader("s").open().await.unwrap();
     let first = reader.next_event().await.unwrap();
     assert!(matches!(first, Some(ReadEvent::CaughtUp { .. })), "{first:?}");
-    // While it is away, 30 messages come and 20 of them expire.
+    // While the reader is disconnected, 30 messages are published and 20 of them expire.
     reader.line = None;
     peer.state.lock().shards[0] = stored[2..].to_vec();
     assert_eq!(reader.next().await.unwrap_err().reason, reason::TRUNCATED);

@@ -66,7 +66,7 @@ pub struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// A consumer with the default settings: all messages from the beginning, shared, with explicit acks.
+    /// Creates a configuration with the defaults: all messages from the beginning, shared, with explicit acks.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             spec: v1::ConsumerSpec {
@@ -77,7 +77,7 @@ impl ConsumerConfig {
         }
     }
 
-    /// The spec that [`Client::create_consumer`] takes.
+    /// Returns the spec to pass to [`Client::create_consumer`].
     pub fn build(self) -> v1::ConsumerSpec {
         self.spec
     }

@@ -21,7 +21,7 @@ pub enum Retention {
     WorkQueue,
 }
 
-/// What happens when a stream reaches its limit of messages or bytes.
+/// The policy for a stream that has reached its limit of messages or bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Discard {
@@ -52,7 +52,7 @@ pub enum PartitionBy {
 pub struct Source(v1::StreamSource);
 
 impl Source {
-    /// All messages of a stream in this cluster.
+    /// Creates a source that copies all messages of a stream in this cluster.
     pub fn new(stream: impl Into<String>) -> Self {
         Self(v1::StreamSource {
             stream: stream.into(),
@@ -102,7 +102,8 @@ pub struct StreamConfig {
 }
 
 impl StreamConfig {
-    /// A stream with the default settings: one shard, one replica, no limits, and the subjects `NAME` and `NAME.>`.
+    /// Creates a configuration with the defaults: one shard, one replica, no limits, and the subjects `NAME` and
+    /// `NAME.>`.
     pub fn new(name: impl Into<String>) -> Self {
         Self {
             spec: v1::StreamSpec {
@@ -113,7 +114,7 @@ impl StreamConfig {
         }
     }
 
-    /// The spec that [`Client::create_stream`] takes.
+    /// Returns the spec to pass to [`Client::create_stream`].
     pub fn build(self) -> v1::StreamSpec {
         self.spec
     }

@@ -1,4 +1,4 @@
-//! The last message of one subject, for single calls.
+//! The mock server's storage for unary calls, which holds the last message of a single subject.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::wire::v1;
 pub(crate) struct OneKey {
     last: Option<v1::StoredMessage>,
     pub(crate) fault: KeyFault,
-    /// The next answer to a publish comes so much later.
+    /// Delay of the next publish response.
     pub(crate) late: Duration,
 }
 
@@ -20,9 +20,9 @@ pub(crate) struct OneKey {
 pub(crate) enum KeyFault {
     #[default]
     None,
-    /// No answer comes through.
+    /// Writes are applied, but all responses are lost.
     Mute,
-    /// Nothing is stored, and nobody is told so. Reads are answered.
+    /// Writes are dropped with an unknown outcome. Reads succeed.
     Full,
 }
 

@@ -1,4 +1,4 @@
-//! Confirmations of acks, and prefetched messages when the server ends a session.
+//! Ack confirmation, and the handling of acks and prefetched messages when a session ends.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ impl Session {
         }
     }
 
-    /// Stops repeating the acks that several sessions have failed to confirm.
+    /// Stops resending acks that several sessions have failed to confirm.
     pub(super) fn give_up_old_acks(&mut self, outbox: &Outbox) {
         let is_hopeless = |sent: &Sent| sent.repeats >= GIVE_UP.0 && sent.since.elapsed() >= GIVE_UP.1;
         while self.sent.front().is_some_and(is_hopeless)
@@ -46,7 +46,7 @@ impl Session {
                 self.given_up.extend(sent.acks.into_iter().filter(is_done));
             }
         }
-        // Confirming a later ack would promise that the earlier messages are done as well.
+        // Confirming a later cumulative ack implies that the earlier messages are done, so resend them with it.
         for sent in &mut self.sent {
             let is_covered =
                 |earlier: &mut v1::Ack| sent.acks.iter().any(|ack| is_done(ack) && ack.shard == earlier.shard);
@@ -73,7 +73,7 @@ impl Session {
         }
     }
 
-    /// Ends the session after `go_away`. Acks that it does not confirm are repeated in the next one.
+    /// Closes the session after `go_away`. Acks that remain unconfirmed are resent in the next session.
     pub(super) async fn leave(&mut self, outbox: &Outbox) {
         if let Some(commands) = outbox.take(usize::MAX, None).now_or_never() {
             let mut commands = commands.into_iter().peekable();

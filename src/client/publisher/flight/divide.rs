@@ -1,4 +1,4 @@
-//! Divides a batch of which only some messages are refused, so that the others are stored in their order.
+//! Splits a batch in which only some messages were rejected, so that the other messages are stored in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::model::BatchView;
 use crate::model::batch::BatchHeader;
 
-/// Errors about the present state. They say nothing about whether an earlier attempt stored the batch.
+/// Errors that describe the current state, and so do not reveal whether an earlier attempt stored the batch.
 const IS_OF_NOW: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
-/// Errors that some messages of a batch may have caused.
+/// Errors that individual messages in a batch can cause.
 const IS_OF_SOME: [&str; 9] = [
     "BAD_MESSAGE",
     "BATCH_LARGER_THAN_STREAM",
@@ -39,7 +39,7 @@ impl Entry {
         }
     }
 
-    /// What a final refusal means for each of its messages.
+    /// Adjusts a permanent batch error so that its retry class is correct for each message in the batch.
     pub(super) fn failure(&self, mut error: ClientError) -> ClientError {
         let reason = error.reason.as_str();
         if self.uncertain && IS_OF_NOW.contains(&reason) {
@@ -47,14 +47,14 @@ impl Entry {
         } else if self.is_whole && IS_OF_SOME.contains(&reason) {
             error.retry = RetryClass::DidNotHappen;
             error.message = format!(
-                "its batch was refused whole, perhaps for another message: {}",
+                "the whole batch was rejected, possibly because of another message: {}",
                 error.message
             );
         }
         error
     }
 
-    /// No copy of it can be stored under its sequence any more.
+    /// Returns whether no earlier attempt can still be stored under this sequence.
     fn is_free(&self) -> bool {
         !self.travelled && !self.uncertain
     }
@@ -67,10 +67,10 @@ impl Entry {
         self.is_refused_for(reason::STREAM_FULL)
     }
 
-    /// Positions at which to cut a batch of which some messages are refused.
+    /// Returns the positions at which to split a batch with rejected messages.
     fn cuts(&self) -> Vec<u32> {
         let mut ends = around(&self.unfit);
-        // The server names the first message only whose subject is full: parts of doubling size find the others.
+        // The server reports only the first message whose subject is full. Parts of doubling size locate the others.
         if let Some(last) = ends.last().copied().filter(|_| self.is_refused_for("SUBJECT_FULL")) {
             ends.extend((0..u32::BITS).filter_map(|n| last.checked_add(1 << n)));
         }
@@ -79,20 +79,22 @@ impl Entry {
 }
 
 impl Lane {
-    /// Whether its refused batches may get other sequences than those they were sent with.
+    /// Returns whether the lane's batches can be renumbered, which splitting requires.
     pub(super) fn is_divisible(&self) -> bool {
         self.entries.iter().all(Entry::is_free)
     }
 
-    /// The server has listed the messages of a batch that the stream does not take.
+    /// Records the positions of the messages that the server rejected in a batch.
     pub(super) fn is_unfit(&mut self, sequence: u64, messages: &[u32]) {
         if let Some(entry) = self.entries.iter_mut().find(|e| e.sequence == sequence) {
             entry.unfit = messages.to_vec();
         }
     }
 
-    /// Once everything is answered: gives up messages that a full stream rejects, and divides batches of which some
-    /// messages are refused. Returns whether there were any; the rest must then be sent again under new sequences.
+    /// Fails the messages that a full stream rejected, and splits batches that contain rejected messages. Call this
+    /// only when no batch is awaiting a response.
+    ///
+    /// Returns whether anything changed. If so, the remaining batches have new sequences and must be resent.
     pub(super) fn divide(&mut self, landed: &mut Vec<Landed>) -> bool {
         let is_open = |e: &Entry| e.is_free() && matches!(e.state, State::Refused(_) | State::Waiting);
         let Some(mut sequence) = self.entries.front().map(|e| e.sequence) else {
@@ -106,7 +108,7 @@ impl Lane {
         let mut divided = VecDeque::with_capacity(entries.len());
         for (index, mut entry) in entries.into_iter().enumerate() {
             let mut ends = match index {
-                // Parts of doubling size find out how many messages still fit.
+                // Parts of doubling size determine how many messages still fit.
                 0 if entry.is_unwanted() => (1..u32::BITS).map(|n| (1 << n) - 1).collect(),
                 _ => entry.cuts(),
             };
@@ -124,7 +126,7 @@ impl Lane {
                     ..Entry::new(0, part)
                 }
             }));
-            // Its parts report the outcome.
+            // The parts report the outcome instead.
             entry.batch.is_resolved = true;
         }
         self.entries = divided;
@@ -138,8 +140,8 @@ impl Lane {
         changed
     }
 
-    /// Gives up messages that a full stream with policy "discard new" rejects. If one message does not fit, those
-    /// behind it in its batch do not either.
+    /// Fails the messages that a full stream with the "discard new" policy rejected. If one message does not fit, the
+    /// rest of its original batch fails too.
     fn give_up_unwanted(&mut self, landed: &mut Vec<Landed>) -> bool {
         let mut found = false;
         while let Some(front) = self.entries.front()
@@ -162,7 +164,7 @@ impl Lane {
     }
 }
 
-/// Positions at which to cut, so that each of these messages is alone.
+/// Returns the split points that isolate each of these positions.
 fn around(unfit: &[u32]) -> Vec<u32> {
     let mut ends: Vec<u32> = unfit
         .iter()
@@ -174,14 +176,14 @@ fn around(unfit: &[u32]) -> Vec<u32> {
 }
 
 impl Encoded {
-    /// Splits it into several batches, which end before these positions. Their outcomes go to the same ticket.
+    /// Splits the batch before each of these positions. All parts report to the same ticket.
     fn divide(&self, ends: &[u32]) -> Vec<Encoded> {
         let parts = BatchView::trusted(self.bytes.clone()).and_then(|view| view.divide(ends.iter().copied()));
         let mut ordinals = self.ordinals.iter().copied().collect::<VecDeque<_>>();
         let mut begin = self.begin;
         let mut divided = Vec::new();
-        for bytes in parts.expect("a batch that was made here can be read") {
-            let header = BatchHeader::peek(&bytes).expect("a batch that was made here has a header");
+        for bytes in parts.expect("a locally built batch is valid") {
+            let header = BatchHeader::peek(&bytes).expect("a locally built batch has a header");
             divided.push(Encoded {
                 shard: self.shard,
                 expect: None,
@@ -204,7 +206,7 @@ impl Encoded {
     }
 }
 
-/// Takes the first `count` numbers out of ranges.
+/// Removes and returns the first `count` numbers of a list of inclusive ranges.
 fn take_first(ranges: &mut VecDeque<(u64, u64)>, mut count: u64) -> Vec<(u64, u64)> {
     let mut taken = Vec::new();
     while count > 0

@@ -1,22 +1,23 @@
-//! Where the producer sequences go on in a new session.
+//! Resumption of producer sequences in a new session.
 
 use super::{Entry, Flight, Lane, State, forgotten};
 use crate::error::ClientError;
 
 impl Flight {
-    /// The next session is in another cluster.
+    /// Records that the next session goes to another cluster.
     pub(in crate::publisher) fn moved(&mut self) {
         for lane in &mut self.lanes {
             lane.has_moved = true;
         }
     }
 
-    /// Whether no batch may be sent before every shard has said which sequence it knows.
+    /// Returns whether every shard must report its last sequence before any batch is sent.
     pub(in crate::publisher) fn needs_all_shards(&self) -> bool {
         self.lanes.iter().any(|l| l.has_moved && !l.former.is_empty())
     }
 
-    /// Continues the sequences of an earlier publisher with the same producer id. Only before the first batch.
+    /// Continues the sequences of an earlier publisher with the same producer ID. Must be called before the first
+    /// batch.
     pub(in crate::publisher) fn start_after(&mut self, last_applied: impl Fn(u32) -> u64) {
         for (lane, shard) in self.lanes.iter_mut().zip(0..) {
             debug_assert!(
@@ -27,9 +28,10 @@ impl Flight {
         }
     }
 
-    /// Continues from what the server remembers of this producer. If it has forgotten some batches, sequences continue
-    /// from the last that it knows, but only if no unanswered batch can have been stored. Shards that did not answer
-    /// (`None`) continue where they were.
+    /// Reconciles the sequences with the last ones that the server has applied.
+    ///
+    /// If the server is behind, pending batches are renumbered to follow its last sequence, provided that none of them
+    /// may have been stored. Shards that did not report (`None`) keep their sequences.
     pub(in crate::publisher) fn resume(
         &mut self,
         last_applied: impl Fn(u32) -> Option<u64>,
@@ -50,7 +52,10 @@ impl Flight {
                 return Err(ClientError::local(
                     tonic::Code::FailedPrecondition,
                     "PRODUCER_IN_USE",
-                    format!("another publisher uses this producer id: shard {shard} has batch {applied} of it"),
+                    format!(
+                        "another publisher is using this producer ID: shard {shard} has already applied its \
+                        batch {applied}"
+                    ),
                 ));
             }
         }
@@ -59,8 +64,8 @@ impl Flight {
 }
 
 impl Lane {
-    /// The server knows no sequence after `applied`. Batches that were certainly not stored get new sequences; with `has_none`, that is
-    /// all of them.
+    /// Renumbers the pending batches to follow `applied`, the server's last sequence. Fails if any of them may have
+    /// been stored. `none_stored` asserts that the batches with unknown outcomes were not.
     fn renumber_after(&mut self, applied: u64, has_none: bool) -> Result<(), ClientError> {
         let is_open = |e: &Entry| (e.uncertain && !has_none) || matches!(e.state, State::Done(_));
         if self.entries.iter().any(is_open) {

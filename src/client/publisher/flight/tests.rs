@@ -32,7 +32,7 @@ fn flight() -> Flight {
     flight
 }
 
-/// Sequence and bytes of the next batch.
+/// Returns the sequence and bytes of the next batch.
 fn next(flight: &mut Flight, now: Moment) -> Result<Option<(u64, Bytes)>, ClientError> {
     let sent = flight.next_to_send(1, now)?;
     Ok(sent.map(|sent| (sent.producer_sequence, sent.batch)))
@@ -47,7 +47,7 @@ fn refusal(sequence: u64, reason: &str, retry: v1::RetryClass) -> v1::BatchError
     }
 }
 
-/// A server that has forgotten the producer takes a first batch for a new one, even if it has stored it.
+/// A server that has expired the producer treats sequence 1 as new, even if it has already stored that batch.
 #[test]
 fn a_first_batch_is_not_sent_again_after_an_hour() {
     let sent_at = Moment::now();
@@ -78,7 +78,7 @@ fn a_first_batch_is_not_sent_again_after_an_hour() {
     }
 }
 
-/// What counts is since when it may be stored: neither the last attempt nor an earlier refused one.
+/// The limit runs from the first attempt that may have been stored, not from the last attempt or a rejected one.
 #[test]
 fn attempts_that_came_to_nothing_do_not_age_a_batch() {
     let mut flight = flight();
@@ -94,13 +94,15 @@ fn attempts_that_came_to_nothing_do_not_age_a_batch() {
     next(&mut flight, later).unwrap().expect("it was never stored");
     refused(&mut flight, v1::RetryClass::MayHaveHappened);
     let soon = later.after_sleep(HOUR / 20);
-    next(&mut flight, soon).unwrap().expect("it is known if it is stored");
+    next(&mut flight, soon)
+        .unwrap()
+        .expect("the producer cannot have expired yet");
     refused(&mut flight, v1::RetryClass::DidNotHappen);
     let late = later.after_sleep(HOUR);
     assert_eq!(next(&mut flight, late).unwrap_err().reason, "PRODUCER_FORGOTTEN");
 }
 
-/// A replaced publisher gets only that error. What it had sent before may still be stored.
+/// The fencing error does not reveal whether an earlier attempt was stored.
 #[test]
 fn a_fenced_batch_that_was_sent_before_may_be_stored() {
     for (was_lost, retry) in [(true, RetryClass::MayHaveHappened), (false, RetryClass::CannotWork)] {
@@ -118,7 +120,7 @@ fn a_fenced_batch_that_was_sent_before_may_be_stored() {
     }
 }
 
-/// Each shard forgets independently, and sequences continue from where it says.
+/// Each shard expires producers independently, and sequences resume from the value that it reports.
 #[test]
 fn numbers_go_on_where_the_server_says() {
     let mut flight = flight();
@@ -137,7 +139,7 @@ fn numbers_go_on_where_the_server_says() {
     flight.resume(|_| Some(0)).unwrap();
     let sent = [next(&mut flight, now).unwrap(), next(&mut flight, now).unwrap()];
     assert_eq!(sent.map(|sent| sent.unwrap().0), [1, 2]);
-    // It was sent and not answered: it may be stored under its sequence, so it cannot get another.
+    // The batch got no response and may be stored under its sequence, so it cannot be renumbered.
     flight.disconnected();
     flight.resume(|_| Some(1)).unwrap();
     assert_eq!(next(&mut flight, now).unwrap().unwrap().0, 1);
@@ -145,7 +147,7 @@ fn numbers_go_on_where_the_server_says() {
     assert_eq!(flight.resume(|_| Some(3)).unwrap_err().reason, "PRODUCER_IN_USE");
 }
 
-/// The cluster that goes on with the stream has a part of it, and nothing behind that.
+/// The promoted cluster has a prefix of the stream, so it cannot have stored the later batches.
 #[test]
 fn batches_get_new_numbers_in_another_cluster() {
     let mut flight = flight();
@@ -157,13 +159,13 @@ fn batches_get_new_numbers_in_another_cluster() {
     flight.moved();
     flight.resume(|_| Some(5)).unwrap();
     assert_eq!(next(&mut flight, now).unwrap().unwrap().0, 6);
-    // The same cluster must know what it has acknowledged.
+    // Without a failover, the cluster must still have the batches that it acknowledged.
     flight.disconnected();
     assert_eq!(flight.resume(|_| Some(4)).unwrap_err().reason, "PRODUCER_FORGOTTEN");
 }
 
-/// A replaced publisher stops. It never takes the epoch of its successor, whether the server reports the fencing at
-/// once or, like version 1, only no longer knows the old epoch.
+/// A fenced publisher stops and never adopts its successor's epoch. This holds whether the server reports fencing at
+/// open or, like version 1, merely has no state for the old epoch.
 #[tokio::test]
 async fn a_successor_keeps_its_epoch_for_itself() {
     for tells_at_open in [true, false] {
@@ -201,10 +203,12 @@ async fn a_successor_keeps_its_epoch_for_itself() {
 }
 
 async fn within<T>(f: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(30), f).await.expect("in time")
+    tokio::time::timeout(Duration::from_secs(30), f)
+        .await
+        .expect("the test timed out")
 }
 
-/// The numbers of the stored messages, by shard.
+/// Returns the numeric payloads of the stored messages, by shard.
 fn stored(peer: &Peer) -> Vec<Vec<usize>> {
     let number = |payload: &Bytes| std::str::from_utf8(payload).unwrap().parse().unwrap();
     let shards = peer.stored().into_iter();
@@ -213,7 +217,7 @@ fn stored(peer: &Peer) -> Vec<Vec<usize>> {
         .collect()
 }
 
-/// Only the messages that the stream does not take are missing, each with its reason. The others keep their order.
+/// Only the rejected messages are missing, each with its reason. The others keep their order.
 #[tokio::test]
 async fn bad_messages_take_no_neighbours_with_them() {
     const BAD: [usize; 6] = [0, 700, 1_500, 1_501, 2_000, 2_999];
@@ -243,7 +247,7 @@ async fn bad_messages_take_no_neighbours_with_them() {
     }
 }
 
-/// To the last message that there is room for, however the batches were made.
+/// The stream fills up to its last free slot, regardless of the batch size.
 #[tokio::test]
 async fn a_full_stream_has_taken_what_fits() {
     for (room, batch) in [(1_000, 10_000), (1, 10_000), (0, 700), (999, 100)] {
@@ -264,8 +268,7 @@ async fn a_full_stream_has_taken_what_fits() {
     }
 }
 
-/// Holds whether the client knows that the stream does not take the message or only the server does: it is the last one
-/// sent.
+/// The rejected message is the last one sent, whether the client predicts the rejection or only the server detects it.
 #[tokio::test]
 async fn nothing_is_stored_behind_a_failure_where_that_is_asked_for() {
     for (shards, is_known) in [(1, false), (1, true), (3, true)] {
@@ -308,11 +311,11 @@ async fn nothing_is_stored_behind_a_failure_where_that_is_asked_for() {
         assert_eq!(all, (0..1_500).collect::<Vec<_>>());
         assert_eq!(reported.lock()[0], (1_500, 1_500));
         let lost: u64 = reported.lock().iter().map(|(first, last)| last + 1 - first).sum();
-        assert_eq!(lost, publisher.taken() - 1_500, "each that was taken is reported");
+        assert_eq!(lost, publisher.taken() - 1_500, "every accepted message is reported");
     }
 }
 
-/// An outdated copy of the stream's rules refuses nothing.
+/// An outdated copy of the stream's rules does not reject messages.
 #[tokio::test]
 async fn what_the_stream_takes_by_now_is_stored() {
     let peer = Peer::start(1).await;
@@ -326,7 +329,7 @@ async fn what_the_stream_takes_by_now_is_stored() {
     assert_eq!(stored(&peer)[0], (0..100).collect::<Vec<_>>());
 }
 
-/// Message ids expire, and then there is room again. Until then the publisher reports why it waits.
+/// The publisher waits for message IDs to expire, and reports the reason for the stall.
 #[tokio::test]
 async fn a_publisher_waits_for_room_for_message_ids() {
     let peer = Peer::start(1).await;
@@ -373,7 +376,7 @@ async fn a_shared_publisher_is_finished_by_whoever_has_it() {
     assert_eq!(publisher.send("s", b"late").await.unwrap_err().reason, reason::CLOSED);
 }
 
-/// A refused message that is alone uses up its number, so the server would store what follows it.
+/// A rejected single-message batch consumes its sequence, so the server would store the next batch.
 #[test]
 fn a_publisher_that_stops_at_a_failure_sends_nothing_behind_a_single_message() {
     let mut flight = Flight::new(true);
@@ -440,14 +443,14 @@ fn good_messages_do_not_fail_for_good_with_a_bad_one_after_a_reconnect() {
     next(&mut flight, Moment::now()).unwrap();
     flight.disconnected();
     assert!(!flight.next_to_send(1, Moment::now()).unwrap().unwrap().divisible);
-    assert!(!flight.shard_is_open(0), "a new batch could not be divided either");
+    assert!(!flight.shard_is_open(0), "a new batch could not be split either");
     let refused = refusal(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
     let (landed, _) = flight.refused(&refused, Instant::now()).unwrap();
     assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, RetryClass::DidNotHappen);
     assert!(flight.shard_is_open(0));
 }
 
-/// The other cluster has not heard of the last batches, and the first one still knows them.
+/// The second cluster never received the last batches, but the first cluster still has their sequences.
 #[test]
 fn numbers_go_on_in_a_cluster_that_gets_its_stream_back() {
     let mut flight = flight();
