@@ -1,9 +1,12 @@
-//! The last time that the node stamped, in a file beside the witness: it reveals a restart under a wall clock that is
-//! far off. Not synced: after a power failure it may be some seconds older, which does not matter.
+//! The `clock` file, which records the last timestamp that the node issued.
 //!
-//! Slot, 40 bytes, at 0 and at 4096, in turn, little endian: magic "MSCLOCK\0" (8), version (1), zero (3), CRC of all
-//! the rest (4), number of the note (8), microseconds since the Unix epoch (8), zero (8). The valid slot with the
-//! higher number counts. The time may go back, when an operator has confirmed a clock that does.
+//! At startup it reveals a wall clock that has jumped. The file is not fsynced, so after a power failure it may be a
+//! few seconds out of date, which is harmless.
+//!
+//! Writes alternate between two 40-byte slots at offsets 0 and 4096. Slot layout, little endian: magic "MSCLOCK\0" (8),
+//! version (1), zero (3), CRC of the other bytes (4), write number (8), microseconds since the Unix epoch (8), zero
+//! (8). The valid slot with the higher write number wins. The time itself can decrease, if an operator has accepted a
+//! clock that moved backwards.
 
 use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
@@ -12,7 +15,6 @@ use std::path::Path;
 
 use super::slots;
 
-/// Name of the file.
 pub const CLOCK_FILE: &str = "clock";
 
 const MAGIC: &[u8; 8] = b"MSCLOCK\0";
@@ -32,7 +34,7 @@ fn encode(note: Note) -> [u8; SLOT_BYTES] {
     })
 }
 
-/// The valid notes of a file, by slot.
+/// Reads both slots. An invalid slot yields `None`.
 fn notes(file: &File) -> std::io::Result<[Option<Note>; 2]> {
     let note = |slot: [u8; SLOT_BYTES]| Note {
         number: slots::number(&slot, 16),
@@ -41,26 +43,26 @@ fn notes(file: &File) -> std::io::Result<[Option<Note>; 2]> {
     Ok(slots::read(file, MAGIC)?.map(|slot| slot.map(note)))
 }
 
-/// When the node of this data directory last ran, in microseconds since the Unix epoch. `None` if that is not known: in
-/// a new directory, one from before this file existed, or with a damaged file, which is logged. Read-only; needs no
-/// lock.
+/// Returns the time at which the node last ran, in microseconds since the Unix epoch.
+///
+/// Returns `None` if the file is missing or unreadable; the latter is logged. Does not need the directory lock.
 pub fn last_time_us(dir: &Path) -> Option<u64> {
     let file = match File::open(dir.join(CLOCK_FILE)) {
         Ok(file) => file,
         Err(e) if e.kind() == ErrorKind::NotFound => return None,
         Err(error) => {
-            tracing::warn!(%error, "the clock file cannot be opened: the wall clock is believed");
+            tracing::warn!(%error, "cannot open the clock file; trusting the wall clock");
             return None;
         }
     };
     let found = notes(&file).ok().and_then(|notes| notes.into_iter().flatten().max());
     if found.is_none() {
-        tracing::warn!("the clock file cannot be read: the wall clock is believed");
+        tracing::warn!("cannot read the clock file; trusting the wall clock");
     }
     found.map(|note| note.time_us)
 }
 
-/// The file, open for notes. The directory's lock must be held.
+/// Write handle for the `clock` file. The caller must hold the directory lock.
 #[derive(Debug)]
 pub struct ClockFile {
     file: File,
@@ -69,7 +71,7 @@ pub struct ClockFile {
 }
 
 impl ClockFile {
-    /// Opens it, or makes it.
+    /// Opens the file, creating it if necessary.
     pub fn open(dir: &Path) -> std::io::Result<Self> {
         let file = OpenOptions::new()
             .read(true)
@@ -85,7 +87,7 @@ impl ClockFile {
         })
     }
 
-    /// Records the time. Blocks like a small write.
+    /// Records the time with one small blocking write.
     pub fn note(&mut self, time_us: u64) -> std::io::Result<()> {
         self.number += 1;
         let slot = encode(Note {
@@ -114,7 +116,7 @@ mod tests {
                 assert_eq!(last_time_us(dir.path()), Some(start + n));
             }
         }
-        // The time may also go back.
+        // The recorded time can decrease.
         ClockFile::open(dir.path()).expect("opened").note(5).expect("written");
         assert_eq!(last_time_us(dir.path()), Some(5));
         let good = std::fs::read(&path).expect("there");
@@ -127,7 +129,7 @@ mod tests {
         }
         std::fs::write(&path, &good[..20]).expect("written");
         assert_eq!(last_time_us(dir.path()), None);
-        let mut file = ClockFile::open(dir.path()).expect("it is made good again");
+        let mut file = ClockFile::open(dir.path()).expect("a truncated file can be reopened");
         file.note(20).expect("written");
         assert_eq!(last_time_us(dir.path()), Some(20));
     }

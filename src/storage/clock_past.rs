@@ -1,6 +1,7 @@
-//! The file `clock-past`: stamps that were found to be too early, and stamps that may be. Written only if there are
-//! any. Because of it, a restart does not take young messages for old ones, even if it is ordered to trust the wall
-//! clock.
+//! The `clock-past` file, which lists the ranges of timestamps that are known or suspected to be too early.
+//!
+//! The file is written only if such ranges exist. It prevents recent messages from being treated as old after a
+//! restart, even if the operator tells the node to trust its wall clock.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use crate::base::clock::{Past, Shift};
 
 const NAME: &str = "clock-past";
 
-/// The content of the file; empty if there is none, or if it is damaged, which is logged.
+/// Loads the file. Returns an empty value if the file is missing or corrupt; corruption is logged.
 pub fn load_past(dir: &Path) -> Past {
     let parsed = match identity::read_text(dir, NAME) {
         Ok(None) => return Past::default(),
@@ -19,13 +20,13 @@ pub fn load_past(dir: &Path) -> Past {
     parsed.unwrap_or_else(|error| {
         tracing::warn!(
             error,
-            "the file clock-past cannot be read: messages count as old as they are stamped"
+            "cannot read the clock-past file; message ages will be computed from uncorrected timestamps"
         );
         Past::default()
     })
 }
 
-/// Writes the file atomically: after a crash, either the old or the new content is there. Blocks.
+/// Replaces the file atomically. Blocks on disk I/O.
 pub fn store_past(dir: &Path, past: &Past) -> std::io::Result<()> {
     identity::write_atomically(dir, NAME, &to_text(past))
 }
@@ -47,7 +48,7 @@ fn to_text(past: &Past) -> String {
 
 fn parse(text: &str) -> Result<Past, TextFault> {
     let body = identity::unseal(text)?;
-    let bad = || TextFault::Bad("its lines are not those of such a file".into());
+    let bad = || TextFault::Bad("unexpected file format".into());
     let mut lines = body.lines();
     let version = lines.next().and_then(|line| line.strip_prefix("mainstem-clock-past "));
     let version: u32 = version.and_then(|version| version.parse().ok()).ok_or_else(bad)?;

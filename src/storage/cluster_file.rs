@@ -1,6 +1,7 @@
-//! The file `cluster`: what a node must know of its cluster before it can contact it: its own replica of the meta
-//! group, and the last addresses of other nodes. Except for the replica, these are only hints: the meta group has the
-//! valid data.
+//! The `cluster` file, which lets a node contact its cluster before the catalog is available.
+//!
+//! It holds the ID of the node's own catalog replica and the last known addresses of its peers. Everything except the
+//! replica ID is only a hint: the catalog is authoritative.
 
 use std::path::{Path, PathBuf};
 
@@ -9,50 +10,50 @@ use crate::model::{NodeId, ReplicaId};
 
 const NAME: &str = "cluster";
 
-/// The last known start of another node's store.
+/// The most recent start of a peer's store that this node has observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SeenStore {
     pub store_id: u128,
     /// The highest incarnation seen.
     pub incarnation: u64,
-    /// The random number of that start; 0: not known.
+    /// The random number drawn at that start, or 0 if unknown.
     pub start: u64,
 }
 
-/// Another node, or this one.
+/// Last known details of a cluster member, which may be this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerHint {
     pub node: NodeId,
-    /// `HOST:PORT` of its peer listener; empty: not known.
+    /// `HOST:PORT` of the node's peer listener, or empty if unknown.
     pub address: String,
-    /// Its replica of the meta group.
+    /// The node's catalog replica, if it has one.
     pub meta_replica: Option<ReplicaId>,
-    /// Its store, if it was seen.
+    /// The node's store, if it has been observed.
     pub seen: Option<SeenStore>,
 }
 
-/// The content of the file.
+/// The contents of the `cluster` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterHints {
-    /// This node founded the cluster: its meta group started here.
+    /// Whether this node bootstrapped the cluster.
     pub founder: bool,
     pub meta_replica: ReplicaId,
-    /// Ascending by node.
+    /// Sorted by node ID.
     pub peers: Vec<PeerHint>,
 }
 
-/// Why the file cannot be used.
+/// Error returned when the `cluster` file cannot be loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {what}", file.display())]
 pub struct HintsError {
     pub file: PathBuf,
     pub what: String,
-    /// Starting again does not help.
+    /// Whether the file is corrupt, in which case a restart will not help.
     pub is_damage: bool,
 }
 
 impl ClusterHints {
-    /// The file of a data directory; `None` if there is none: the node has never recorded others.
+    /// Loads the file. Returns `None` if it does not exist, which means that the node has never recorded any peers.
     pub fn load(dir: &Path) -> Result<Option<Self>, HintsError> {
         let error = |what: String| HintsError {
             file: dir.join(NAME),
@@ -65,15 +66,15 @@ impl ClusterHints {
         parsed.map(Some).map_err(|fault| match fault {
             TextFault::Bad(why) => HintsError {
                 is_damage: true,
-                ..error(format!("it is damaged: {why}"))
+                ..error(format!("the file is damaged: {why}"))
             },
-            TextFault::Newer(version) => {
-                error(format!("it is of a later version ({version}); install a newer version"))
-            }
+            TextFault::Newer(version) => error(format!(
+                "the file was written by a newer version (format {version}); upgrade this node"
+            )),
         })
     }
 
-    /// Writes the file atomically: after a crash, either the old or the new content is there. Blocks.
+    /// Replaces the file atomically. Blocks on disk I/O.
     pub fn store(&self, dir: &Path) -> std::io::Result<()> {
         identity::write_atomically(dir, NAME, &self.to_text())
     }
@@ -100,7 +101,7 @@ impl ClusterHints {
 
     fn parse(text: &str) -> Result<Self, TextFault> {
         let body = identity::unseal(text)?;
-        let bad = || TextFault::Bad("its lines are not those of such a file".into());
+        let bad = || TextFault::Bad("unexpected file format".into());
         let mut lines = body.lines();
         let mut next = |name: &str| {
             let line = lines.next().and_then(|line| line.strip_prefix(name));
@@ -119,7 +120,7 @@ impl ClusterHints {
             let store = u128::from_str_radix(words.next()?, 16).ok()?;
             let incarnation = words.next()?.parse().ok()?;
             let address = words.next().filter(|address| *address != "-").unwrap_or_default();
-            // Missing in files of older versions.
+            // Older versions did not write this field.
             let start = words
                 .next()
                 .map_or(Some(0), |start| u64::from_str_radix(start, 16).ok())?;

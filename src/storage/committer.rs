@@ -1,7 +1,11 @@
-//! The only writer of log/: a thread or, for a single small request on a fast disk, its caller. It takes the requests
-//! of all groups, writes them as one batch, syncs once, records the write in the witness and then completes the
-//! requests in order. There is no timer: a single request is written at once, and while a sync runs the next batch
-//! grows. A failed write or sync poisons the store.
+//! Group commit for `log/`. The committer is the only writer of that database.
+//!
+//! It takes the queued requests of all Raft groups, writes them as one batch, fsyncs once, records the write in the
+//! witness file, and then completes the requests in order. There is no batching timer: the first request is written
+//! immediately, and the next batch accumulates during the fsync. A failed write or fsync poisons the store.
+//!
+//! The committer normally runs on its own thread. On a fast disk, a single small append is committed inline by its
+//! caller.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -24,26 +28,26 @@ use super::shared::Shared;
 use super::witness::{Mark, Witness};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
-/// Bytes of a RocksDB batch before its records: sequence (8) and count (4). RocksDB fills them in later.
+/// Size of a RocksDB write batch header: sequence (8) and count (4). RocksDB fills it in later.
 pub(super) const BATCH_HEAD_BYTES: usize = 12;
-/// Up to this many entries are removed one by one; more by a range deletion. Range deletions slow reads down.
+/// Maximum number of entries to delete individually. Larger ranges use a range tombstone, which slows down reads.
 const POINT_DELETES_MAX: u64 = 64;
-/// After this many range deletions the write buffer is flushed, which resolves them.
+/// Number of range tombstones after which the write buffer is flushed to resolve them.
 const RANGE_DELETES_MAX: usize = 4096;
 
-/// A request is committed on its caller's thread only if it is small, nothing was written for a while (otherwise more
-/// requests are likely, which would share the sync), and recent syncs were fast: the caller's thread serves other tasks
-/// too.
+/// Limits for committing inline on the caller's thread. The request must be small. The log must have been idle, because
+/// otherwise further requests are likely and could share the fsync. Recent fsyncs must have been fast, because the
+/// caller's thread also runs other tasks.
 const ALONE_BYTES_MAX: usize = 16 << 10;
 const ALONE_IDLE_MIN: Duration = Duration::from_micros(50);
 const ALONE_SYNC_MAX: Duration = Duration::from_micros(500);
 
-/// The next valid entry of a group, once all accepted requests are written.
+/// The bounds that a group's log will have once all accepted requests are written.
 #[derive(Debug, Clone, Copy, Default)]
 struct Plan {
     /// Lowest index that may be on disk.
     low: u64,
-    /// Next index to append; `None`: the log is empty and never purged, any index may be its first.
+    /// Next index to append. `None` if the log is empty and was never purged, so that it may start at any index.
     next: Option<u64>,
     purged: Option<u64>,
     quarantined: bool,
@@ -62,7 +66,7 @@ impl Plan {
     }
 }
 
-/// What readers see differently after a request was written.
+/// The change that becomes visible to readers once a request is written.
 enum Change {
     Appended {
         first: u64,
@@ -78,7 +82,7 @@ enum Change {
     Cleared(Option<ReplicaId>),
     Owned(ReplicaId),
     Refused,
-    /// A truncation was refused: the entries that it hid from readers are visible again.
+    /// A truncation was rejected, so the entries that it hid from readers become visible again.
     TruncationRefused,
 }
 
@@ -96,16 +100,16 @@ pub(super) struct Committer {
     shared: Arc<Shared>,
     written: Arc<AtomicU64>,
     witness: Witness,
-    /// The last write that was synced.
+    /// The last fsynced write.
     mark: Mark,
     batch_bytes_max: usize,
     plans: HashMap<GroupId, Plan>,
     buffer: Vec<u8>,
     key: Vec<u8>,
     range_deletes: usize,
-    /// The average duration of recent writes with their syncs. Assumed to be slow until it is known.
+    /// Moving average of the duration of a write and its fsync. Starts high, so the disk is assumed to be slow.
     usual_sync: Duration,
-    /// When the last write ended.
+    /// Completion time of the last write.
     ended_at: Instant,
 }
 
@@ -134,7 +138,7 @@ impl Committer {
     pub fn run(committer: &Mutex<Committer>, queue: &Queue) {
         loop {
             queue.wait();
-            // Lock before taking requests, to keep the order with callers that commit for themselves.
+            // Lock before dequeuing, to preserve the order relative to inline commits.
             let mut committer = committer.lock();
             let Some(taken) = queue.take(committer.batch_bytes_max) else {
                 break;
@@ -168,8 +172,10 @@ impl Committer {
         }
     }
 
-    /// Commits a single request on the caller's thread, which saves two thread switches. Returns it if it should go
-    /// through the queue: because other requests are waiting, or the disk is not known to be fast.
+    /// Commits a single request on the caller's thread, which saves two context switches.
+    ///
+    /// Returns the request if it must be queued instead, for example because other requests are waiting or the disk is
+    /// not known to be fast.
     pub fn commit_alone(committer: &Mutex<Committer>, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
         if !matches!(op, Op::Append(_)) || op.bytes() > ALONE_BYTES_MAX {
             return Err((op, done));
@@ -183,7 +189,7 @@ impl Committer {
         committer.queue.push_alone(group, op, done)?;
         let max = committer.batch_bytes_max;
         if let Some(taken) = committer.queue.take(max) {
-            // The committer's thread notices by itself that the store is poisoned.
+            // The committer thread detects a poisoned store itself.
             let _ = committer.commit(taken);
         }
         Ok(())
@@ -202,8 +208,8 @@ impl Committer {
         }
         let requests = taken.requests.len();
         let mut batch = WriteBatch::default();
-        // Written first, so that `wal_check` finds it without parsing the rest of the write. It is not stored in any
-        // table.
+        // The store ID comes first so that `wal_check` can find it without parsing the batch. Log data is written only
+        // to the WAL, never to a table.
         batch.put_log_data(self.witness.store_id().to_le_bytes());
         let mut outcomes = Vec::with_capacity(requests);
         for request in taken.requests {
@@ -215,12 +221,12 @@ impl Committer {
             }
         }
         if batch.is_empty() {
-            // A truncation that removes nothing hides nothing any more.
+            // Nothing to write, but a no-op truncation must still stop hiding entries.
             self.show(&outcomes, BTreeMap::new());
             finish(outcomes);
             return Ok(());
         }
-        // state/ may have stopped the store: then nothing is written here either.
+        // A failure in state/ also poisons the store, and must stop writes to the log.
         if let Err(error) = self.shared.check() {
             for outcome in outcomes {
                 (outcome.done)(Err(error.clone()));
@@ -232,7 +238,7 @@ impl Committer {
         if let Err(what) = self.write(batch, mark) {
             let poison = self.shared.poison(what.0, what.1);
             for outcome in outcomes {
-                // A failed write may still be on disk, or reappear: its outcome is unknown.
+                // A failed write may still have reached the disk, so its outcome is unknown.
                 let result = outcome.result.and(Err(StorageError::Poisoned(poison.clone())));
                 (outcome.done)(result);
             }
@@ -251,8 +257,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Ends the batch with its record: the number and rolling digest of all writes so far. Its length is fixed, so that
-    /// `wal_check` finds it from the end.
+    /// Appends the batch record, which holds the write number and the rolling digest of all writes so far. The record
+    /// has a fixed length so that `wal_check` can locate it from the end of the batch.
     fn seal(&mut self, batch: &mut WriteBatch) -> Mark {
         let mark = Mark {
             number: self.mark.number + 1,
@@ -268,14 +274,14 @@ impl Committer {
             .write_opt(batch, &engine::synced())
             .map_err(|e| ("writing and syncing the log", e.to_string()))?;
         self.mark = mark;
-        // Record the write before answering any request: otherwise a kill in between, followed by damage to the end of
-        // the log, could lose acknowledged entries unnoticed.
+        // Update the witness before completing any request. Otherwise, if the process were killed in between and the
+        // tail of the log were then corrupted, acknowledged entries could be lost undetected.
         self.witness
             .note(mark)
             .map_err(|e| ("writing the witness", e.to_string()))
     }
 
-    /// Adds a request to the batch, or refuses it and leaves the batch unchanged.
+    /// Adds a request to the batch. A rejected request leaves the batch unchanged.
     fn plan(&mut self, batch: &mut WriteBatch, request: Request) -> Outcome {
         let group = request.group;
         let mut plan = self.plans.get(&group).copied().unwrap_or_default();
@@ -385,7 +391,7 @@ impl Committer {
         plan: &mut Plan,
         last: Option<LogIndex>,
     ) -> Change {
-        // Entries at or below the purge marker are removed already.
+        // Entries at or below the purge marker have already been removed.
         let from = last.map_or(0, |l| l.get() + 1).max(plan.low);
         if let Some(next) = plan.next
             && from < next
@@ -489,7 +495,7 @@ impl Committer {
     }
 }
 
-/// Answers the requests in the order in which they were written.
+/// Completes the requests in the order in which they were written.
 fn finish(outcomes: Vec<Outcome>) {
     for outcome in outcomes {
         (outcome.done)(outcome.result);
@@ -502,7 +508,7 @@ fn put(batch: &mut WriteBatch, key: &Key<'_>, payload: &[u8]) {
     batch.put(&key, value);
 }
 
-/// The digest after a write with these records.
+/// Extends the rolling digest with the records of one write.
 pub(super) fn next_digest(before: u64, records: &[u8]) -> u64 {
     xxh3_64_with_seed(records, before)
 }

@@ -1,5 +1,4 @@
-//! CRC-32C (Castagnoli), which RocksDB puts on each record of its write-ahead log. Used to check that log before
-//! RocksDB opens it.
+//! CRC-32C (Castagnoli), the checksum of RocksDB's WAL records. Used to verify the WAL before RocksDB opens it.
 
 const POLYNOMIAL: u32 = 0x82F6_3B78;
 
@@ -38,7 +37,7 @@ static TABLES: [[u32; 256]; 8] = tables();
 pub fn crc32c(bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if std::arch::is_x86_feature_detected!("sse4.2") {
-        // The one instruction the table version stands in for; its presence was just asked.
+        // SAFETY: support for SSE 4.2 was checked above.
         #[allow(unsafe_code)]
         return unsafe { by_instruction(bytes) };
     }
@@ -82,7 +81,7 @@ fn by_table(bytes: &[u8]) -> u32 {
     !crc
 }
 
-/// Undoes the mask RocksDB stores checksums under.
+/// Reverses the masking that RocksDB applies to stored checksums.
 pub fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xA282_EAD8).rotate_right(17)
 }

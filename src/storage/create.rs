@@ -1,4 +1,4 @@
-//! Creates a data directory, and recognises directories that are not one.
+//! Creates a data directory, and rejects directories that contain unrelated files.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::rebuild::{ASIDE, REBUILD_FILE, Rebuild};
 use super::witness::Witness;
 use crate::model::NodeId;
 
-/// Marks a directory that is being created: nothing in it was ever acknowledged.
+/// Marker file that exists while a store is being created. Such a store has never acknowledged a write.
 const INIT_FILE: &str = "INIT";
 
 fn text_damage(dir: &Path, name: &str, why: &str) -> OpenError {
@@ -26,7 +26,7 @@ fn text_damage(dir: &Path, name: &str, why: &str) -> OpenError {
     }
 }
 
-/// `None`: there is no store yet, and one may be created.
+/// Reads the store's identity. Returns `None` if the directory has no store yet and one may be created.
 pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     let newer = |found| OpenError::NewerFormat {
         dir: dir.to_path_buf(),
@@ -48,7 +48,7 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
                 Err(TextFault::Bad(why)) => Err(text_damage(dir, IDENTITY_FILE, &why)),
             }
         }
-        (None, Some(_)) => Err(text_damage(dir, FORMAT_FILE, "it is missing")),
+        (None, Some(_)) => Err(text_damage(dir, FORMAT_FILE, "the file is missing")),
         (format, None) => {
             if let Some(Err(TextFault::Newer(found))) = format
                 .as_ref()
@@ -61,8 +61,8 @@ pub(super) fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     }
 }
 
-/// Removes the marker of an unfinished creation, since the directory has its identity. If the marker stayed and the
-/// identity got lost, the store would be created again.
+/// Removes the creation marker once the identity file exists. If the marker stayed and the identity were later lost,
+/// the store would be recreated empty.
 fn was_made(dir: &Path) -> Result<(), OpenError> {
     let removed = match fs::remove_file(dir.join(INIT_FILE)) {
         Ok(()) => identity::sync_dir(dir),
@@ -71,7 +71,7 @@ fn was_made(dir: &Path) -> Result<(), OpenError> {
     };
     removed.map_err(|e| OpenError::Io {
         dir: dir.to_path_buf(),
-        what: "removing what is left of making the store",
+        what: "removing the INIT marker",
         detail: e.to_string(),
     })
 }
@@ -86,15 +86,15 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
     for entry in fs::read_dir(dir).map_err(io)? {
         names.push(entry.map_err(io)?.file_name().to_string_lossy().into_owned());
     }
-    // A store with writes is complete, whatever markers are left in it.
+    // A store that has been written to is complete, even if the marker is still present.
     let is_used = Witness::number(dir).is_some_and(|number| number > 0);
     if names.iter().any(|n| n == INIT_FILE) && !is_used {
         return Ok(None);
     }
     if has_format {
-        return Err(text_damage(dir, IDENTITY_FILE, "it is missing"));
+        return Err(text_damage(dir, IDENTITY_FILE, "the file is missing"));
     }
-    // A node that starts over has its former data in the same directory.
+    // A node that is being rebuilt keeps its quarantined data in the same directory.
     let unfinished = format!("{INIT_FILE}.tmp");
     let ignored = [LOCK_FILE, "lost+found", REBUILD_FILE, &unfinished];
     names.retain(|n| !ignored.contains(&n.as_str()) && !n.starts_with(ASIDE));
@@ -102,22 +102,22 @@ fn may_create(dir: &Path, has_format: bool) -> Result<Option<Identity>, OpenErro
         None => Ok(None),
         Some(name) => Err(OpenError::NotADataDir {
             dir: dir.to_path_buf(),
-            why: format!("it has {name:?} in it, but no {FORMAT_FILE}"),
+            why: format!("it contains {name:?} but no {FORMAT_FILE} file"),
         }),
     }
 }
 
-/// Creates a store. Until its identity is written, everything in the directory may be created again.
+/// Creates a store. The identity is written last, so an interrupted creation can safely start over.
 pub(super) fn create(opts: &StoreOptions, node_id: NodeId, cache: &Cache) -> Result<Identity, OpenError> {
     let dir = &opts.dir;
     let io = |e: std::io::Error| OpenError::Io {
         dir: dir.clone(),
-        what: "making a new store",
+        what: "creating a new store",
         detail: e.to_string(),
     };
     let engine_error = |e: rocksdb::Error| OpenError::Io {
         dir: dir.clone(),
-        what: "making a new store",
+        what: "creating a new store",
         detail: e.to_string(),
     };
     identity::write_atomically(dir, INIT_FILE, "being made\n").map_err(io)?;
@@ -145,8 +145,8 @@ pub(super) fn create(opts: &StoreOptions, node_id: NodeId, cache: &Cache) -> Res
     Ok(identity)
 }
 
-/// Creates a directory and its missing parents, and syncs the name of each in its parent: if the name of a store is
-/// lost in a power failure, everything that it acknowledged is lost.
+/// Creates a directory and any missing parents, and fsyncs each parent. If a power failure lost the directory entry,
+/// all acknowledged data would be lost with it.
 pub(super) fn make_dir(dir: &Path) -> std::io::Result<()> {
     let parent = match dir.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -161,8 +161,8 @@ pub(super) fn make_dir(dir: &Path) -> std::io::Result<()> {
         }
         Err(e) => return Err(e),
     }
-    // Sync even if the directory existed: its creator may have been interrupted before the sync. A parent that this
-    // process may not read was not created by it.
+    // Fsync even if the directory existed, because its creator may have been interrupted before the fsync. If the
+    // parent is unreadable, this process cannot have created it.
     match identity::sync_dir(parent) {
         Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
@@ -179,7 +179,7 @@ mod tests {
     use crate::model::GroupId;
     use crate::storage::Store;
 
-    /// The last step of creating a store is the removal of the marker, and a crash may come before it.
+    /// A crash can leave the creation marker behind, because removing it is the last step.
     #[test]
     fn a_store_that_was_used_is_never_made_again_from_nothing() {
         for opened_again in [true, false] {

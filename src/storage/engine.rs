@@ -1,29 +1,29 @@
-//! The two RocksDB instances and every option they are opened with.
+//! Opens the two RocksDB instances. The table explains every option that is set.
 //!
 //! | option | log/ | state/ | why |
 //! |---|---|---|---|
 //! | WAL | on, synced per write | off | state/ is rebuilt by re-applying the log |
-//! | `wal_recovery_mode` | absolute | – | the default stops at the first bad record and silently drops synced entries and votes after it; the tail of an unsynced write is cut by `wal_check` before, so nothing else is left to tolerate |
+//! | `wal_recovery_mode` | absolute | – | the default stops at the first bad record and silently drops synced entries and votes after it; `wal_check` has already truncated any unsynced tail, so no other error is acceptable |
 //! | `recycle_log_file_num` | 0 | – | recycled files force the tolerant mode |
-//! | `track_and_verify_wals_in_manifest` | on | off | a missing or shortened closed WAL is found |
-//! | `track_and_verify_wals` (options string) | on | off | a WAL names its predecessor: finds a MANIFEST that lost its tail |
-//! | `avoid_flush_during_recovery` (options string) | on | – | opening writes nothing from a log that was not checked yet |
-//! | `avoid_flush_during_shutdown` (options string) | on | on | a stop is a crash; `Store::close` flushes state/ itself |
-//! | `reuse_manifest_on_open` (options string) | off | off | each open writes a new manifest: one whose sync failed may not be on disk, though it can be read |
-//! | `best_efforts_recovery` (options string) | – | where an install was cut short | see `state_open.rs` |
-//! | `paranoid_checks`, `force_consistency_checks` | on | on | the defaults, said aloud |
+//! | `track_and_verify_wals_in_manifest` | on | off | detects a closed WAL that is missing or truncated |
+//! | `track_and_verify_wals` (options string) | on | off | each WAL names its predecessor, which detects a truncated MANIFEST |
+//! | `avoid_flush_during_recovery` (options string) | on | – | opening must not write data from a log that has not been verified |
+//! | `avoid_flush_during_shutdown` (options string) | on | on | shutdown and crash recover the same way; `Store::close` flushes state/ itself |
+//! | `reuse_manifest_on_open` (options string) | off | off | each open writes a new manifest, because a manifest whose fsync failed can be readable without being on disk |
+//! | `best_efforts_recovery` (options string) | – | after an interrupted snapshot install | see `OpenMode::BestEffort` |
+//! | `paranoid_checks`, `force_consistency_checks` | on | on | the defaults, set explicitly |
 //! | `write_buffer_size` × `max_write_buffer_number` | 128 MiB × 2 | 16 MiB × 2 per family | see `StoreOptions` |
-//! | `level0_slowdown/stop`, pending compaction limits | off | off | a stalled write would block votes; permits refuse first |
-//! | `level0_file_num_compaction_trigger` | 4 | 4 | flushed entries are purged soon: merging four files mostly drops them |
+//! | `level0_slowdown/stop`, pending compaction limits | off | off | a stalled write would block votes; admission control applies backpressure earlier |
+//! | `level0_file_num_compaction_trigger` | 4 | 4 | flushed entries are soon purged, so merging four files drops most of them |
 //! | compression | none | lz4 for the index, none for batches | entries and batches are compressed by producers |
-//! | families | default | default (index), `batches`; `atomic_flush` | garbage collection of blobs rewrites no index, and the index's compaction filter reads no blobs; the flush of both is one |
+//! | families | default | default (index), `batches`; `atomic_flush` | blob garbage collection does not rewrite the index, and the index's compaction filter does not read blobs; both families are flushed atomically |
 //! | blob files | off | `batches`: at or above `min_blob_bytes` | batches are written once and never by compaction |
-//! | blob garbage collection | – | off, but on in passes of `reclaim.rs` | pure ingest rewrites nothing |
+//! | blob garbage collection | – | on only during a `Reclaim` pass | an append-only workload rewrites nothing |
 //! | `max_open_files` | -1 | -1 | every table is opened, and its footer checked, at open |
 //! | `bytes_per_sync`, `wal_bytes_per_sync` | 0, 0 | 1 MiB | the log is synced anyway; flushes spread their writes |
-//! | mmap reads and writes | off | off | everything goes through calls a fault test can see |
-//! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind | what one write adds lies close together: the search for its place begins where the last one ended |
-//! | `max_background_jobs` | 2 | 2 | two cores are the smallest machine |
+//! | mmap reads and writes | off | off | fault injection can intercept all I/O |
+//! | `memtable_insert_with_hint_prefix_extractor` (options string) | by group | by kind | the keys of one write are adjacent, so each insert can start from the previous position |
+//! | `max_background_jobs` | 2 | 2 | the smallest supported machine has two cores |
 //! | `keep_log_file_num`, `max_log_file_size` | 2, 4 MiB | 2, 4 MiB | RocksDB's own text logs stay small |
 
 use std::ffi::{CStr, CString};
@@ -45,11 +45,11 @@ use super::offsets;
 use super::options::StoreOptions;
 use super::record::unframe;
 
-/// The family of state/ that holds batches.
+/// The column family of `state/` that holds batches.
 pub const BATCHES: &str = "batches";
 
 fn base_options(string: &str) -> Result<Options, rocksdb::Error> {
-    // The crate has no setter for these; the string is parsed by RocksDB itself.
+    // The crate has no setters for these options, so RocksDB parses them from a string.
     let mut o = Options::default().get_options_from_string(format!("{string};reuse_manifest_on_open=false"))?;
     o.set_paranoid_checks(true);
     o.set_max_open_files(-1);
@@ -68,7 +68,7 @@ fn base_options(string: &str) -> Result<Options, rocksdb::Error> {
     o.set_soft_pending_compaction_bytes_limit(0);
     o.set_hard_pending_compaction_bytes_limit(0);
     o.set_compression_type(DBCompressionType::None);
-    // State is small beside blobs and the log is short-lived: five levels are plenty.
+    // Five levels are enough: most state is in blob files, and log entries are short-lived.
     o.set_num_levels(5);
     Ok(o)
 }
@@ -81,7 +81,7 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     t
 }
 
-/// Opens (or, while a directory is being made, creates) log/.
+/// Opens `log/`. Pass `create` only when initializing a new data directory.
 pub fn open_log(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -> Result<DB, rocksdb::Error> {
     open_with_retries(|| open_log_once(dir, opts, cache, create))
 }
@@ -95,7 +95,8 @@ fn open_log_once(dir: &Path, opts: &StoreOptions, cache: &Cache, create: bool) -
     o.set_wal_recovery_mode(DBRecoveryMode::AbsoluteConsistency);
     o.set_track_and_verify_wals_in_manifest(true);
     o.set_write_buffer_size(opts.log_write_buffer_bytes);
-    // One writer thread: nothing to gain, and the WAL record of a batch stays a batch.
+    // There is only one writer, so concurrent writes gain nothing. Disabling them also keeps each batch in its own WAL
+    // record.
     o.set_allow_concurrent_memtable_write(false);
     o.set_enable_pipelined_write(false);
     o.set_target_file_size_base(64 << 20);
@@ -110,7 +111,7 @@ pub enum How {
     /// Create the database, for a new directory.
     Create,
     Open,
-    /// Go back to the newest state for which all files exist. Later changes are lost.
+    /// Roll back to the newest state for which all files exist, discarding later changes.
     GoBack,
 }
 
@@ -175,7 +176,8 @@ fn open_state_once(
     )
 }
 
-/// Opens the index of state/ for reading. Unlike a real open, this deletes no file that the manifest does not name.
+/// Opens the index of `state/` read-only. Unlike a normal open, this does not delete files that are missing from the
+/// manifest.
 pub fn peek_state(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
     let mut o = base_options("skip_stats_update_on_db_open=true")?;
     o.set_max_open_files(64);
@@ -183,22 +185,24 @@ pub fn peek_state(dir: &Path, cache: &Cache) -> Result<DB, rocksdb::Error> {
     open_with_retries(|| DB::open_for_read_only(&o, dir, false))
 }
 
-/// A write to log/ that is on disk when it returns.
+/// Options for a write to `log/` that is fsynced before it returns.
 pub fn synced() -> WriteOptions {
     let mut w = WriteOptions::default();
     w.set_sync(true);
     w
 }
 
-/// A write to state/, which has no WAL.
+/// Options for a write to `state/`, which has no WAL.
 pub fn unlogged() -> WriteOptions {
     let mut w = WriteOptions::default();
     w.disable_wal(true);
     w
 }
 
-/// Drops index records of trimmed batches during compaction. Records above the durable floor must stay: after a crash
-/// the floor is lower again, and re-applying the log must find the same state as the first time.
+/// Drops the index records of trimmed batches during compaction.
+///
+/// Only the durable floor is used. A crash reverts the floor to that value, and replaying the log must then see the
+/// same state as the first time.
 struct StaleFilterFactory {
     name: CString,
     floors: Arc<DurableFloors>,
@@ -238,16 +242,16 @@ impl CompactionFilter for StaleFilter {
     }
 }
 
-/// Whether an index record belongs to something below its shard's floor. Reads apply the same rule, so the removal by
-/// the filter is not observable.
+/// Returns whether an index record refers only to data below its shard's floor. Reads apply the same rule, so removal
+/// by the compaction filter is not observable.
 pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
     let raw = key;
     let Some(key) = Key::decode(key) else {
         return false;
     };
     match key {
-        // A posting covers all batches of its entry: its last record may be above a floor that its base is below. An
-        // unreadable posting is kept, so that a later read reports it.
+        // A posting covers all batches of a log entry, so it can start below the floor and end above it. An unreadable
+        // posting is kept so that a later read reports it.
         Key::Posting(shard, _, at) => floors.get(&shard).is_some_and(|f| {
             let list = || offsets::decode(unframe(Area::State, raw, value).ok()?, offsets::OFFSETS_MAX);
             at < f.batches && list().is_some_and(|list| offsets::end(at, &list) <= f.batches)
@@ -277,17 +281,17 @@ pub fn is_stale(floors: &FloorTable, key: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// The pause between attempts to open a database.
+/// Delay between attempts to open a database.
 const OPEN_PAUSE: Duration = Duration::from_millis(10);
 const OPEN_ATTEMPTS: u32 = 20;
 
-/// Opens a database. The engine's timer skips a task that is due before the one that it is running, so a wall clock
-/// that was set back can abort an open: it is repeated.
+/// Opens a database, retrying if RocksDB aborts the open. RocksDB's timer rejects a task that is due before the running
+/// one, which can happen when the wall clock is set back.
 fn open_with_retries(open: impl Fn() -> Result<DB, rocksdb::Error>) -> Result<DB, rocksdb::Error> {
     for _ in 1..OPEN_ATTEMPTS {
         match open() {
             Err(error) if error.kind() == rocksdb::ErrorKind::Aborted => {
-                tracing::warn!(%error, "the engine did not open; trying again");
+                tracing::warn!(%error, "RocksDB aborted the open; retrying");
                 std::thread::sleep(OPEN_PAUSE);
             }
             opened => return opened,

@@ -1,9 +1,9 @@
-//! A batch as a value of state/: where and when it was put, then the producer's bytes, unchanged.
+//! Encoding of a stored batch: a header with its position and time, followed by the producer's bytes, unchanged.
 //!
-//! Payload of the frame, little endian: base (8), append time (8), term (8), record count (4), length of the list of
-//! rejected records (4), that list (`offsets.rs`), the producer's number of the batch, the batch. The frame's CRC covers all
-//! of it. The number (producer (8), then epoch and sequence as varints) is there if the highest bit of the list's length is
-//! set.
+//! Payload layout, little endian: base sequence (8), append time (8), term (8), record count (4), length of the list of
+//! rejected records (4), that list (see `offsets`), an optional producer number, and the batch. The producer number is
+//! present if the top bit of the list length is set. It consists of the producer ID (8), then the epoch and sequence as
+//! varints. The frame's CRC covers the whole payload.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use super::record::{FRAME_BYTES, corrupt, frame_into, put_varint, take_u32, take
 use crate::model::{ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 
 const HEAD_BYTES: usize = 32;
-/// Set in the length of the list if a producer's number follows it.
+/// Flag in the list length: a producer number follows the list.
 const NUMBERED: u32 = 1 << 31;
 const NUMBER_BYTES: usize = 28;
 
@@ -43,7 +43,7 @@ pub fn encode_into(out: &mut Vec<u8>, key: &[u8], batch: &StoredBatch) {
     });
 }
 
-/// Checks and decodes a value. The only copy is out of the engine's buffer; the batch is a slice of it.
+/// Verifies and decodes a value, copying the batch out of RocksDB's buffer once.
 pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
     let (head, batch) = decode_head(key, value)?;
     Ok(StoredBatch {
@@ -52,7 +52,7 @@ pub fn decode(key: &[u8], value: &[u8]) -> Result<StoredBatch, StorageError> {
     })
 }
 
-/// Checks a value. Returns all that is stored with the batch, and the batch's own bytes apart from that.
+/// Verifies a value without copying it. Returns the header, with an empty `batch` field, and the bytes of the batch.
 pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v [u8]), StorageError> {
     let payload = unframe(Area::State, key, value)?;
     let bad = |detail: &str| corrupt(Area::State, key, detail);
@@ -67,7 +67,7 @@ pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v 
     let (is_numbered, list) = (list & NUMBERED != 0, list & !NUMBERED);
     let (list, mut batch) = rest.split_at_checked(list as usize).ok_or_else(|| bad("too short"))?;
     let producer = match is_numbered {
-        true => Some(take_number(&mut batch).ok_or_else(|| bad("bad number of a producer"))?),
+        true => Some(take_number(&mut batch).ok_or_else(|| bad("invalid producer number"))?),
         false => None,
     };
     let rejected = if list.is_empty() {
@@ -76,11 +76,11 @@ pub fn decode_head<'v>(key: &[u8], value: &'v [u8]) -> Result<(StoredBatch, &'v 
         offsets::decode(list, offsets::OFFSETS_MAX).ok_or_else(|| bad("bad list of rejected records"))?
     };
     if rejected.len() as u64 > u64::from(record_count) || rejected.last().is_some_and(|&last| last >= record_count) {
-        return Err(bad("rejects records it does not have"));
+        return Err(bad("the list of rejected records is out of range"));
     }
     match Key::decode(key) {
         Some(Key::Batch(_, at)) if at.get() == base => {}
-        _ => return Err(bad("its base is not that of its key")),
+        _ => return Err(bad("the base sequence does not match the key")),
     }
     let head = StoredBatch {
         base: Sequence::new(base),

@@ -1,4 +1,4 @@
-//! The errors of storage: while opening, while working, and permanent ones (poison).
+//! Storage error types.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub enum Area {
 }
 
 impl Area {
-    /// The name of its folder.
+    /// Returns the name of the database's directory.
     pub fn as_str(self) -> &'static str {
         match self {
             Area::Log => "log",
@@ -30,24 +30,25 @@ impl std::fmt::Display for Area {
     }
 }
 
-/// Why the store stopped for good. Nothing is retried; only a restart, which checks everything again, resets it.
+/// The fatal error that stopped the store. A poisoned store retries nothing. Only a restart, which verifies the data
+/// again, clears the condition.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("storage stopped: {what} failed: {detail}; nothing further is written, restart the node")]
+#[error("storage stopped: {what} failed: {detail}; no further writes are accepted, restart the node")]
 pub struct Poison {
     /// The step that failed.
     pub what: &'static str,
-    /// The text from the engine or the system.
+    /// The error message from RocksDB or the operating system.
     pub detail: String,
 }
 
-/// Why an operation on an open store failed.
+/// Error returned by an operation on an open store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StorageError {
-    /// A record on disk is not what was written. It is never returned; recorded in `Store::damage`.
+    /// A record on disk is corrupt. Its contents are never returned, and the store records the corruption.
     #[error("damaged data in {area}/: {kind} {key}: {detail}")]
     Corrupt {
         area: Area,
-        /// The kind of key, from the table in `keys.rs`.
+        /// The kind of key, from `Key::kind`.
         kind: &'static str,
         key: String,
         detail: String,
@@ -62,32 +63,32 @@ pub enum StorageError {
         index: LogIndex,
         purged: LogIndex,
     },
-    /// An append that would leave a gap or write over an entry that was not truncated first.
-    #[error("{group}: refused to append entry {index}, the next one is {expected}")]
+    /// An append would leave a gap, or overwrite an entry that was not truncated first.
+    #[error("{group}: cannot append entry {index}, the next index is {expected}")]
     Gap {
         group: GroupId,
         index: LogIndex,
         expected: LogIndex,
     },
-    /// A write to a group that was set aside.
-    #[error("{0} is in quarantine: it is kept as it is and not written")]
+    /// The write was addressed to a quarantined group.
+    #[error("{0} is in quarantine and cannot be written to")]
     Quarantined(GroupId),
-    /// The store stopped for good.
+    /// The store has stopped after a fatal error.
     #[error(transparent)]
     Poisoned(#[from] Poison),
-    /// A replica that was ordered to end is still writing.
-    #[error("what the last replica of {0} here was at is not over yet")]
+    /// A previous replica of the group is shutting down and still writing.
+    #[error("the previous replica of {0} on this node is still shutting down")]
     Busy(GroupId),
     /// The store is closed.
     #[error("the store is closed")]
     Closed,
-    /// The engine could not answer a read.
+    /// RocksDB failed a read.
     #[error("storage engine, {what}: {detail}")]
     Engine { what: &'static str, detail: String },
 }
 
 impl StorageError {
-    /// Whether a failed *write* may have happened. After a poisoned write, the data may be on disk.
+    /// Returns whether a failed write may have taken effect. A write that poisoned the store may still be on disk.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             StorageError::Poisoned(_) | StorageError::Engine { .. } => RetryClass::MayHaveHappened,
@@ -102,44 +103,35 @@ impl StorageError {
     }
 }
 
-pub(super) const FOLDER_MISSING: &str = "the folder is missing";
+pub(super) const FOLDER_MISSING: &str = "the directory is missing";
 
-/// Why a data directory was not opened. Each text names the problem, what is allowed, and what to do.
+/// Error returned when a data directory cannot be opened. Each message states the cause and the next step.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error(
-        "{dir:?} is in use by process {pid}: one process may have a data directory open; stop that one, \
-         or choose another --data-dir"
-    )]
+    #[error("{dir:?} is in use by process {pid}; stop that process or choose another --data-dir")]
     Locked { dir: PathBuf, pid: String },
     #[error(
-        "{dir:?} was written in data format {found}; this binary knows up to {known}: run the newer binary, \
-         going back is not possible"
+        "{dir:?} was written in data format {found}, but this binary supports formats up to {known}; run the newer \
+         binary, because the format cannot be downgraded"
     )]
     NewerFormat { dir: PathBuf, found: u32, known: u32 },
-    #[error(
-        "{dir:?} belongs to node {found}, but this node is {expected}: a directory may be opened only by the node \
-         that made it; correct the node id or the --data-dir"
-    )]
+    #[error("{dir:?} belongs to node {found}, but this node is {expected}; correct the node id or the --data-dir")]
     OtherNode {
         dir: PathBuf,
         expected: NodeId,
         found: NodeId,
     },
-    #[error(
-        "{dir:?} is not empty and not a Mainstem data directory ({why}): only an empty or an own directory is \
-         opened; choose another --data-dir"
-    )]
+    #[error("{dir:?} is not empty and not a Mainstem data directory ({why}); choose another --data-dir")]
     NotADataDir { dir: PathBuf, why: String },
     #[error(
-        "the log is damaged: {what} ({file:?}). Acknowledged data or a vote may be missing, so this replica must \
-         not vote or acknowledge again. Nothing was changed. Replace it by a new, empty replica if others hold the \
-         data; if this is the only copy, restore the directory from a backup"
+        "the log is damaged: {what} ({file:?}). Acknowledged data or a vote may be missing, so this node must not \
+         vote or acknowledge writes again. Nothing was changed. If other nodes hold the data, replace this node \
+         with a new, empty one. If this is the only copy, restore the directory from a backup"
     )]
     LogDamaged { what: String, file: PathBuf },
     #[error(
         "the applied state is damaged: {what} ({file:?}{}). The log is intact. Nothing was changed. Rebuild the \
-         state from another replica; if this is the only copy, restore the directory from a backup",
+         state from another replica. If this is the only copy, restore the directory from a backup",
         groups_suffix(groups)
     )]
     StateDamaged {
@@ -149,8 +141,9 @@ pub enum OpenError {
         groups: Vec<GroupId>,
     },
     #[error(
-        "cannot open {dir:?}: {what}: {detail}. This is no sign of damaged data: correct the cause (permissions, space, device) \
-         and start again. If the device cannot be read any more, replace the node by a new one with an empty directory"
+        "cannot open {dir:?}: {what}: {detail}. This does not indicate damaged data. Fix the cause (permissions, \
+         free space, device) and restart. If the device is no longer readable, replace the node with a new one that \
+         has an empty directory"
     )]
     Io {
         dir: PathBuf,
@@ -160,7 +153,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Whether the whole database is missing: that suggests a volume that is not mounted rather than damage.
+    /// Returns whether an entire database is missing, which suggests an unmounted volume rather than corruption.
     pub fn is_missing(&self) -> bool {
         match self {
             OpenError::LogDamaged { what, .. } | OpenError::StateDamaged { what, .. } => what == FOLDER_MISSING,
@@ -172,7 +165,8 @@ impl OpenError {
         }
     }
 
-    /// Whether data is damaged (the server then exits with code 6), as opposed to a faulty setup.
+    /// Returns whether the error means corruption rather than a setup problem. The server exits with code 6 on
+    /// corruption.
     pub fn is_damage(&self) -> bool {
         match self {
             OpenError::LogDamaged { .. } | OpenError::StateDamaged { .. } => true,

@@ -1,9 +1,8 @@
-//! Classifies errors: this is the only place that decides whether data is damaged.
+//! Classifies errors as corruption or as system errors. No other module makes this decision.
 //!
-//! A node of a cluster gives damaged data up for good. So only a failed check counts: a wrong checksum, a gap, a file
-//! that must exist and does not. An error that only says that something could not be read or written at the moment (no
-//! space, no permission, a network disk that does not answer, an unreadable sector) is a system error, whatever its
-//! number.
+//! A cluster node abandons corrupt data permanently, so only a failed integrity check counts as corruption: a wrong
+//! checksum, a gap, or a missing file. Any failure to read or write is a system error, regardless of its error code.
+//! Examples are a full disk, missing permissions, an unresponsive network disk and an unreadable sector.
 
 use std::fs;
 use std::io;
@@ -16,13 +15,13 @@ use super::error::{Poison, StorageError};
 /// The cause of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The bytes are not what was written, or files are missing.
+    /// Data is corrupt or files are missing.
     Damage,
-    /// The system could not read or write.
+    /// An I/O operation failed.
     System,
 }
 
-/// Classifies an error of the engine.
+/// Classifies a RocksDB error.
 pub(super) fn of_engine(error: &rocksdb::Error) -> Fault {
     judge(error.kind(), error.as_ref())
 }
@@ -31,8 +30,8 @@ fn judge(kind: ErrorKind, text: &str) -> Fault {
     let failed_check = match kind {
         ErrorKind::Corruption => true,
         ErrorKind::IOError | ErrorKind::NotFound => text.contains("No such file"),
-        // RocksDB reports a missing `CURRENT`, and a manifest that has lost its end, in this way. Other errors of this
-        // kind mean that our own settings are invalid.
+        // This is how RocksDB reports a missing `CURRENT` file or a truncated manifest. Any other error of this kind
+        // means that our options are invalid.
         ErrorKind::InvalidArgument => ["create_if_missing is false", "Column famil"]
             .iter()
             .any(|words| text.contains(words)),
@@ -57,8 +56,8 @@ fn judge(kind: ErrorKind, text: &str) -> Fault {
 }
 
 impl Poison {
-    /// Classifies the step that stopped the store. A compaction may find a damaged file before any reader does; then
-    /// the error appears at a write.
+    /// Classifies the error that poisoned the store. If a compaction finds a corrupt file before any reader does, the
+    /// corruption is reported by a later write.
     pub(super) fn fault(&self) -> Fault {
         match self.detail.starts_with("Corruption") {
             true => Fault::Damage,
@@ -82,7 +81,8 @@ impl StorageError {
     }
 }
 
-/// Whether the folder exists and holds anything: a volume that is not mounted leaves an empty one. An error while checking does not mean that it is missing.
+/// Returns whether the directory exists and is not empty. An unmounted volume leaves an empty directory. An I/O error
+/// is returned as such and does not count as a missing directory.
 pub(super) fn has_folder(dir: &Path) -> io::Result<bool> {
     match fs::metadata(dir) {
         Ok(found) => Ok(found.is_dir() && fs::read_dir(dir)?.next().is_some()),
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
     use crate::model::{GroupId, LogIndex};
 
-    /// Error texts from the engine (11.8).
+    /// The messages are those of RocksDB 11.8.
     #[test]
     fn only_a_failed_check_is_damage() {
         const READ: &str = "IO error: While pread offset 0 len 4096: /data/log/000012.sst: ";
@@ -113,7 +113,7 @@ mod tests {
             io("Read-only file system"),
             io("Permission denied"),
             io("Too many open files"),
-            io("an error of tomorrow"),
+            io("an unknown future error"),
             (ErrorKind::IOError, "IO error: Stale file handle".into(), Fault::System),
             (
                 ErrorKind::IOError,

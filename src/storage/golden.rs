@@ -1,5 +1,5 @@
-//! The disk format, byte for byte, and round trips of everything in it. If a test here fails, existing directories can
-//! no longer be read: raise a version instead.
+//! Golden and round-trip tests for the on-disk format. A failure here means that existing data directories can no
+//! longer be read. Add a new format version instead of changing the expected values.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -100,7 +100,7 @@ fn values_byte_for_byte() {
         (vec![], "00"),
         (vec![0], "0000"),
         (vec![0, 1, 2, 3, 4], "010004"),
-        // 3, then next to it, then 4 left out, then 290 left out.
+        // Encoded as gaps of 3, 0, 4 and 290.
         (vec![3, 4, 9, 300], "00030004a202"),
     ] {
         let mut out = Vec::new();
@@ -205,14 +205,14 @@ fn every_record_of_a_shard_is_in_one_range_of_it() {
 
 proptest! {
     #[test]
-    fn every_key_comes_back((kind, a, b, bytes) in any_key()) {
+    fn keys_round_trip((kind, a, b, bytes) in any_key()) {
         let key = build(kind, a, b, &bytes);
         let encoded = key.encode();
         prop_assert_eq!(Key::decode(&encoded), Some(key));
     }
 
     #[test]
-    fn any_bytes_are_a_key_or_not_but_never_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+    fn key_decoding_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
         if let Some(key) = Key::decode(&bytes) {
             prop_assert_eq!(key.encode(), bytes);
         }
@@ -236,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn offsets_come_back(set in proptest::collection::btree_set(0u32..5000, 0..300), dense in 0u32..300) {
+    fn offsets_round_trip(set in proptest::collection::btree_set(0u32..5000, 0..300), dense in 0u32..300) {
         for list in [set.into_iter().collect::<Vec<_>>(), (7..7 + dense).collect()] {
             let mut out = Vec::new();
             offsets::encode(&mut out, &list);
@@ -253,7 +253,7 @@ proptest! {
     }
 
     #[test]
-    fn varints_come_back(n in any::<u64>()) {
+    fn varints_round_trip(n in any::<u64>()) {
         let mut out = Vec::new();
         put_varint(&mut out, n);
         let mut rest = &out[..];
@@ -269,14 +269,14 @@ proptest! {
         let mut value = frame(&key, payload.len(), |out| out.extend_from_slice(&payload));
         prop_assert_eq!(unframe(Area::Log, &key, &value).expect("good"), &payload[..]);
         let other = Key::Entry(GroupId::new(1), LogIndex::new(3)).encode();
-        prop_assert!(unframe(Area::Log, &other, &value).is_err(), "a value is good for its own key only");
+        prop_assert!(unframe(Area::Log, &other, &value).is_err(), "a value is valid only for its own key");
         let bit = bit.index(value.len() * 8);
         value[bit / 8] ^= 1 << (bit % 8);
         prop_assert!(unframe(Area::Log, &key, &value).is_err());
     }
 
     #[test]
-    fn batches_come_back_and_damage_in_them_is_found(
+    fn batches_round_trip_and_corruption_is_detected(
         base in 1u64..1 << 40, count in 1u32..2000, step in 1usize..9,
         bytes in proptest::collection::vec(any::<u8>(), 0..300), bit in any::<prop::sample::Index>()
     ) {

@@ -1,7 +1,7 @@
-//! The identity of a data directory: two small text files, `FORMAT` and `IDENTITY`, each with a CRC on its last line.
+//! The `FORMAT` and `IDENTITY` files of a data directory. Both are small text files that end with a CRC line.
 //!
-//! `FORMAT` has the version of the whole directory and is read first. `IDENTITY` is written last when a directory is
-//! created: a directory without it never acknowledged anything.
+//! `FORMAT` holds the format version of the whole directory and is read first. `IDENTITY` is written last when a
+//! directory is created, so a directory that never had one has never acknowledged a write.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -10,7 +10,7 @@ use std::path::Path;
 use super::error::OpenError;
 use crate::model::NodeId;
 
-/// The version of the directory as a whole.
+/// Format version of the data directory.
 pub const FORMAT_VERSION: u32 = 1;
 /// Name of the version file.
 pub const FORMAT_FILE: &str = "FORMAT";
@@ -20,42 +20,42 @@ pub const IDENTITY_FILE: &str = "IDENTITY";
 /// The identity of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Random, created with the directory: distinguishes an emptied disk from its former content.
+    /// Random ID assigned when the directory is created. Distinguishes a wiped disk from its previous contents.
     pub store_id: u128,
     /// Known once the node has founded or joined a cluster.
     pub cluster_id: Option<String>,
     pub node_id: NodeId,
-    /// Raised and synced at each open, by this store only: distinguishes an older copy of the disk.
+    /// Counter that is incremented and fsynced on every open. Used to detect a stale copy of the disk.
     pub incarnation: u64,
-    /// A random number for each open, this one's last: distinguishes an older copy that has been opened equally often
-    /// since. At most [`STARTS_MAX`].
+    /// One random number per open, newest last, up to [`STARTS_MAX`]. Used to detect a stale copy whose incarnation has
+    /// caught up through repeated restarts.
     pub starts: Vec<u64>,
 }
 
 /// The number of recent opens whose random numbers are kept.
 pub const STARTS_MAX: usize = 64;
 
-/// Why a file could not be parsed.
+/// Error returned when a text file cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TextFault {
-    /// Damaged, or not a file of ours.
+    /// The file is corrupt or was not written by Mainstem.
     Bad(String),
-    /// From a later version.
+    /// The file has this newer format version.
     Newer(u32),
 }
 
-/// The text of `FORMAT`.
+/// Returns the contents of `FORMAT`.
 pub fn format_text() -> String {
     seal(format!("mainstem-data {FORMAT_VERSION}\n"))
 }
 
-/// Reads `FORMAT`.
+/// Parses `FORMAT` and returns the version.
 pub fn parse_format(text: &str) -> Result<u32, TextFault> {
     let body = unseal(text)?;
     let version = body
         .strip_prefix("mainstem-data ")
         .and_then(|v| v.trim_end().parse::<u32>().ok())
-        .ok_or_else(|| TextFault::Bad("it does not name a data format".into()))?;
+        .ok_or_else(|| TextFault::Bad("the format version is missing".into()))?;
     if version > FORMAT_VERSION {
         return Err(TextFault::Newer(version));
     }
@@ -63,7 +63,7 @@ pub fn parse_format(text: &str) -> Result<u32, TextFault> {
 }
 
 impl Identity {
-    /// The text of `IDENTITY`.
+    /// Returns the contents of `IDENTITY`.
     pub fn to_text(&self) -> String {
         let mut text = format!(
             "mainstem-identity 1\nstore {:032x}\ncluster {}\nnode {}\nincarnation {}\n",
@@ -79,7 +79,7 @@ impl Identity {
         seal(text)
     }
 
-    /// Records another open of the store, with this random number.
+    /// Increments the incarnation and records the random number of this start.
     pub fn open_again(&mut self, start: u64) {
         self.incarnation += 1;
         self.starts.push(start);
@@ -87,10 +87,10 @@ impl Identity {
         self.starts.drain(..over);
     }
 
-    /// Reads `IDENTITY`.
+    /// Parses `IDENTITY`.
     pub fn parse(text: &str) -> Result<Identity, TextFault> {
         let body = unseal(text)?;
-        let bad = || TextFault::Bad("its lines are not those of an identity".into());
+        let bad = || TextFault::Bad("unexpected file format".into());
         let mut lines = body.lines();
         let mut next = |name: &str| -> Result<&str, TextFault> {
             lines
@@ -107,7 +107,7 @@ impl Identity {
         let cluster = next("cluster")?;
         let node: u64 = next("node")?.parse().map_err(|_| bad())?;
         let incarnation = next("incarnation")?.parse().map_err(|_| bad())?;
-        // Missing in files of older versions.
+        // Older versions did not write this line.
         let starts = match lines.next() {
             None => Vec::new(),
             Some(line) => {
@@ -126,7 +126,7 @@ impl Identity {
     }
 }
 
-/// Appends a line with the CRC of what is before it.
+/// Appends a line with the CRC of `body`.
 pub fn seal(mut body: String) -> String {
     let crc = crc32fast::hash(body.as_bytes());
     body.push_str(&format!("crc {crc:08x}\n"));
@@ -138,10 +138,10 @@ pub fn unseal(text: &str) -> Result<&str, TextFault> {
     let cut = text
         .strip_suffix('\n')
         .and_then(|t| t.rfind('\n'))
-        .ok_or_else(|| TextFault::Bad("it is cut short".into()))?;
+        .ok_or_else(|| TextFault::Bad("the file is truncated".into()))?;
     let (body, crc) = text.split_at(cut + 1);
     if crc != format!("crc {:08x}\n", crc32fast::hash(body.as_bytes())) {
-        return Err(TextFault::Bad("its CRC does not match".into()));
+        return Err(TextFault::Bad("the CRC does not match".into()));
     }
     Ok(body)
 }
@@ -157,16 +157,16 @@ pub fn write_atomically(dir: &Path, name: &str, text: &str) -> std::io::Result<(
     sync_dir(dir)
 }
 
-/// Syncs the names in a directory.
+/// Fsyncs a directory, which makes its entries durable.
 pub fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Reads a small text file; `None` if there is none. Bytes that are not text are reported as damage.
+/// Reads a small text file. Returns `None` if it does not exist. Invalid UTF-8 is reported as corruption.
 pub fn read_text(dir: &Path, name: &str) -> Result<Option<Result<String, TextFault>>, OpenError> {
     match fs::read(dir.join(name)) {
         Ok(bytes) => Ok(Some(
-            String::from_utf8(bytes).map_err(|_| TextFault::Bad("it is not text".into())),
+            String::from_utf8(bytes).map_err(|_| TextFault::Bad("the file is not valid UTF-8".into())),
         )),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(OpenError::Io {

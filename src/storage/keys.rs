@@ -1,6 +1,6 @@
-//! The table of all keys. Numbers are big endian, so that keys sort by them.
+//! Key layout of both databases. Numbers are big endian, so keys sort numerically.
 //!
-//! | area  | family  | tag  | key after the tag              | value (inside the frame of `record.rs`) |
+//! | area  | family  | tag  | key after the tag              | value (inside a `record` frame) |
 //! |-------|---------|------|--------------------------------|------------------------------------------|
 //! | state | index   | 0x01 | group                          | applied marker: log index, marker bytes |
 //! | state | index   | 0x02 | shard                          | shard record: group, record bytes |
@@ -10,23 +10,23 @@
 //! | state | index   | 0x06 | shard, subject, 0x00, base     | posting: ascending offsets, optionally with the location of the last |
 //! | state | index   | 0x07 | shard                          | batch floor: base of the first batch kept |
 //! | state | index   | 0x08 | shard                          | id floor: sequence of the first id block kept |
-//! | state | index   | 0x09 | kind (1 byte), key             | record of the meta group |
+//! | state | index   | 0x09 | kind (1 byte), key             | catalog record |
 //! | state | index   | 0x0A |                                | flush generation |
-//! | state | index   | 0x0B | shard, consumer, part          | consumer: 0 its state, others runs of messages |
-//! | state | index   | 0x0C | shard, time, sequence          | what is due: messages by the first of them |
-//! | state | index   | 0x0D | shard, time, sequence          | what waits to be delivered, likewise |
-//! | state | batches | 0x10 | shard, base                    | batch envelope (`envelope.rs`) |
+//! | state | index   | 0x0B | shard, consumer, part          | consumer: part 0 is its state, other parts are runs of messages |
+//! | state | index   | 0x0C | shard, time, sequence          | messages whose TTL expires at that time, keyed by the first sequence |
+//! | state | index   | 0x0D | shard, time, sequence          | messages scheduled for that time, keyed by the first sequence |
+//! | state | batches | 0x10 | shard, base                    | batch envelope (see `envelope`) |
 //! | log   | default | 0x21 | group, log index               | entry |
 //! | log   | default | 0x22 | group                          | vote |
 //! | log   | default | 0x23 | group                          | committed log id, a hint |
 //! | log   | default | 0x24 | group                          | purge marker: log index, log id |
-//! | log   | default | 0x25 | group                          | index of the first entry ever, until something is purged |
-//! | log   | default | 0x26 | group                          | quarantine: the group was set aside |
-//! | log   | default | 0x27 | group                          | owner: the id of the replica whose log this is |
-//! | log   | default | 0x28 | group                          | retired: no replica with this id or a lower one runs here again |
+//! | log   | default | 0x25 | group                          | index of the first entry, used until the first purge |
+//! | log   | default | 0x26 | group                          | quarantine marker |
+//! | log   | default | 0x27 | group                          | ID of the replica that owns the log |
+//! | log   | default | 0x28 | group                          | retired replica ID: this and lower IDs may never run on this node again |
 //! | log   | default | 0x2F |                                | batch record: number and digest of the committer's last write |
 //!
-//! Families: `index` is the default one of state/. The table is disk format: a tag is never reused for anything else.
+//! `index` is the default column family of `state/`. This table is part of the on-disk format: never reuse a tag.
 
 use crate::machine::port::Awaited;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, TimeUs};
@@ -84,7 +84,7 @@ pub enum Key<'a> {
 }
 
 impl<'a> Key<'a> {
-    /// The key of what is due.
+    /// Returns the key of a TTL deadline or a scheduled delivery.
     pub fn awaited(what: Awaited, shard: ShardId, at: TimeUs, first: Sequence) -> Self {
         match what {
             Awaited::End => Key::Due(shard, at, first),
@@ -145,7 +145,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// Decodes a key. `None` for bytes that no version of this table wrote.
+    /// Decodes a key. Returns `None` if the bytes are not a valid key.
     pub fn decode(bytes: &'a [u8]) -> Option<Key<'a>> {
         let (&tag, rest) = bytes.split_first()?;
         Some(match tag {
@@ -215,7 +215,7 @@ impl<'a> Key<'a> {
         })
     }
 
-    /// The shard that a record of `state/` belongs to.
+    /// Returns the shard that a `state/` record belongs to.
     pub fn shard(&self) -> Option<ShardId> {
         match *self {
             Key::Shard(shard)
@@ -244,7 +244,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// The kind's name, for errors.
+    /// Returns the name of the key's kind, for error messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Key::Applied(_) => "applied marker",
@@ -258,8 +258,8 @@ impl<'a> Key<'a> {
             Key::Meta(..) => "meta record",
             Key::Flush => "flush generation",
             Key::Consumer(..) => "consumer record",
-            Key::Due(..) => "record of what is due",
-            Key::Waiting(..) => "record of what waits",
+            Key::Due(..) => "TTL deadline record",
+            Key::Waiting(..) => "scheduled delivery record",
             Key::Batch(..) => "batch",
             Key::Entry(..) => "entry",
             Key::Vote(_) => "vote",
@@ -323,7 +323,7 @@ fn pair(bytes: &[u8]) -> Option<(u64, u64)> {
     Some((a, last(rest)?))
 }
 
-/// A range of keys: from inclusive, to exclusive.
+/// A half-open range of keys.
 pub type KeyRange = (Vec<u8>, Vec<u8>);
 
 /// The range of every key that begins with `prefix`.
@@ -345,7 +345,8 @@ fn shard_prefix(tag: u8, shard: ShardId) -> KeyRange {
     prefix_range(prefix)
 }
 
-/// All index records of a shard, in the order of keys. Used wherever a shard is dropped, exported, compared or checked.
+/// The key ranges that cover all index records of a shard, in key order. Used to drop, export, compare and verify
+/// shards.
 pub const INDEX_OF_SHARD: [fn(ShardId) -> KeyRange; 10] = [
     |shard| exactly(&Key::Shard(shard)),
     producers_of,
@@ -386,12 +387,12 @@ pub fn consumers_of(shard: ShardId) -> KeyRange {
     shard_prefix(CONSUMER, shard)
 }
 
-/// Everything that is due in a shard, at some time.
+/// All TTL deadlines of a shard.
 pub fn due_of(shard: ShardId) -> KeyRange {
     shard_prefix(DUE, shard)
 }
 
-/// Everything that waits in a shard to be delivered, at some time.
+/// All scheduled deliveries of a shard.
 pub fn waiting_of(shard: ShardId) -> KeyRange {
     shard_prefix(WAITING, shard)
 }
@@ -446,12 +447,12 @@ pub fn all_id_floors() -> KeyRange {
     prefix_range(vec![ID_FLOOR])
 }
 
-/// All meta records.
+/// All catalog records.
 pub fn all_meta() -> KeyRange {
     prefix_range(vec![META])
 }
 
-/// All meta records of a kind.
+/// All catalog records of one kind.
 pub fn meta_of(kind: u8) -> KeyRange {
     prefix_range(vec![META, kind])
 }

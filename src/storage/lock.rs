@@ -1,4 +1,4 @@
-//! One process per data directory.
+//! The lock that restricts a data directory to one process.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use super::error::OpenError;
 
-/// The file that is locked; it holds the process id as text.
+/// The lock file. It contains the holder's process ID as text.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// A process that the former holder has just forked keeps the lock until it executes its own program.
+/// How long to wait for the lock. A child that the previous holder has just forked keeps the lock until it calls
+/// `exec`.
 const PASSES_WITHIN: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -21,7 +22,7 @@ pub struct DirLock {
 }
 
 impl DirLock {
-    /// Takes the lock, or returns an error with the process that holds it.
+    /// Acquires the lock, or returns an error that names the process holding it.
     pub fn take(dir: &Path) -> Result<DirLock, OpenError> {
         let io = |what, e: std::io::Error| OpenError::Io {
             dir: dir.to_path_buf(),
@@ -46,7 +47,7 @@ impl DirLock {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut pid = String::new();
-                // The text is only for the error message; without it the lock is refused all the same.
+                // The PID is only used in the error message, so a failed read does not matter.
                 let _ = file.read_to_string(&mut pid);
                 let pid = pid.trim();
                 return Err(OpenError::Locked {

@@ -1,4 +1,4 @@
-//! Raft logs: entries, votes, purge markers of every group of the node.
+//! The Raft logs of all groups on a node: entries, votes and purge markers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
@@ -20,21 +20,21 @@ use crate::model::{GroupId, LogIndex, ReplicaId};
 /// The state of a group's log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogMeta {
-    /// As given to `save_vote`, synced.
+    /// The last vote that `save_vote` made durable.
     pub vote: Option<Bytes>,
-    /// As given to `save_committed`; may be behind, and is never synced on its own.
+    /// The last value passed to `save_committed`. It may be stale, because it never triggers an fsync of its own.
     pub committed: Option<Bytes>,
-    /// Purge marker: every entry up to it (inclusive) is removed. With the log id given to `purge`.
+    /// The purge marker and its log ID. All entries up to and including this index have been removed.
     pub purged: Option<(LogIndex, Bytes)>,
-    /// Index of the first existing entry. Inclusive.
+    /// Index of the first entry in the log.
     pub first: Option<LogIndex>,
-    /// Index of the last existing entry. Inclusive. At or below the purge marker if there is nothing above it.
+    /// Index of the last entry in the log, or the purge marker if the log has no entries.
     pub last: Option<LogIndex>,
-    /// The group was set aside: its log is kept unchanged.
+    /// Whether the group is quarantined. A quarantined log is kept but never modified.
     pub quarantined: bool,
-    /// The replica that owns the log; unknown if the log was created by a version that did not record it.
+    /// The replica that owns the log. `None` if the log was created by a version that did not record the owner.
     pub owner: Option<ReplicaId>,
-    /// No replica with this id or a lower one may run here again: it was removed.
+    /// The last replica that was removed from this node. No replica with this or a lower ID may run here again.
     pub retired: Option<ReplicaId>,
 }
 
@@ -45,15 +45,15 @@ pub(super) struct LogState {
     pub committed: Option<Bytes>,
     /// Advanced immediately by `purge`, before the marker is written.
     pub purged: Option<(LogIndex, Bytes)>,
-    /// First entry ever; meaningful while nothing is purged.
+    /// Index of the first entry ever written. Only meaningful until the first purge.
     pub first: Option<LogIndex>,
     /// Last entry written. Advanced by the committer.
     pub last: Option<LogIndex>,
     pub quarantined: bool,
     pub owner: Option<ReplicaId>,
     pub retired: Option<ReplicaId>,
-    /// The first index removed by each truncation that is requested and not written yet. Entries from there on are
-    /// hidden.
+    /// For each truncation that is queued but not yet written, the first index that it removes. Entries from that index
+    /// on are hidden from readers.
     pub truncating: VecDeque<u64>,
 }
 
@@ -97,7 +97,7 @@ pub(super) type LogStates = Mutex<BTreeMap<GroupId, LogState>>;
 pub(super) struct LogInner {
     // Dropped in this order: the database before the lock on its directory.
     pub db: Arc<DB>,
-    /// Set once the store's threads have started, if callers may commit for themselves.
+    /// Set after the store's threads have started, if inline commits are enabled.
     pub committer: OnceLock<Arc<Mutex<Committer>>>,
     pub queue: Arc<Queue>,
     pub groups: Arc<LogStates>,
@@ -112,8 +112,8 @@ pub(super) struct LogInner {
 pub struct LogDb(pub(super) Arc<LogInner>);
 
 impl LogDb {
-    /// Appends entries, which must follow the last one without a gap. `done` is called after they are synced; they are
-    /// readable from then on, not before. The order within a group is kept.
+    /// Appends entries, which must follow the last entry without a gap. The entries become readable, and `done` is
+    /// called, after the fsync. Requests of one group are written in order.
     pub fn append(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
         if entries.is_empty() {
             done(self.0.shared.check());
@@ -122,7 +122,7 @@ impl LogDb {
         self.ask(group, Op::Append(entries), done);
     }
 
-    /// As [`append`](Self::append), for a caller that has other work than to wait for the disk: it never writes itself.
+    /// Like [`append`](Self::append), but never commits inline, so the caller is not blocked on the disk.
     pub fn append_aside(&self, group: GroupId, entries: Vec<(LogIndex, Bytes)>, done: Done) {
         match self.0.shared.check() {
             Ok(()) if !entries.is_empty() => self.0.queue.push(group, Op::Append(entries), done),
@@ -130,12 +130,12 @@ impl LogDb {
         }
     }
 
-    /// Saves a vote; `done` after it is synced.
+    /// Saves a vote and calls `done` after the fsync.
     pub fn save_vote(&self, group: GroupId, vote: Bytes, done: Done) {
         self.ask(group, Op::Vote(vote), done);
     }
 
-    /// Removes every entry after `last` (`None`: all). They are hidden from readers as soon as this is called.
+    /// Removes all entries after `last`, or all entries if `last` is `None`. They are hidden from readers immediately.
     pub fn truncate_after(&self, group: GroupId, last: Option<LogIndex>, done: Done) {
         {
             let mut groups = self.0.groups.lock();
@@ -145,8 +145,8 @@ impl LogDb {
         self.ask(group, Op::Truncate(last), done);
     }
 
-    /// Removes every entry up to `upto` (inclusive). They are hidden from readers as soon as this is called; `done` is
-    /// called after the marker is synced. A marker beyond the last entry is allowed: the log then continues after it.
+    /// Removes all entries up to and including `upto`. They are hidden from readers immediately, and `done` is called
+    /// after the marker is fsynced. If `upto` is beyond the last entry, the log continues after `upto`.
     pub fn purge(&self, group: GroupId, upto: LogIndex, log_id: Bytes, done: Done) {
         {
             let mut groups = self.0.groups.lock();
@@ -158,24 +158,23 @@ impl LogDb {
         self.ask(group, Op::Purge(upto, log_id), done);
     }
 
-    /// Saves a hint of what is committed. It is written with the next synced write, and may be lost.
+    /// Saves the committed log ID as a hint. It is included in the next write and may be lost in a crash.
     pub fn save_committed(&self, group: GroupId, committed: Bytes) {
         self.0.queue.set_committed(group, committed);
     }
 
-    /// Sets a group aside: from `done` on it is no longer listed or written, and its data is kept.
+    /// Quarantines a group. Once `done` is called, the group is no longer listed or writable. Its data is kept.
     pub fn set_aside(&self, group: GroupId, done: Done) {
         self.ask(group, Op::Quarantine, done);
     }
 
-    /// Removes all data of a group's log, set aside or not; `done` is called after that is synced. Then the group may
-    /// start again with another replica than the retired one. The caller ensures that the log is neither read nor
-    /// written meanwhile.
+    /// Deletes a group's log, even if it is quarantined, and calls `done` after the fsync. The group can then start
+    /// again with a replica newer than `retired`. The caller must ensure that the log is not accessed in the meantime.
     pub fn clear(&self, group: GroupId, retired: Option<ReplicaId>, done: Done) {
         self.ask(group, Op::Clear(retired), done);
     }
 
-    /// Records the owner of a log, before anything else is written to it; `done` is called after that is synced.
+    /// Records the replica that owns a log, and calls `done` after the fsync. Must precede all other writes to the log.
     pub fn own(&self, group: GroupId, replica: ReplicaId, done: Done) {
         self.ask(group, Op::Own(replica), done);
     }
@@ -195,8 +194,8 @@ impl LogDb {
         self.0.queue.push(group, op, done);
     }
 
-    /// Entries in [from, to): at least one, and then at most `bytes_max` bytes. Empty only if nothing is written at
-    /// `from` yet. A missing entry is an error, never skipped.
+    /// Reads entries in `[from, to_exclusive)`, up to `bytes_max` bytes but at least one entry. The result is empty
+    /// only if `from` has not been written yet. A missing entry is an error.
     pub fn read(
         &self,
         group: GroupId,
@@ -257,7 +256,7 @@ impl LogDb {
             match Key::decode(key) {
                 Some(Key::Entry(g, index)) if g == group && index == expected => {}
                 Some(_) => return Err(StorageError::Hole { group, index: expected }),
-                None => return Err(corrupt(Area::Log, key, "not a key of this format")),
+                None => return Err(corrupt(Area::Log, key, "invalid key")),
             }
             if !entries.is_empty() && bytes + payload.len() > bytes_max {
                 return Ok(entries);
@@ -275,13 +274,13 @@ impl LogDb {
         Ok(entries)
     }
 
-    /// The state of a group's log, as its readers see it.
+    /// Returns the state of a group's log, as visible to readers.
     pub fn meta(&self, group: GroupId) -> Result<LogMeta, StorageError> {
         self.0.shared.check()?;
         Ok(self.0.groups.lock().get(&group).map(LogState::meta).unwrap_or_default())
     }
 
-    /// Every group with a log here, those in quarantine left out. Ascending.
+    /// Returns the groups that have a log on this node, in ascending order. Excludes quarantined groups.
     pub fn groups(&self) -> Vec<GroupId> {
         let groups = self.0.groups.lock();
         groups
@@ -291,7 +290,7 @@ impl LogDb {
             .collect()
     }
 
-    /// The groups that were set aside. Ascending.
+    /// Returns the quarantined groups in ascending order.
     pub fn quarantined(&self) -> Vec<GroupId> {
         let groups = self.0.groups.lock();
         groups
@@ -310,7 +309,7 @@ mod tests {
     use super::super::{Store, StoreOptions};
     use super::*;
 
-    /// This also holds when single appends are written by their callers.
+    /// Inline commits are enabled here, and must still not be used.
     #[test]
     fn a_caller_with_other_work_never_writes() {
         let dir = tempfile::tempdir().expect("a directory");
@@ -328,7 +327,7 @@ mod tests {
             });
             store.log().append_aside(GroupId::new(1), entries, done);
             assert_ne!(written_by.recv().expect("it is done"), thread::current().id());
-            // Wait until a single append counts as such.
+            // Stay idle for long enough that an ordinary append would be committed inline.
             thread::sleep(std::time::Duration::from_micros(100));
         }
         let last = store.log().meta(GroupId::new(1)).expect("read").last;

@@ -1,5 +1,5 @@
-//! Opens log/: checks the WAL, lets RocksDB open it, and then reads every record once. Missing or changed records are
-//! found here, before Raft starts on the log.
+//! Opens and verifies `log/`. The WAL is checked before RocksDB opens it, and then every record is read once, so that
+//! missing or corrupt records are detected before Raft starts.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use super::wal_check::{self, Known, WalFault};
 use super::witness::{Mark, WITNESS_FILE};
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
-/// An intact log.
+/// A log that has passed verification.
 pub(super) struct OpenedLog {
     pub db: DB,
     pub groups: BTreeMap<GroupId, LogState>,
@@ -29,7 +29,7 @@ pub(super) struct OpenedLog {
 
 pub(super) fn open(opts: &StoreOptions, cache: &Cache, known: Known) -> Result<OpenedLog, OpenError> {
     let (dir, witness) = (opts.dir.join(Area::Log.as_str()), known.witness);
-    // An error that only prevents reading or writing now does not mean that the log is damaged.
+    // An I/O error does not mean that the log is corrupt.
     let failed = |what, fault, e: &dyn std::fmt::Display| match fault {
         Fault::Damage => damaged(&dir, e),
         Fault::System => io(&opts.dir, what, e),
@@ -49,14 +49,14 @@ pub(super) fn open(opts: &StoreOptions, cache: &Cache, known: Known) -> Result<O
     if mark.number < in_wal.number {
         return Err(damaged(
             &dir,
-            format!("the engine recovered write {} of {}", mark.number, in_wal.number),
+            format!("RocksDB recovered only write {} of {}", mark.number, in_wal.number),
         ));
     }
     if mark.number < witness.number {
         return Err(damaged(
             &opts.dir.join(WITNESS_FILE),
             format!(
-                "it ends with write {}, but write {} was synced",
+                "the log ends with write {}, but write {} was synced",
                 mark.number, witness.number
             ),
         ));
@@ -64,7 +64,7 @@ pub(super) fn open(opts: &StoreOptions, cache: &Cache, known: Known) -> Result<O
     if mark.number == witness.number && mark.digest != witness.digest {
         return Err(damaged(
             &dir,
-            format!("write {} is not the one the witness saw", mark.number),
+            format!("write {} does not match the digest in the witness file", mark.number),
         ));
     }
     let groups = walk(&db).map_err(|e| failed("reading log/", e.fault(), &e))?;
@@ -95,13 +95,13 @@ fn last_mark(db: &DB) -> Result<Mark, StorageError> {
         return Ok(Mark::default());
     };
     let payload = unframe(Area::Log, &key, &value)?;
-    decode_batch_record(payload).ok_or_else(|| corrupt(Area::Log, &key, "it is unreadable"))
+    decode_batch_record(payload).ok_or_else(|| corrupt(Area::Log, &key, "invalid encoding"))
 }
 
 /// Reads every record and rebuilds the state of each group's log.
 fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
     let mut groups: BTreeMap<GroupId, LogState> = BTreeMap::new();
-    // Read the markers first: they define where the entries must begin. Their tags sort after that of the entries.
+    // Read the markers first, because they define where the entries must start. Their tags sort after the entry tag.
     let (_, after_entries) = keys::all_entries();
     let mut iter = scan(db, (after_entries, vec![u8::MAX; 32]));
     while let Some((key, value)) = iter.item() {
@@ -128,7 +128,7 @@ fn walk(db: &DB) -> Result<BTreeMap<GroupId, LogState>, StorageError> {
                 groups.entry(g).or_default().retired = Some(ReplicaId::new(replica));
             }
             Some(Key::BatchRecord) => {}
-            _ => return Err(corrupt(Area::Log, key, "not a key of the log")),
+            _ => return Err(corrupt(Area::Log, key, "invalid log key")),
         }
         iter.next();
     }
@@ -147,14 +147,14 @@ fn walk_entries(db: &DB, groups: &mut BTreeMap<GroupId, LogState>) -> Result<(),
     while let Some((key, value)) = iter.item() {
         unframe(Area::Log, key, value)?;
         let Some(Key::Entry(group, index)) = Key::decode(key) else {
-            return Err(corrupt(Area::Log, key, "not a key of the log"));
+            return Err(corrupt(Area::Log, key, "invalid log key"));
         };
         let log = groups.entry(group).or_default();
         let expected = match (log.last, &log.purged, log.first) {
             (Some(last), _, _) => last.next(),
             (None, Some((purged, _)), _) => purged.next(),
             (None, None, Some(first)) => first,
-            (None, None, None) => return Err(corrupt(Area::Log, key, "an entry of a group without a first one")),
+            (None, None, None) => return Err(corrupt(Area::Log, key, "the group has entries but no first index")),
         };
         if index != expected {
             return Err(StorageError::Hole { group, index: expected });

@@ -1,15 +1,16 @@
-//! Checks a database's manifest before RocksDB opens it, for faults that RocksDB cannot handle.
+//! Checks a database's manifest for two faults that RocksDB cannot handle, before RocksDB opens it.
 //!
-//! **A last record that was cut short by a power failure.** RocksDB syncs each record before it relies on it. If the
-//! power fails before that, only some pages of the record may be on disk, and RocksDB takes that for damage. The record
-//! never took effect, so it is cut off. If it was a valid record that has decayed, the loss is detected otherwise: in
-//! log/ by the names that the WALs and the witness keep, in state/ by what the log has purged.
+//! **A torn last record.** RocksDB fsyncs each record before relying on it. If the power fails first, only some pages
+//! of the record may reach the disk, and RocksDB reports corruption. Such a record never took effect, so it is
+//! truncated. If it was in fact a durable record that later became corrupt, other checks detect the loss: the WAL chain
+//! and the witness for `log/`, and the log's purge markers for `state/`.
 //!
-//! **A record of a kind that is written into recycled files.** RocksDB (11.8) reads the header of a record before its
-//! checksum. If the file did not begin with such a record, RocksDB treats this one as bad without advancing, and reads
-//! it again for ever: one flipped bit is enough (1: whole, 5: whole in a recycled file). We recycle no files, so such a
-//! kind is always damage. RocksDB itself finds all other faults; the WAL of log/, which has the same format, is read
-//! completely by `wal_check`.
+//! **A recyclable record type.** RocksDB 11.8 interprets a record's header before verifying its checksum. If it finds a
+//! recyclable type in a file that did not start with one, it rereads that record forever. One flipped bit is enough:
+//! type 1 is a full record, and type 5 is its recyclable form. Mainstem never recycles files, so these types always
+//! mean corruption.
+//!
+//! RocksDB detects all other faults itself. The WAL of `log/` has the same format and is verified by `wal_check`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,10 +19,10 @@ use super::error::{Area, OpenError};
 use super::store::ASIDE_DIR;
 use super::wal_check::{BLOCK, Bad, FIRST, HEADER, LAST, MIDDLE, WHOLE, cut, parse};
 
-/// The record kinds that are written into recycled files.
+/// The record types that RocksDB uses in recycled files.
 const RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// What reaches the disk as a whole.
+/// Atomic write size of the disk.
 const PAGE: usize = 4_096;
 
 /// Checks the manifests of both databases, before either is opened.
@@ -48,41 +49,42 @@ fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
     let bad = Bad {
         file,
         at: at as u64,
-        what: "a record of a manifest that was not written to its end".into(),
+        what: "a torn manifest record".into(),
     };
     cut(&bad, &dir.join(ASIDE_DIR)).map_err(|e| OpenError::Io {
         dir: dir.to_owned(),
-        what: "cutting a torn record off a manifest",
+        what: "truncating a torn manifest record",
         detail: e.to_string(),
     })
 }
 
-/// The start of the last record, if it is incomplete.
+/// Returns the offset of the last record if that record is incomplete.
 fn torn_tail(bytes: &[u8]) -> Option<usize> {
     let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
-    // A block ends with zeros, and at most one page follows it. A flush syncs several records at once: those in that page prove nothing.
+    // True if a block ends in zeros and at most one page follows. A flush fsyncs several records at once, so an intact
+    // record in that page does not prove that the earlier ones were durable.
     let mut is_last_page = false;
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
         let mut at = 0;
         while let Some(rest) = block.get(at..).filter(|rest| rest.len() >= HEADER) {
             let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
             if rest[6] == 0 && length == 0 && !is_bad {
-                // If a record has begun, the page with its end is not on disk.
+                // If a record is open, the page that holds its end did not reach the disk.
                 is_bad = is_begun;
                 is_last_page = rest.iter().all(|byte| *byte == 0) && bytes.len() <= (number + 1) * BLOCK + PAGE;
                 break;
             }
             let Ok((kind, _)) = parse(rest) else {
-                // Its length may be what is wrong: the next record can begin anywhere.
+                // The length field may be corrupt, so the next record could start at any offset.
                 (is_bad, at) = (true, at + 1);
                 continue;
             };
             at += HEADER + length;
-            // The page with the beginning of its record is not on disk.
+            // A fragment without a start: the page that holds the start did not reach the disk.
             is_bad |= matches!(kind, MIDDLE | LAST) && !is_begun;
             is_begun = matches!(kind, FIRST | MIDDLE);
             match kind {
-                // An intact record follows: then this is damage, which RocksDB reports.
+                // An intact record after a bad one means corruption, which RocksDB reports.
                 WHOLE | FIRST if is_bad && !is_last_page => return None,
                 WHOLE | LAST if !is_bad => good_end = number * BLOCK + at,
                 _ => {}
@@ -92,7 +94,7 @@ fn torn_tail(bytes: &[u8]) -> Option<usize> {
     (is_bad && good_end > 0).then_some(good_end)
 }
 
-/// The manifest in use.
+/// Reads the current manifest.
 fn read(dir: &Path) -> Option<(PathBuf, Vec<u8>)> {
     // RocksDB reports all other faults.
     let current = fs::read_to_string(dir.join("CURRENT")).ok()?;
@@ -101,15 +103,15 @@ fn read(dir: &Path) -> Option<(PathBuf, Vec<u8>)> {
     Some((path, bytes))
 }
 
-/// The manifest that must not be opened, with the reason.
+/// Returns the path of the manifest and the reason, if RocksDB must not open it.
 fn find(dir: &Path) -> Option<(PathBuf, String)> {
     let (path, bytes) = read(dir)?;
     let at = recycled_record(&bytes)?;
-    Some((path, format!("a record of a kind that is never written, at byte {at}")))
+    Some((path, format!("invalid record type at byte {at}")))
 }
 
-/// The start of a record that claims to be in a recycled file. If the rest of a block is unreadable, it is skipped, as
-/// RocksDB does.
+/// Returns the offset of the first record with a recyclable type. Like RocksDB, this skips the rest of a block that is
+/// unreadable.
 fn recycled_record(bytes: &[u8]) -> Option<usize> {
     for (number, block) in bytes.chunks(BLOCK).enumerate() {
         let mut at = 0;

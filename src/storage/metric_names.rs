@@ -1,4 +1,4 @@
-//! The metrics of this layer, by their short names; `base::metric_names` describes them.
+//! Short aliases for the storage metrics, which are defined in `base::metric_names`.
 
 pub use crate::base::metric_names::{
     STORAGE_BLOB_GARBAGE_BYTES as BLOB_GARBAGE_BYTES, STORAGE_COMMIT_BYTES as COMMIT_BYTES,

@@ -1,30 +1,10 @@
-//! Storage: the only module that uses RocksDB. Each node has two databases, `log/` and `state/`: everything is written
-//! to both, and synced once, in the log.
+//! Durable storage for Raft logs and applied state. This is the only module that uses RocksDB.
 //!
-//! | file | what |
-//! |------|------|
-//! | `store.rs`, `create.rs` | opening, checking, closing and creating a data directory |
-//! | `fault.rs` | whether an error means that data is damaged |
-//! | `lock.rs`, `identity.rs` | one process per directory; the identity and format of the store |
-//! | `rebuild.rs` | records of damage, and a store that starts over |
-//! | `engine.rs` | every RocksDB option and why |
-//! | `keys.rs`, `record.rs`, `envelope.rs`, `offsets.rs` | the disk format |
-//! | `queue.rs`, `committer.rs` | the one writer of log/: many groups, one sync |
-//! | `witness.rs`, `wal_check.rs`, `log_open.rs` | detecting a log that has lost writes |
-//! | `manifest_check.rs` | a damaged manifest that RocksDB would read for ever |
-//! | `log.rs` | Raft entries, votes, purge markers |
-//! | `state_open.rs`, `state.rs`, `state_batch.rs`, `state_read.rs` | applied state: opening, writing, flushing, reading |
-//! | `state_get.rs` | single messages |
-//! | `state_match.rs`, `state_select.rs` | reading with filters: where the next match is, and only the records that match |
-//! | `state_export.rs`, `state_pieces.rs` | the state of one group, for another node |
-//! | `state_stage.rs`, `staged_file.rs`, `state_compare.rs`, `state_install.rs` | the same from another node: receiving
-//! it, finding what need not be transferred, the switch |
-//! | `floors.rs`, `reclaim.rs` | trims, and the release of their space |
-//! | `upkeep.rs`, `space.rs` | background threads, free space |
+//! Each node has two databases. `log/` holds the Raft entries and votes of all groups, and every write to it is
+//! fsynced. `state/` holds the result of applying those entries. It has no write-ahead log of its own: after a crash,
+//! the Raft log is replayed. [`Store`] opens both and hands out [`LogDb`] and [`StateDb`].
 //!
-//! A data directory: `LOCK`, `FORMAT`, `IDENTITY`, `witness`, `clock`, `cluster`, `log/`, `state/`, `incoming/` for
-//! snapshots that are being received, and `aside/` for bytes that were cut off or set aside and are kept for
-//! inspection; `DAMAGED` if damage was found, `RENEWAL` and `damaged-*/` if the node started over because of it.
+//! See `docs/internals/storage.md` for the design and the layout of a data directory.
 
 mod clock_file;
 mod clock_past;

@@ -1,8 +1,10 @@
-//! Ascending lists of small numbers (postings, holes, rejected records), in the shorter of two forms: gaps, or runs.
+//! Compact encoding of sorted offset lists, used for postings, holes and rejected records.
 //!
-//! Layout: form (1 byte), then varints. Form 0: each number as its gap to the one before (the first to -1), less one.
-//! Form 1: pairs of gap and run length less one. A stream with one subject has one run per batch.
-//! Form 2, for postings from feature level 3 on: the three numbers of a [`Location`], then a list of form 0 or 1.
+//! A list is one format byte followed by varints. The encoder picks the shorter of formats 0 and 1.
+//!
+//! - Format 0 (gaps): for each offset, the number of offsets skipped since the previous one, or since zero.
+//! - Format 1 (runs): pairs of gap and run length minus one. A stream with a single subject has one run per batch.
+//! - Format 2 (postings, from feature level 3): the three fields of a [`Location`], then a list in format 0 or 1.
 
 use super::record::{put_varint, take_varint};
 use crate::machine::port::Location;
@@ -21,7 +23,7 @@ pub fn encode_located(out: &mut Vec<u8>, list: &[u32], location: Location) {
     encode(out, list);
 }
 
-/// As [`decode`], and returns the location if there is one.
+/// Like [`decode`], but also returns the location, if present.
 pub fn decode_located(bytes: &[u8], max: usize) -> Option<(Vec<u32>, Option<Location>)> {
     let Some(mut rest) = bytes.strip_prefix(&[LOCATED]) else {
         return Some((decode_list(bytes, max)?, None));
@@ -35,7 +37,7 @@ pub fn decode_located(bytes: &[u8], max: usize) -> Option<(Vec<u32>, Option<Loca
     Some((decode_list(rest, max)?, Some(location)))
 }
 
-/// Appends the list.
+/// Appends the encoding of a sorted list to `out`.
 pub fn encode(out: &mut Vec<u8>, list: &[u32]) {
     let runs = count_runs(list);
     if runs * 2 < list.len() {
@@ -70,7 +72,7 @@ fn count_runs(list: &[u32]) -> usize {
     breaks + usize::from(!list.is_empty())
 }
 
-/// Reads a list that takes all of `bytes`. No list holds more than `max` numbers.
+/// Decodes a list that occupies all of `bytes`. Returns `None` if it is invalid or has more than `max` offsets.
 pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u32>> {
     decode_located(bytes, max).map(|(list, _)| list)
 }
@@ -78,7 +80,8 @@ pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u32>> {
 fn decode_list(mut bytes: &[u8], max: usize) -> Option<Vec<u32>> {
     let (&form, rest) = bytes.split_first()?;
     bytes = rest;
-    // Overwriting a key decodes the deleted records of its batch, which are mostly gaps of a single byte.
+    // Fast path for single-byte gaps. These are typical of a batch's deleted records, which are decoded every time a
+    // key is overwritten.
     if form == GAPS && bytes.len() <= max.min(OFFSETS_MAX) && bytes.is_ascii() {
         let mut list = vec![0; bytes.len()];
         let mut next = 0;
@@ -108,10 +111,11 @@ fn decode_list(mut bytes: &[u8], max: usize) -> Option<Vec<u32>> {
     Some(list)
 }
 
-/// The sequence after the last of a list that counts from `base`.
+/// Returns the sequence after the last offset in `list`, where offsets are relative to `base`.
 pub fn end(base: Sequence, list: &[u32]) -> Sequence {
     list.last().map_or(base, |last| base.plus(u64::from(*last) + 1))
 }
 
-/// The limit of records in a batch (`docs/reference/batch.md`), with room for later formats.
+/// Maximum length of a list. Exceeds the record limit of a batch (`docs/reference/batch.md`) to allow for future
+/// formats.
 pub const OFFSETS_MAX: usize = 1 << 20;

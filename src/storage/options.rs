@@ -1,4 +1,4 @@
-//! The store's settings for operators. Units are in the names or types; the defaults keep a node under 700 MiB.
+//! Storage settings. The defaults keep a node's memory use under 700 MiB.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,46 +8,42 @@ use std::time::Duration;
 pub struct StoreOptions {
     /// The data directory. Created if it is missing.
     pub dir: PathBuf,
-    /// One write buffer of `log/`; at most two exist. Several times that of `state/`, so that most entries are purged
-    /// before they would be flushed: this sets how many bytes reach the disk per byte published.
+    /// Size of one write buffer of `log/`, which has at most two. This should be several times the size for `state/`,
+    /// so that most entries are purged before they are flushed. The ratio determines write amplification.
     pub log_write_buffer_bytes: usize,
-    /// `state/` is flushed when this much has been written to it; at most two such buffers exist per family. With 16 MiB
-    /// beside 128 MiB of log, 2.3–2.5 bytes reach the disk per byte published; with 32 MiB, 2.4–2.6
-    /// (`tests/storage/rate.rs`).
+    /// Size of one write buffer of `state/`, which has at most two per column family. A full buffer triggers a flush.
     pub state_write_buffer_bytes: usize,
     /// Shared by both databases.
     pub block_cache_bytes: usize,
-    /// `state/` is also flushed when this time has passed since its last flush and something was written, so that no
-    /// idle group pins the log. With less than `flush_min_bytes` written, the interval is sixty times as long.
+    /// Maximum time between flushes of `state/` while it has unflushed writes, so that an idle group does not pin the
+    /// log. The interval is 60 times longer if less than `flush_min_bytes` has been written.
     pub flush_interval: Duration,
-    /// With less than this, a timed flush would only create a tiny file.
+    /// Threshold below which a periodic flush is postponed, to avoid tiny files.
     pub flush_min_bytes: usize,
-    /// Below this much free space, `Space::low` is set and publishes have to be refused.
+    /// Free space below which `Space::low` is set, so that publishes are rejected.
     pub min_free_bytes: u64,
-    /// The most bytes of requests in one synced write of the committer; a larger request is written alone.
+    /// Maximum number of request bytes in one group commit. A larger request is written on its own.
     pub commit_batch_bytes_max: usize,
-    /// Whether a thread that requests a single small append may write and sync it itself, while syncs are fast. Only
-    /// for threads whose other tasks can be served by other threads, since this blocks the thread.
+    /// Allows a caller to write and fsync a single small append inline while fsyncs are fast. This blocks the calling
+    /// thread, so enable it only if other threads can take over that thread's tasks.
     pub commit_on_caller: bool,
-    /// Whether the store has its own threads. Without them its owner does their work: it calls
-    /// [`commit_waiting`](super::Store::commit_waiting) and flushes `state/`, and free space is measured and released
-    /// only when it requests that. For a simulation, which must be exactly repeatable.
+    /// Whether the store runs its own background threads. Deterministic simulations disable this. The owner must then
+    /// call [`commit_waiting`](super::Store::commit_waiting), flush `state/`, and explicitly measure and reclaim space.
     pub threads: bool,
-    /// Values of `state/` at or above this go to blob files and are not rewritten by compaction.
+    /// Values in `state/` of at least this size are stored in blob files, which compaction does not rewrite.
     pub min_blob_bytes: u64,
     /// A blob file is closed at this size.
     pub blob_file_bytes: u64,
     /// How often free space is measured.
     pub space_interval: Duration,
-    /// How often, at most, trimmed ranges are compacted and blob garbage is collected.
+    /// Minimum interval between passes that compact trimmed ranges and collect blob garbage.
     pub reclaim_interval: Duration,
-    /// Blob garbage is collected when its share of all blob bytes is above this …
+    /// Blob garbage is collected when its share of all blob bytes exceeds this ratio.
     pub garbage_ratio_max: f64,
-    /// … and it is at least this much.
+    /// Minimum amount of blob garbage that is worth collecting.
     pub garbage_min_bytes: u64,
 }
 
-/// One mebibyte.
 const MIB: usize = 1 << 20;
 
 impl Default for StoreOptions {
@@ -74,7 +70,7 @@ impl Default for StoreOptions {
 }
 
 impl StoreOptions {
-    /// Defaults, in `dir`.
+    /// Returns the default options for the data directory `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         StoreOptions {
             dir: dir.into(),

@@ -1,5 +1,5 @@
-//! Requests waiting for the committer: one FIFO per group, votes and the meta group first, then one request per group
-//! in turn.
+//! The committer's request queue. Each group has its own FIFO. Votes and catalog requests are served first, and the
+//! remaining groups are served round-robin.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Instant;
@@ -11,21 +11,21 @@ use super::error::StorageError;
 use super::metric_names;
 use crate::model::{GroupId, LogIndex, ReplicaId};
 
-/// Called once with the outcome, by the committer's thread (or immediately by the caller's, if the store is closed). It
-/// must be quick: every group waits for it.
+/// Completion callback. Called once, normally on the committer thread, or immediately on the caller's thread if the
+/// store is closed. It must return quickly, because it delays every group.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
-/// A request of a group.
+/// A write operation on a group's log.
 #[derive(Debug)]
 pub(super) enum Op {
     Append(Vec<(LogIndex, Bytes)>),
     Vote(Bytes),
-    /// Removes every entry after this one; `None`: all entries.
+    /// Removes all entries after this index, or all entries if `None`.
     Truncate(Option<LogIndex>),
-    /// Removes every entry up to this one; with its encoded log id.
+    /// Removes all entries up to and including this index. Also carries the encoded log ID.
     Purge(LogIndex, Bytes),
     Quarantine,
-    /// Removes everything, and retires this replica.
+    /// Deletes the log and retires the given replica.
     Clear(Option<ReplicaId>),
     Own(ReplicaId),
 }
@@ -51,18 +51,18 @@ pub(super) struct Request {
 #[derive(Default)]
 struct GroupQueue {
     requests: VecDeque<Request>,
-    /// The number of votes among them.
+    /// Number of votes in `requests`.
     votes: usize,
-    /// Whether the group is in `Waiting::turn`. It may be there without requests until its turn comes.
+    /// Whether the group is in `QueueState::turn`. A group with no requests can stay there until it is next served.
     in_turn: bool,
 }
 
 #[derive(Default)]
 struct Waiting {
     groups: HashMap<GroupId, GroupQueue>,
-    /// Groups with requests, in turn; each at most once.
+    /// Round-robin order of the groups with requests. Each group appears at most once.
     turn: VecDeque<GroupId>,
-    /// Groups with a vote, which goes before all turns.
+    /// Groups with a pending vote. These are served first.
     urgent: VecDeque<GroupId>,
     /// The latest commit hint of each group, included in the next write.
     committed: BTreeMap<GroupId, Bytes>,
@@ -70,7 +70,7 @@ struct Waiting {
     closing: bool,
 }
 
-/// The requests of one write.
+/// The requests that make up one group commit.
 #[derive(Default)]
 pub(super) struct Taken {
     pub requests: Vec<Request>,
@@ -84,7 +84,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Adds a request, or answers it with an error if the store is closing.
+    /// Enqueues a request, or fails it if the store is closing.
     pub fn push(&self, group: GroupId, op: Op, done: Done) {
         let request = Request {
             group,
@@ -103,8 +103,8 @@ impl Queue {
         self.ready.notify_one();
     }
 
-    /// Adds a request without waking the committer's thread, if nothing else is waiting: the caller, which holds the
-    /// committer, takes it at once. Otherwise returns it.
+    /// Enqueues a request for an inline commit, without waking the committer thread. The caller must hold the committer
+    /// and dequeue the request immediately. Returns the request if the queue is not empty or is closing.
     pub fn push_alone(&self, group: GroupId, op: Op, done: Done) -> Result<(), (Op, Done)> {
         let mut waiting = self.waiting.lock();
         if waiting.closing || !waiting.turn.is_empty() {
@@ -132,13 +132,13 @@ impl Queue {
         }
     }
 
-    /// Whether a request waits.
+    /// Returns whether any request is queued.
     pub fn has_work(&self) -> bool {
         !self.waiting.lock().turn.is_empty()
     }
 
-    /// Takes requests, perhaps none. `None` if the queue is closing and empty. They must be written before more are
-    /// taken: only the holder of the committer may call this.
+    /// Dequeues a batch, which may be empty. Returns `None` if the queue is closing and empty. Only the holder of the
+    /// committer may call this, and it must write each batch before taking the next.
     pub fn take(&self, bytes_max: usize) -> Option<Taken> {
         let mut waiting = self.waiting.lock();
         if waiting.turn.is_empty() {
@@ -146,7 +146,7 @@ impl Queue {
                 return Some(Taken::default());
             }
             let committed = std::mem::take(&mut waiting.committed);
-            // One last write for the hints alone.
+            // Write the remaining commit hints before closing.
             return (!committed.is_empty()).then(|| Taken {
                 requests: Vec::new(),
                 committed,
@@ -161,13 +161,13 @@ impl Queue {
         Some(taken)
     }
 
-    /// Accepts no more requests; those waiting are still written.
+    /// Stops accepting requests. Queued requests are still written.
     pub fn close(&self) {
         self.waiting.lock().closing = true;
         self.ready.notify_all();
     }
 
-    /// Takes all waiting requests, to fail them.
+    /// Closes the queue and returns all queued requests, so that the caller can fail them.
     pub fn drain(&self) -> Vec<Request> {
         let mut waiting = self.waiting.lock();
         waiting.closing = true;
@@ -212,7 +212,8 @@ impl Waiting {
         true
     }
 
-    /// A vote takes the earlier requests of its own group along, to keep the group's order.
+    /// Dequeues votes and catalog requests. Requests queued before a vote in the same group are included, to preserve
+    /// the group's order.
     fn take_urgent(&mut self, out: &mut Vec<Request>, bytes: &mut usize, bytes_max: usize) {
         while let Some(group) = self.urgent.pop_front() {
             while self.groups.get(&group).is_some_and(|q| q.votes > 0) {
@@ -250,7 +251,7 @@ mod tests {
     }
 
     fn taken(queue: &Queue, bytes_max: usize) -> Vec<(u64, &'static str)> {
-        let taken = queue.take(bytes_max).expect("something waits");
+        let taken = queue.take(bytes_max).expect("a request is queued");
         let name = |op: &Op| match op {
             Op::Append(_) => "append",
             Op::Vote(_) => "vote",
@@ -286,7 +287,7 @@ mod tests {
         push(&queue, 8, entry(0, 1000));
         push(&queue, 9, entry(0, 1000));
         let three: Vec<_> = taken(&queue, 3 * 1064).into_iter().map(|(g, _)| g).collect();
-        assert_eq!(three, [7, 8, 9], "a busy group does not hold the others up");
+        assert_eq!(three, [7, 8, 9], "a busy group must not starve the others");
         // A request larger than the limit is written alone.
         push(&queue, 9, entry(1, 5000));
         let mut rest = Vec::new();

@@ -1,6 +1,8 @@
-//! The file `RENEWAL`: a node whose data is damaged starts over as another one. The file names the store that is given
-//! up and its successor, so that an interrupted start continues where it stopped. It is written only after the members
-//! of the cluster have agreed. Nothing is deleted: the old data is moved to a folder beside the new one.
+//! Rebuilds a node with corrupt data as a new, empty node.
+//!
+//! The `RENEWAL` file names the abandoned store and its successor, so that an interrupted rebuild can resume. It is
+//! written only after the cluster has approved the rebuild. The old data is not deleted: it is quarantined in a
+//! subdirectory of the data directory.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -13,14 +15,13 @@ use super::identity::{self, IDENTITY_FILE, Identity};
 use super::lock::{DirLock, LOCK_FILE};
 use crate::model::NodeId;
 
-/// Name of the file.
 pub(super) const REBUILD_FILE: &str = "RENEWAL";
-/// The file that describes damage found in the directory's data.
+/// File that describes corruption detected at run time.
 const DAMAGED_FILE: &str = "DAMAGED";
-/// The prefix of the folders with data that was set aside.
+/// Name prefix of the directories that hold quarantined data.
 pub(super) const ASIDE: &str = "damaged-";
 
-/// A store that is given up, and its successor.
+/// A plan to replace an abandoned store with a new one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rebuild {
     /// The id of the new store.
@@ -28,14 +29,14 @@ pub struct Rebuild {
     pub former_store_id: u128,
     pub former_node: NodeId,
     pub cluster_id: String,
-    /// The folder for the former data, in the data directory.
+    /// Name of the subdirectory that receives the old data.
     pub aside: String,
     /// The addresses of the former node's peers.
     pub peers: Vec<String>,
 }
 
 impl Rebuild {
-    /// The rebuild under way in a data directory, if any.
+    /// Loads the rebuild that is in progress in a data directory, if any.
     pub fn load(dir: &Path) -> io::Result<Option<Self>> {
         let text = match identity::read_text(dir, REBUILD_FILE) {
             Ok(None) => return Ok(None),
@@ -44,8 +45,8 @@ impl Rebuild {
         };
         let bad = || {
             io::Error::other(format!(
-                "{} is damaged: a node that starts over has left it; remove the whole data directory and let the node join \
-                 again",
+                "{} is damaged. It was left by an unfinished rebuild; remove the whole data directory and let the \
+                 node join again",
                 dir.join(REBUILD_FILE).display()
             ))
         };
@@ -53,8 +54,8 @@ impl Rebuild {
         Self::parse(&text).ok_or_else(bad).map(Some)
     }
 
-    /// The rebuild that would replace the content of a data directory; changes nothing. `None`: no other node can have
-    /// the data, since the directory belongs to no cluster with peers, or does not name the cluster.
+    /// Plans a rebuild of the data directory without changing anything. Returns `None` if the directory has no cluster
+    /// ID or peer list, in which case no other node can supply the data.
     pub fn of(dir: &Path, now_s: u64) -> Option<Self> {
         let former = read_identity(dir)?;
         let (Some(cluster_id), Ok(Some(hints))) = (former.cluster_id, ClusterHints::load(dir)) else {
@@ -74,16 +75,16 @@ impl Rebuild {
         })
     }
 
-    /// Tests whether [`begin`](Self::begin) could write its files, and the data could be moved aside: after the members have agreed, it would be too late
-    /// to find out. Blocks.
+    /// Checks that [`begin`](Self::begin) can write its file and that the old data can be moved. This must be known
+    /// before the cluster approves the rebuild. Blocks on disk I/O.
     pub fn try_out(&self, dir: &Path) -> io::Result<()> {
         const NO_FILE: &str = "no such file";
         for entry in old_data(dir)? {
-            // A mount point in between is reported before the missing file, also a bind mount.
+            // `rename` reports a mount point, including a bind mount, before it reports the missing file.
             let moved = fs::rename(dir.join(NO_FILE), entry.path().join(NO_FILE));
             if moved.is_err_and(|e| e.kind() == io::ErrorKind::CrossesDevices) && !entry.file_type()?.is_symlink() {
                 let name = entry.file_name();
-                return Err(io::Error::other(format!("{} is a volume of its own", name.display())));
+                return Err(io::Error::other(format!("{} is on a separate volume", name.display())));
             }
         }
         let path = dir.join(format!("{REBUILD_FILE}.tmp"));
@@ -93,17 +94,19 @@ impl Rebuild {
         fs::remove_file(path)
     }
 
-    /// Starts the rebuild, which cannot be undone: the members have agreed. Blocks.
+    /// Starts the rebuild, which cannot be undone. Call this only after the cluster has approved it. Blocks on disk
+    /// I/O.
     pub fn begin(&self, dir: &Path) -> io::Result<()> {
         identity::write_atomically(dir, REBUILD_FILE, &self.to_text())
     }
 
-    /// Whether the directory still has the given-up store, or parts of it.
+    /// Returns whether the directory still contains all or part of the abandoned store.
     pub fn is_to_be_set_aside(&self, dir: &Path) -> bool {
         read_identity(dir).is_some_and(|identity| identity.store_id == self.former_store_id)
     }
 
-    /// Moves all old data aside. The identity goes last: until then this is repeated after an interruption. Blocks.
+    /// Moves the old data into the quarantine directory. The identity file is moved last, so an interrupted move is
+    /// repeated at the next start. Blocks on disk I/O.
     pub fn set_aside(&self, dir: &Path) -> io::Result<PathBuf> {
         let _lock = DirLock::take(dir).map_err(|e| io::Error::other(e.to_string()))?;
         let aside = dir.join(&self.aside);
@@ -118,7 +121,7 @@ impl Rebuild {
         Ok(aside)
     }
 
-    /// Ends the rebuild: the new store is a member.
+    /// Completes the rebuild, after the new store has joined the cluster.
     pub fn finish(dir: &Path) -> io::Result<()> {
         match fs::remove_file(dir.join(REBUILD_FILE)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -164,21 +167,21 @@ impl Rebuild {
     }
 }
 
-/// Records in a data directory that damage was found while its node ran, since the next start might not detect it. The
-/// record is set aside with the data. Blocks.
+/// Records corruption that was detected at run time, because the startup checks might miss it. The record is
+/// quarantined along with the data. Blocks on disk I/O.
 pub fn note_damage(dir: &Path, what: &str) -> io::Result<()> {
     identity::write_atomically(dir, DAMAGED_FILE, what)
 }
 
-/// The recorded damage of a data directory that is not in use.
+/// Returns the recorded corruption, if there is any and the directory is not in use.
 pub fn noted_damage(dir: &Path) -> Option<String> {
     let what = fs::read(dir.join(DAMAGED_FILE)).ok()?;
     let _lock = DirLock::take(dir).ok()?;
     Some(String::from_utf8_lossy(&what).into_owned())
 }
 
-/// The successor's id is derived from the old one. So if the answer to the first request was lost, the members
-/// recognise a repeated one.
+/// Derives the new store ID from the old one. This makes the rebuild request idempotent: the cluster recognizes a retry
+/// after a lost response.
 fn successor(store_id: u128) -> u128 {
     let digest = Sha256::new()
         .chain_update(b"mainstem renewal")
@@ -192,7 +195,7 @@ fn read_identity(dir: &Path) -> Option<Identity> {
     Identity::parse(&text).ok()
 }
 
-/// What a rebuild moves aside, besides the identity.
+/// Lists the directory entries to quarantine, excluding the identity file.
 fn old_data(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
     let mut all = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
     all.retain(|entry| {
@@ -215,7 +218,7 @@ mod tests {
         options
     }
 
-    /// A data directory of a node of a cluster.
+    /// Creates the data directory of a cluster member.
     fn member() -> (tempfile::TempDir, Identity) {
         let dir = tempfile::tempdir().expect("a directory");
         let store = Store::open(options(dir.path()), None).expect("a new store");
@@ -255,7 +258,7 @@ mod tests {
         rebuild.begin(dir).expect("written");
         assert_eq!(Rebuild::load(dir).expect("read"), Some(rebuild.clone()));
         assert!(rebuild.is_to_be_set_aside(dir));
-        // Interrupted in the middle, when the identity was still there.
+        // Simulate a move that was interrupted before the identity file.
         fs::create_dir_all(dir.join("damaged-5")).expect("a folder");
         fs::rename(dir.join("log"), dir.join("damaged-5/log")).expect("moved");
         assert!(rebuild.is_to_be_set_aside(dir));

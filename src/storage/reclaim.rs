@@ -1,18 +1,18 @@
-//! Releases the space of trimmed data, and of dropped shards.
+//! Reclaims the disk space of trimmed data and dropped shards.
 //!
-//! A trim only raises a floor, and a drop only writes range deletions (`state_batch.rs`). Once that is durable, this task, a
-//! step every few seconds:
+//! A trim only raises a floor, and dropping a shard only writes range tombstones. Once that change is durable, this
+//! task frees the space. Every few seconds it does the following:
 //!
-//! 1. removes the trimmed batches by one range deletion per shard, however many trims there were;
-//! 2. compacts what range deletions cover: the keys go, and their bytes in blob files count as garbage. With blob files the
-//!    keys are a few bytes per batch, so this costs next to nothing. A blob file without live batches is deleted whole:
-//!    where everything has the same retention, nothing is ever rewritten;
-//! 3. when too much of the blob bytes is garbage (one file mixes shards of different retention), moves the live
-//!    batches of the oldest files into new ones, no more files than it takes. RocksDB collects by age only; it is
-//!    switched on for that pass alone, so that pure ingest rewrites nothing;
-//! 4. compacts the index of a shard when much of it is stale, or the shard is gone.
+//! 1. Deletes the trimmed batches with one range tombstone per shard, regardless of the number of trims.
+//! 2. Compacts the tombstoned ranges, which turns their blobs into garbage. This is cheap, because the tables hold only
+//!    a few bytes per batch. A blob file with no live batches is deleted outright, so nothing is rewritten if all
+//!    streams have the same retention.
+//! 3. Collects blob garbage if there is too much, which happens when files mix shards with different retention. RocksDB
+//!    can only collect the oldest files, so the task picks as few of those as necessary. Collection is enabled only
+//!    during this pass, so that an append-only workload rewrites nothing.
+//! 4. Compacts a shard's index if much of it is stale or the shard was dropped.
 //!
-//! RocksDB alone would not do this once writes have stopped, as on a full disk.
+//! RocksDB would not do this work on its own once writes stop, for example on a full disk.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -35,27 +35,27 @@ use super::upkeep::Upkeep;
 use super::wal_check::wal_files;
 use crate::model::{Sequence, ShardId};
 
-/// More trimmed shards than this are compacted in one go.
+/// Maximum number of shards to compact individually. Larger sets are compacted as a single range.
 const RANGES_MAX: usize = 16;
-/// Most live bytes one pass of garbage collection moves.
+/// Maximum number of live bytes that one garbage collection pass rewrites.
 const MOVED_BYTES_MAX: u64 = 4 << 30;
-/// A shard's index smaller than this is not compacted for its own sake.
+/// Minimum index size for which a shard gets its own compaction.
 const INDEX_BYTES_MIN: u64 = 1 << 20;
-/// log/ is flushed when it is idle and its WAL is above this: most of it is purged by then, and the file goes. Its tables are
-/// compacted then, if they are as large.
+/// An idle `log/` is flushed once its WAL exceeds this size. Most entries have been purged by then, so the flush frees
+/// the WAL. Its tables are also compacted if they exceed this size.
 const IDLE_WAL_BYTES: u64 = 16 << 20;
-/// Compacting trimmed ranges takes at most one part in this many plus one of all time, …
+/// After compacting trimmed ranges, wait this many times as long as the compaction took.
 const COMPACT_REST: u32 = 9;
-/// … and so does collecting garbage, which moves live bytes and thereby frees the space it uses.
+/// After collecting blob garbage, wait this many times as long as the collection took.
 const COLLECT_REST: u32 = 2;
-/// While less than this is written per second, garbage is collected down to a third of the limit: moving live bytes
-/// then slows down no client.
+/// Below this write rate, the garbage limit is reduced by `QUIET_SHARE`, because rewriting live data does not slow
+/// clients down.
 const QUIET_BYTES_PER_SECOND: f64 = (4 << 20) as f64;
 const QUIET_SHARE: f64 = 1.0 / 3.0;
-/// Idle for this long.
+/// Time without writes after which the log counts as idle.
 const IDLE_TIME: Duration = Duration::from_secs(5);
 
-/// RocksDB's name for the size of all tables of a family.
+/// RocksDB property for the total size of a column family's tables.
 const TABLE_BYTES: &str = "rocksdb.total-sst-files-size";
 
 /// One blob file, as RocksDB lists it.
@@ -66,7 +66,7 @@ pub(super) struct BlobFile {
     pub garbage_bytes: u64,
 }
 
-/// The state of the task.
+/// The background task that reclaims disk space.
 pub(super) struct Reclaim {
     log: LogDb,
     state: StateDb,
@@ -76,19 +76,19 @@ pub(super) struct Reclaim {
     indexed: HashMap<ShardId, Sequence>,
     /// Shards whose removed batches are not compacted yet.
     pending: HashSet<ShardId>,
-    /// Whether removals of the last run that were not compacted have been looked for.
+    /// Whether tombstones left by the previous run have been compacted.
     has_looked_back: bool,
-    /// Free space is low: publishes are refused.
+    /// Whether free space is low.
     is_low: bool,
-    /// Since when trims have been waiting for their floor to become durable.
+    /// Time since which trims have been waiting for their floor to become durable.
     waiting_since: Option<Instant>,
-    /// The earliest time of the next compaction: the task pauses for a multiple of the time that the last one took.
+    /// Earliest time of the next compaction.
     compact_not_before: Instant,
     collect_not_before: Instant,
-    /// The committer's last write seen, and when it was new.
+    /// The committer's byte count, and the time when it last changed.
     log_seen: (u64, Instant),
     log_flushed: u64,
-    /// The committer's bytes at the last step, and when that was.
+    /// The committer's byte count at the previous step, and the time of that step.
     last_step: (u64, Instant),
 }
 
@@ -112,7 +112,7 @@ impl Reclaim {
         }
     }
 
-    /// Whether little was written since the last step.
+    /// Returns whether the write rate since the previous step was low.
     fn is_quiet(&mut self) -> bool {
         let (written, now) = (self.log.0.written.load(Ordering::Relaxed), Instant::now());
         let (before, then) = std::mem::replace(&mut self.last_step, (written, now));
@@ -124,7 +124,7 @@ impl Reclaim {
     pub fn run(mut self, meter: &SpaceMeter) {
         loop {
             measure(&self.log, &self.state, meter);
-            // When space is short, it matters more than received snapshot data that could be reused.
+            // When space is low, delete staged snapshot data instead of keeping it for reuse.
             self.is_low = self.state.space().low;
             self.state
                 .sweep_incoming(if self.is_low { Duration::ZERO } else { KEPT_FOR });
@@ -135,12 +135,12 @@ impl Reclaim {
                 if matches!(error, StorageError::Poisoned(_)) {
                     return;
                 }
-                tracing::warn!(%error, "could not give back trimmed space; trying again later");
+                tracing::warn!(%error, "failed to reclaim trimmed space; will retry");
             }
         }
     }
 
-    /// One step. Public to tests through `Store::reclaim_now`.
+    /// Runs one reclamation pass.
     pub fn step(&mut self) -> Result<(), StorageError> {
         let quiet = self.is_quiet();
         self.flush_waiting_trims()?;
@@ -167,7 +167,8 @@ impl Reclaim {
         Ok(())
     }
 
-    /// If little is written, the next timed flush is far off: flush for the waiting trims.
+    /// Flushes `state/` if trims have been waiting to become durable. At a low write rate, the next periodic flush may
+    /// be minutes away.
     fn flush_waiting_trims(&mut self) -> Result<(), StorageError> {
         let inner = &*self.state.0;
         let waiting = *inner.floors.read() != *inner.durable_floors.snapshot();
@@ -187,7 +188,7 @@ impl Reclaim {
         let inner = &*self.state.0;
         let floors = inner.durable_floors.snapshot();
         for shard in floors.keys() {
-            // Lock the shard: it may be dropped and created again at any moment.
+            // Hold the gate, because the shard could otherwise be dropped and recreated concurrently.
             let _gate = inner.shard_gate.write();
             let to = self.state.durable_floor(*shard);
             let mut removed = inner.removed.lock();
@@ -215,11 +216,11 @@ impl Reclaim {
         options.set_iterate_upper_bound(end);
         let mut iter = self.state.0.db.raw_iterator_cf_opt(self.state.0.batches(), options);
         iter.seek(start);
-        // If it cannot be read, removing it is still right.
+        // Deleting the range is also correct if it cannot be read.
         iter.valid() || iter.status().is_err()
     }
 
-    /// Compacts the range deletions of the last run, which may have ended before it compacted them.
+    /// Compacts range tombstones that the previous run may have left behind.
     fn compact_left_over(&self) {
         let inner = &*self.state.0;
         for file in inner.db.live_files().unwrap_or_default() {
@@ -236,7 +237,7 @@ impl Reclaim {
         let inner = &*self.state.0;
         let mut pending = std::mem::take(&mut self.pending);
         let dropped = std::mem::take(&mut *inner.dropped.lock());
-        // Every compaction keeps what an export still reads: then it has to be repeated.
+        // Compaction keeps data that a snapshot export is reading, so it must be repeated after the export.
         let is_held = self.state.is_exporting();
         // The range deletions must be in tables before a compaction can use them.
         self.state.flush()?;
@@ -293,7 +294,7 @@ impl Reclaim {
         let files = blob_files(&self.state);
         metrics::gauge!(names::BLOB_GARBAGE_BYTES).set(files.iter().map(|f| f.garbage_bytes).sum::<u64>() as f64);
         let allowed = self.opts.garbage_ratio_max * if quiet || self.is_low { QUIET_SHARE } else { 1.0 };
-        // During the pass, the moved data exists twice.
+        // The rewritten data exists twice during the pass.
         let moved_max = self.state.free().map_or(0, |free| MOVED_BYTES_MAX.min(free / 2));
         let count = files_to_collect(&files, allowed, self.opts.garbage_min_bytes, moved_max);
         if count == 0 {
@@ -362,8 +363,8 @@ impl Reclaim {
         }
     }
 
-    /// An idle log keeps up to two write buffers of purged entries in its WAL, and older ones in its tables. If space
-    /// is low, this does not wait until the log is idle.
+    /// Frees the purged entries of an idle log, which can otherwise keep two write buffers of them in its WAL and more
+    /// in its tables. If space is low, this runs even if the log is not idle.
     fn shorten_idle_log(&mut self) {
         let written = self.log.0.written.load(Ordering::Relaxed);
         if written != self.log_seen.0 {
@@ -386,15 +387,15 @@ impl Reclaim {
     }
 }
 
-/// Options for a compaction that does not block the engine's own.
+/// Returns options for a manual compaction that does not block automatic compactions.
 fn beside_others() -> CompactOptions {
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
     options
 }
 
-/// How many of the oldest files to collect; 0: none. The smallest number that brings the garbage down to half of the
-/// limit, or that reaches the maximum of live bytes to move.
+/// Returns how many of the oldest blob files to collect, or 0 for none. This is the smallest number that reduces the
+/// garbage to half the limit, or that reaches `moved_max` live bytes.
 fn files_to_collect(files: &[BlobFile], ratio_max: f64, bytes_min: u64, moved_max: u64) -> usize {
     let total: u64 = files.iter().map(|f| f.total_bytes).sum();
     let garbage: u64 = files.iter().map(|f| f.garbage_bytes).sum();
@@ -414,8 +415,8 @@ fn files_to_collect(files: &[BlobFile], ratio_max: f64, bytes_min: u64, moved_ma
     files.len()
 }
 
-/// The blob files of state/, oldest first. RocksDB has properties for the totals, but only this listing has single
-/// files.
+/// Lists the blob files of `state/`, oldest first. Parses a text listing, because RocksDB's numeric properties only
+/// report totals.
 pub(super) fn blob_files(state: &StateDb) -> Vec<BlobFile> {
     let inner = &*state.0;
     let listing = inner.db.property_value_cf(inner.batches(), "rocksdb.sstables");
@@ -470,7 +471,7 @@ pub(super) fn measure(log: &LogDb, state: &StateDb, meter: &SpaceMeter) {
     const LIVE: &str = "rocksdb.estimate-live-data-size";
     let held =
         index(TABLE_BYTES) + batches(TABLE_BYTES) + batches("rocksdb.total-blob-file-size") + logs(TABLE_BYTES) + wal;
-    // For a family with blob files the estimate counts the live bytes in them, too.
+    // The estimate includes the live bytes in blob files.
     let live = index(LIVE) + batches(LIVE) + logs(LIVE);
     meter.held.store(held, Ordering::Relaxed);
     meter.live.store(live, Ordering::Relaxed);
@@ -496,15 +497,19 @@ mod tests {
         let count = |list: &[(u64, u64)]| files_to_collect(&files(list), 0.2, 50, 1200);
         assert_eq!(count(&[]), 0);
         assert_eq!(count(&[(100, 0), (100, 0)]), 0);
-        assert_eq!(count(&[(1000, 200), (1000, 190)]), 0, "below what is allowed");
-        assert_eq!(count(&[(100, 40)]), 0, "too little to bother");
+        assert_eq!(count(&[(1000, 200), (1000, 190)]), 0, "below the ratio");
+        assert_eq!(count(&[(100, 40)]), 0, "below the minimum size");
         assert_eq!(count(&[(1000, 900), (1000, 10), (1000, 10)]), 1);
-        assert_eq!(count(&[(1000, 0), (1000, 900), (1000, 0)]), 2, "age comes first");
+        assert_eq!(
+            count(&[(1000, 0), (1000, 900), (1000, 0)]),
+            2,
+            "oldest files are collected first"
+        );
         assert_eq!(count(&[(1000, 500), (1000, 500), (1000, 500)]), 3);
         assert_eq!(
             count(&[(1600, 350), (1600, 350), (1600, 350)]),
             1,
-            "there is no room for more"
+            "limited by free space"
         );
     }
 

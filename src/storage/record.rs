@@ -1,5 +1,6 @@
-//! The frame around every persisted value: a version byte, a CRC-32 over key, version and payload, the payload. The CRC
-//! covers the key, so that a value is never accepted for another key.
+//! The frame around every stored value: a version byte, a CRC-32, and the payload.
+//!
+//! The CRC covers the key as well as the version and payload, so a value is never accepted under the wrong key.
 
 use super::error::{Area, StorageError};
 use super::keys::Key;
@@ -9,14 +10,14 @@ pub const VERSION: u8 = 1;
 /// Bytes before the payload.
 pub const FRAME_BYTES: usize = 5;
 
-/// Wraps a payload. `payload` is called with the buffer after the frame.
+/// Builds a framed value. The `payload` closure appends the payload to the buffer.
 pub fn frame(key: &[u8], payload_bytes: usize, payload: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::with_capacity(FRAME_BYTES + payload_bytes);
     frame_into(&mut out, key, payload);
     out
 }
 
-/// As [`frame`], into a reusable buffer.
+/// Like [`frame`], but reuses a buffer.
 pub fn frame_into(out: &mut Vec<u8>, key: &[u8], payload: impl FnOnce(&mut Vec<u8>)) {
     out.clear();
     out.push(VERSION);
@@ -37,13 +38,17 @@ fn checksum(key: &[u8], version: u8, payload: &[u8]) -> u32 {
 /// Checks a value and returns its payload.
 pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], StorageError> {
     let Some((head, payload)) = value.split_at_checked(FRAME_BYTES) else {
-        return Err(corrupt(area, key, format!("{} bytes are too few", value.len())));
+        return Err(corrupt(
+            area,
+            key,
+            format!("the value is only {} bytes long", value.len()),
+        ));
     };
     if head[0] != VERSION {
         return Err(corrupt(
             area,
             key,
-            format!("version {} is unknown, {VERSION} is known", head[0]),
+            format!("unknown frame version {}, expected {VERSION}", head[0]),
         ));
     }
     let stored = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
@@ -58,7 +63,7 @@ pub fn unframe<'v>(area: Area, key: &[u8], value: &'v [u8]) -> Result<&'v [u8], 
     Ok(payload)
 }
 
-/// An error that names the key's kind.
+/// Builds a corruption error for the given key.
 pub fn corrupt(area: Area, key: &[u8], detail: impl Into<String>) -> StorageError {
     let detail = detail.into();
     match Key::decode(key) {
@@ -86,7 +91,7 @@ pub fn put_varint(out: &mut Vec<u8>, mut n: u64) {
     out.push(n as u8);
 }
 
-/// Takes a LEB128 number off the front.
+/// Consumes a LEB128 number from the front of `bytes`.
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut n = 0u64;
     for shift in (0..64).step_by(7) {
@@ -103,14 +108,14 @@ pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Takes a little-endian number off the front.
+/// Consumes a little-endian `u64` from the front of `bytes`.
 pub fn take_u64(bytes: &mut &[u8]) -> Option<u64> {
     let (head, rest) = bytes.split_first_chunk::<8>()?;
     *bytes = rest;
     Some(u64::from_le_bytes(*head))
 }
 
-/// Takes a little-endian number off the front.
+/// Consumes a little-endian `u32` from the front of `bytes`.
 pub fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
     let (head, rest) = bytes.split_first_chunk::<4>()?;
     *bytes = rest;

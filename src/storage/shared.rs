@@ -1,5 +1,4 @@
-//! State that the parts of an open store share: poison, damage found, bytes accepted since free space was last
-//! measured.
+//! State shared by all parts of an open store: the poison flag, detected corruption, and write accounting.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,7 +11,7 @@ use super::error::{Area, Poison, StorageError};
 use super::fault::{self, Fault};
 use super::metric_names;
 
-/// One damaged record that was found while working.
+/// Corruption that was detected at run time.
 #[derive(Debug, Clone)]
 pub struct DamageNote {
     pub area: Area,
@@ -20,7 +19,7 @@ pub struct DamageNote {
     pub found_at: SystemTime,
 }
 
-/// The number of records kept; later ones are only counted.
+/// Maximum number of corruption reports to keep. Further reports are only counted.
 const NOTES_MAX: usize = 256;
 
 #[derive(Debug)]
@@ -30,11 +29,11 @@ pub(super) struct Shared {
     damage: Mutex<Vec<DamageNote>>,
     damage_found: AtomicU64,
     last_damage: Mutex<Option<Instant>>,
-    /// Bytes handed to either database since free space was last measured.
+    /// Bytes written to either database since free space was last measured.
     pub accepted_bytes: AtomicU64,
-    /// The log has many range deletions, so its write buffer should be flushed, which resolves them. The committer sets
-    /// this and leaves the flush to another thread: RocksDB blocks even a flush with `wait = false` until the previous
-    /// one is done.
+    /// Requests a flush of the log's write buffer, to resolve accumulated range tombstones. The committer leaves the
+    /// flush to another thread, because RocksDB blocks even a flush with `wait = false` until the previous one
+    /// completes.
     pub flush_log: AtomicBool,
 }
 
@@ -51,7 +50,7 @@ impl Shared {
         }
     }
 
-    /// Stops the store for good. The first reason is kept.
+    /// Stops the store permanently. Only the first error is kept.
     pub fn poison(&self, what: &'static str, detail: impl std::fmt::Display) -> Poison {
         let mut damage = None;
         let poison = self.poison.get_or_init(|| {
@@ -75,7 +74,7 @@ impl Shared {
         });
         if first {
             metrics::gauge!(metric_names::POISONED).set(1.0);
-            tracing::error!(what = poison.what, detail = %poison.detail, "storage stopped for good");
+            tracing::error!(what = poison.what, detail = %poison.detail, "storage stopped after a fatal error");
         }
         poison.clone()
     }
@@ -91,7 +90,7 @@ impl Shared {
         self.poison_tx.subscribe()
     }
 
-    /// Records the damage that an error reports, and passes the result on.
+    /// Records any corruption that `result` reports, and returns `result` unchanged.
     pub fn note<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error) = &result {
             self.note_error(error);
@@ -142,7 +141,7 @@ impl Shared {
     }
 }
 
-/// Converts an engine error from a read: either RocksDB's own checks found damage, or it could not read.
+/// Converts a RocksDB read error into either a corruption error or an I/O error.
 pub(super) fn read_error(area: Area, what: &'static str, error: &rocksdb::Error) -> StorageError {
     let detail = error.to_string();
     match fault::of_engine(error) {

@@ -1,8 +1,8 @@
-//! A small record that is overwritten frequently, in two alternating slots: one of them is intact whatever happens to
-//! the other. The witness and the clock file use this.
+//! A small, frequently overwritten record that alternates between two slots, so that a torn write leaves one slot
+//! intact. Used by the witness and the clock file.
 //!
-//! Every slot, little endian: magic (8), version (1), zero (3), CRC of all the rest (4), then the content of the
-//! record. The slots begin at 0 and at [`STRIDE`].
+//! The slots start at offsets 0 and [`STRIDE`]. Slot layout, little endian: magic (8), version (1), zero (3), CRC of
+//! the other bytes (4), then the record.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -30,7 +30,7 @@ pub fn encode<const N: usize>(magic: &[u8; 8], fill: impl FnOnce(&mut [u8; N])) 
     slot
 }
 
-/// Eight bytes of a slot as a number.
+/// Reads the little-endian `u64` at offset `at` of a slot.
 pub fn number<const N: usize>(slot: &[u8; N], at: usize) -> u64 {
     u64::from_le_bytes(slot[at..at + 8].try_into().expect("eight bytes"))
 }
@@ -40,7 +40,7 @@ fn is_good<const N: usize>(slot: &[u8; N], magic: &[u8; 8]) -> bool {
     &slot[..8] == magic && slot[8] == VERSION && crc == crc_of(slot)
 }
 
-/// Both slots of a file; `None` for a slot that is missing, incomplete or damaged.
+/// Reads both slots. A missing, incomplete or corrupt slot yields `None`.
 pub fn read<const N: usize>(file: &File, magic: &[u8; 8]) -> std::io::Result<[Option<[u8; N]>; 2]> {
     let read = |at: u64| {
         let mut slot = [0; N];

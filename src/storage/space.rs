@@ -1,4 +1,4 @@
-//! Measures free space, and refuses writes early when it is low.
+//! Tracks free disk space, so that publishes can be rejected before the disk is full.
 
 use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
@@ -13,26 +13,27 @@ use super::metric_names as names;
 use super::shared::Shared;
 use super::state::StateDb;
 
-/// Bytes on disk.
+/// Disk usage of a store. All sizes are in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Space {
-    /// Free on the file system, for an unprivileged process, less what was accepted since it was measured.
+    /// Space available to an unprivileged process, minus an estimate for the writes since the last measurement.
     pub free: u64,
     /// Size of the file system.
     pub total: u64,
-    /// Publishes are to be refused as not processed.
+    /// Whether free space is below the threshold for accepting publishes.
     pub low: bool,
     /// How long `low` has been set.
     pub low_for: Duration,
-    /// The free space that resets `low`.
+    /// Free space required for `low` to be cleared.
     pub needed: u64,
-    /// Held by both databases.
+    /// Size of both databases on disk.
     pub held: u64,
-    /// Estimate of the live part of it.
+    /// Estimated size of the live data within `held`.
     pub live_estimate: u64,
 }
 
-/// One published byte may take up to this many on disk before space is released: WAL, blob file, flushed log.
+/// Estimated disk usage per byte written, before any space is reclaimed. Accounts for the WAL, blob files and flushed
+/// log tables.
 const BYTES_PER_ACCEPTED_BYTE: u64 = 2;
 
 /// Latest measurements.
@@ -58,14 +59,14 @@ impl SpaceMeter {
         Ok(())
     }
 
-    /// The state now, counting what was accepted since the last measurement.
+    /// Returns the current usage, adjusted for the writes since the last measurement.
     pub fn read(&self, min_free: u64, shared: &Shared) -> Space {
         let accepted = shared.accepted_bytes.load(Ordering::Relaxed);
         let free = self
             .free
             .load(Ordering::Relaxed)
             .saturating_sub(accepted.saturating_mul(BYTES_PER_ACCEPTED_BYTE));
-        // Once space is low, a quarter more has to be free to reset that, to avoid flapping.
+        // Hysteresis: once space is low, it takes 25% more than the threshold to recover.
         let again = min_free.saturating_add(min_free / 4);
         let was_low = self.low.load(Ordering::Relaxed);
         let low = free < if was_low { again } else { min_free };
@@ -73,9 +74,9 @@ impl SpaceMeter {
             metrics::gauge!(names::SPACE_LOW).set(if low { 1.0 } else { 0.0 });
             *self.low_at.lock() = low.then(Instant::now);
             if low {
-                tracing::warn!(free, min_free, "little space left: publishes are refused");
+                tracing::warn!(free, min_free, "free disk space is low; publishes may be rejected");
             } else {
-                tracing::info!(free, min_free, "there is space again");
+                tracing::info!(free, min_free, "free disk space has recovered");
             }
         }
         Space {
@@ -94,41 +95,44 @@ impl SpaceMeter {
 }
 
 impl StateDb {
-    /// The state of the disk space. Cheap.
+    /// Returns the current disk usage without any I/O.
     pub fn space(&self) -> Space {
         self.0.meter.read(self.0.min_free_bytes, &self.0.shared)
     }
 
-    /// The bytes that can be written before publishes are refused for lack of space.
+    /// Returns the number of bytes that can be written before space becomes low.
     pub fn room(&self) -> std::io::Result<u64> {
         Ok(self.free()?.saturating_sub(self.0.min_free_bytes))
     }
 
-    /// The same for a state that replaces one that is here: also part of what publishes may not use. Otherwise a replica without room
-    /// could never learn what was removed. Two such states may come at a time, and half of `min_free` stays for the log.
+    /// Returns the number of bytes available to a snapshot that replaces an existing replica's state.
+    ///
+    /// Such a snapshot may use part of the space that is reserved from publishes. Otherwise a replica with a full disk
+    /// could never learn of deletions. Two snapshots can be received at once, and half of `min_free_bytes` remains for
+    /// the log.
     pub fn room_to_catch_up(&self) -> std::io::Result<u64> {
         Ok(self.room()?.max(self.free()?.saturating_sub(self.reserve()) / 2))
     }
 
-    /// The free bytes that snapshots leave to the log.
+    /// Returns the free space that snapshots must leave for the log.
     pub fn reserve(&self) -> u64 {
         self.0.min_free_bytes / 2
     }
 
-    /// Free bytes of the file system.
+    /// Measures the free space of the file system.
     pub fn free(&self) -> std::io::Result<u64> {
         Ok(file_system_space(self.0.db.path())?.0)
     }
 }
 
-/// The bytes of both databases in a data directory, and the free bytes beside it. Blocks briefly.
+/// Returns the size of both databases in a data directory, and the free space of its file system. Blocks briefly.
 pub fn held_and_free(dir: &Path) -> std::io::Result<(u64, u64)> {
     let mut held = 0;
     for area in [Area::Log, Area::State] {
         for entry in std::fs::read_dir(dir.join(area.as_str()))? {
             match entry?.metadata() {
                 Ok(file) => held += file.len(),
-                // Open databases remove files.
+                // An open database can delete files during the scan.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e),
             }
@@ -142,7 +146,7 @@ pub fn held_and_free(dir: &Path) -> std::io::Result<(u64, u64)> {
 fn file_system_space(dir: &Path) -> std::io::Result<(u64, u64)> {
     let path = CString::new(dir.as_os_str().as_bytes())?;
     let mut stat = std::mem::MaybeUninit::<libc::statvfs>::zeroed();
-    // There is no safe binding in the dependencies: a path that ends in zero and a buffer of the right type.
+    // SAFETY: `path` is NUL-terminated and `stat` is a valid buffer. None of our dependencies has a safe binding.
     let stat = unsafe {
         if libc::statvfs(path.as_ptr(), stat.as_mut_ptr()) != 0 {
             return Err(std::io::Error::last_os_error());
@@ -166,7 +170,7 @@ mod tests {
             meter.read(1000, &shared).low
         };
         assert!(!low(1000, 0));
-        assert!(low(1000, 1), "what was accepted counts before it is measured");
+        assert!(low(1000, 1), "writes count before the next measurement");
         assert!(low(1000, 0));
         assert!(low(1249, 0));
         assert!(!low(1250, 0));

@@ -1,5 +1,5 @@
-//! The files of a group that is being received: tables in the engine's format, each with a note that lists its pieces
-//! and the CRC of its bytes, written once the file is complete.
+//! Files of a snapshot that is being received. Each is a RocksDB table (SST file) with a `.toc` sidecar that lists its
+//! pieces and its CRC. The sidecar is written once the table is complete.
 
 use std::collections::HashSet;
 use std::fmt::Write as _;
@@ -17,19 +17,19 @@ use super::state_stage::{StageError, io_error};
 use crate::model::GroupId;
 
 pub(super) const NOTE_SUFFIX: &str = ".toc";
-/// A file of a family is closed at this size: a crash loses at most the open file, and a single outdated piece makes a
-/// whole file useless. The index changes in many places, so its files are smaller.
+/// Target file size for each column family. A crash loses the open file, and one outdated piece invalidates a whole
+/// file. Index files are smaller because the index changes in many places.
 const FILE_BYTES: [u64; 2] = [8 << 20, 32 << 20];
 
-/// A complete file.
+/// A complete table file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct StagedFile {
     pub family: Family,
     pub name: String,
-    /// CRC-32 of all its bytes.
+    /// CRC-32 of the whole file.
     crc: u32,
     pub records: u64,
-    /// The bytes of its pieces as transferred.
+    /// Total size of the file's pieces in transfer format.
     pub bytes: u64,
     pub pieces: Vec<(ExportPosition, Digest)>,
 }
@@ -79,12 +79,12 @@ impl StagedFile {
     }
 
     pub fn remove(&self, dir: &Path) {
-        // Remove the note first: a file without a note is ignored.
+        // Remove the sidecar first, because a table without one is ignored.
         for name in [self.note_name(), self.name.clone()] {
             if let Err(error) = fs::remove_file(dir.join(&name))
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(dir = %dir.display(), name, %error, "cannot remove a file that was received");
+                tracing::warn!(dir = %dir.display(), name, %error, "cannot remove a staged snapshot file");
             }
         }
     }
@@ -118,7 +118,7 @@ fn crc_of(path: &Path) -> io::Result<u32> {
     }
 }
 
-/// How the files are written, by family.
+/// SST writer options for each column family.
 pub(super) struct TableOptions([Options; 2]);
 
 impl TableOptions {
@@ -188,12 +188,12 @@ impl<'o> TableWriter<'o> {
         Ok(())
     }
 
-    /// Closes the open file, which counts as received from now on.
+    /// Finishes the open file and writes its sidecar. From then on the file survives a restart.
     pub fn close(&mut self) -> Result<(), StageError> {
         let Some((mut writer, mut file, _)) = self.open.take() else {
             return Ok(());
         };
-        // The engine syncs it.
+        // RocksDB fsyncs the file.
         writer.finish().map_err(io_error)?;
         file.crc = crc_of(&self.dir.join(&file.name)).map_err(io_error)?;
         identity::write_atomically(&self.dir, &file.note_name(), &file.to_text()).map_err(io_error)?;
@@ -206,7 +206,7 @@ fn open_at(writer: &SstFileWriter<'_>, path: &Path) -> Result<(), StageError> {
     writer.open(path).map_err(io_error)
 }
 
-/// A piece whose records were checked to belong to the group.
+/// A decoded piece whose records have been verified to belong to the group.
 pub(super) struct Checked {
     pub from: ExportPosition,
     digest: Digest,
@@ -222,19 +222,19 @@ impl Checked {
         let mut records: Vec<(Bytes, Bytes)> = Vec::new();
         let mut of = None;
         while !rest.is_empty() {
-            let (family, key, value) = take_record(&mut rest).ok_or_else(|| refused("a record is cut short"))?;
+            let (family, key, value) = take_record(&mut rest).ok_or_else(|| refused("a record is truncated"))?;
             if *of.get_or_insert(family) != family {
-                return Err(refused("a piece is of two families"));
+                return Err(refused("a piece spans two column families"));
             }
             if records.last().is_some_and(|(last, _)| *last >= key) {
-                return Err(refused("its records are out of order"));
+                return Err(refused("records are out of order"));
             }
             check(group, family, &key, &value, shards)?;
             records.push((key, value));
         }
         match (of, records.first()) {
             (Some(family), Some((first, _))) => Ok(Self {
-                // A copy, since a slice of the piece would keep all of it in memory during the whole transfer.
+                // Copy the key, because a slice would keep the whole piece in memory for the rest of the transfer.
                 from: ExportPosition::new(family, first.to_vec()),
                 digest,
                 bytes,

@@ -1,5 +1,8 @@
-//! Applied state: batches and their indexes, shard and producer records, the meta group's records, applied markers. It
-//! has no WAL: after a crash it is older, and the log is applied again from its markers on.
+//! The applied state of all groups on a node: batches and their indexes, shard, producer and consumer records, the
+//! catalog, and applied markers.
+//!
+//! This database has no WAL. A crash reverts it to its last flush, and each group's log is then replayed from its
+//! applied marker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,7 +26,7 @@ use super::state_batch::{Effect, StateBatch};
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, ShardId};
 
-/// The signal for the flusher.
+/// Commands for the flusher thread.
 #[derive(Debug, Default)]
 pub(super) struct FlushSignal {
     pub wanted: bool,
@@ -34,39 +37,39 @@ pub(super) struct StateInner {
     // Dropped in this order: the database before the lock on its directory.
     pub db: DB,
     pub shared: Arc<Shared>,
-    /// As applied, including what is not flushed.
+    /// Current trim floors, including unflushed changes.
     pub floors: RwLock<FloorTable>,
     pub durable_floors: Arc<DurableFloors>,
-    /// As applied, including what is not flushed. Advanced by `write`.
+    /// Applied index of each group, including unflushed writes.
     pub applied: Mutex<BTreeMap<GroupId, LogIndex>>,
-    /// Advanced by `flush`.
+    /// Applied index of each group as of the last flush.
     pub durable_applied: RwLock<BTreeMap<GroupId, LogIndex>>,
     /// Bytes written since the last flush began.
     pub dirty_bytes: AtomicUsize,
-    /// The writes that were begun, and those that have ended.
+    /// Number of writes started. A write is in progress while this differs from `writes_ended`.
     pub writes_begun: AtomicUsize,
     pub writes_ended: AtomicUsize,
     /// A flush is requested when this many bytes are dirty.
     pub flush_at_bytes: usize,
-    /// Below this much free space publishes are refused.
+    /// Free space below which publishes are rejected.
     pub min_free_bytes: u64,
     pub meter: Arc<SpaceMeter>,
-    /// One flush at a time; holds the number of the last.
+    /// Serializes flushes. Holds the generation of the last flush.
     pub flushing: Mutex<u64>,
     pub generation: watch::Sender<u64>,
     pub flush_signal: Mutex<FlushSignal>,
     pub flush_wanted: Condvar,
-    /// Held exclusively while a shard is dropped and while trimmed batches are removed, so that neither removes what
-    /// the other has just written. All other writers share it.
+    /// Held exclusively while dropping a shard or deleting trimmed batches, so that neither deletes data that was just
+    /// written. All other writers hold it shared.
     pub shard_gate: RwLock<()>,
-    /// The sequence up to which each shard's trimmed batches were physically removed. Only for this run; 0 at first.
+    /// For each shard, the sequence below which trimmed batches have been physically deleted. Not persisted.
     pub removed: Mutex<HashMap<ShardId, u64>>,
-    /// Dropped shards whose space is not released yet.
+    /// Dropped shards whose space has not been reclaimed yet.
     pub dropped: Mutex<BTreeSet<ShardId>>,
-    /// The number of running exports. While there are any, no floor becomes durable, so that nothing they read is
-    /// removed for good.
+    /// Number of snapshot exports in progress. While this is nonzero, durable floors do not advance, so compaction
+    /// cannot remove data that an export still needs.
     pub exports: AtomicUsize,
-    /// The groups that are being received.
+    /// Groups for which a snapshot is being received.
     pub receiving: Mutex<BTreeSet<GroupId>>,
     pub _lock: Arc<DirLock>,
 }
@@ -90,13 +93,13 @@ impl StateInner {
 }
 
 impl StateDb {
-    /// An empty batch of writes.
+    /// Creates an empty write batch.
     pub fn batch(&self) -> StateBatch {
         StateBatch::new(self.clone())
     }
 
-    /// Writes a batch atomically. Readable when this returns; durable after a flush. Blocks while the write buffers are
-    /// full.
+    /// Writes a batch atomically. The data is readable on return and durable after the next flush. Blocks while the
+    /// write buffers are full.
     pub fn write(&self, batch: StateBatch) -> Result<(), StorageError> {
         let inner = &*self.0;
         inner.shared.check()?;
@@ -124,12 +127,14 @@ impl StateDb {
         Ok(())
     }
 
-    /// Whether the second write buffer fills up while the first one is flushed. Once it is full, even the smallest write waits.
+    /// Returns whether writes are at risk of stalling, because the second write buffer is filling while the first is
+    /// being flushed. Once both are full, every write blocks.
     pub fn may_stall(&self) -> bool {
         self.dirty_bytes() >= self.0.flush_at_bytes / 4 && self.0.flushing.is_locked()
     }
 
-    /// If a write is under way: how many have ended. It stays the same while the disk hangs.
+    /// Returns the number of completed writes if a write is in progress. A value that does not change indicates a hung
+    /// disk.
     pub fn writes_before_pending(&self) -> Option<usize> {
         let ended = self.0.writes_ended.load(Ordering::Relaxed);
         (self.0.writes_begun.load(Ordering::Relaxed) != ended).then_some(ended)
@@ -158,7 +163,7 @@ impl StateDb {
         }
     }
 
-    /// A group's applied marker, durable or not.
+    /// Returns a group's applied marker, which may not be durable yet.
     pub fn applied(&self, group: GroupId) -> Result<Option<(LogIndex, Bytes)>, StorageError> {
         let key = Key::Applied(group).encode();
         let Some(value) = self.get(&key)? else {
@@ -169,23 +174,25 @@ impl StateDb {
         Ok(Some((LogIndex::new(index), Bytes::copy_from_slice(payload))))
     }
 
-    /// The group's applied index that survives a crash: its log may be purged up to there.
+    /// Returns the group's last flushed applied index. The group's log may be purged up to this index.
     pub fn durable_applied(&self, group: GroupId) -> Option<LogIndex> {
         self.0.durable_applied.read().get(&group).copied()
     }
 
-    /// A group's applied index, durable or not.
+    /// Returns a group's applied index, which may not be durable yet.
     pub fn applied_index(&self, group: GroupId) -> Option<LogIndex> {
         self.0.applied.lock().get(&group).copied()
     }
 
-    /// Every group that has an applied marker, with its index. Ascending.
+    /// Returns the applied index of every group that has one, ordered by group.
     pub fn applied_groups(&self) -> Vec<(GroupId, LogIndex)> {
         self.0.applied.lock().iter().map(|(g, i)| (*g, *i)).collect()
     }
 
-    /// Removes a shard if it belongs to this group and `goes` accepts its record. The caller holds the shard's lock,
-    /// since another group's replica may be about to take it over. Durable after a flush.
+    /// Drops a shard if it belongs to `group` and `should_drop` returns true for its record. The change is durable
+    /// after the next flush.
+    ///
+    /// The caller must hold the shard's lock, because another group's replica may be about to adopt the shard.
     pub fn drop_shard_of(
         &self,
         group: GroupId,
@@ -200,9 +207,10 @@ impl StateDb {
         self.write(batch)
     }
 
-    /// Removes a group's own data without its shards: its applied marker, and the catalog if it is the meta group. When
-    /// this returns, it is durable, as is everything written before. The caller ensures that the group is neither read
-    /// nor applied meanwhile. Blocks.
+    /// Deletes a group's applied marker and, for the catalog group, the catalog records. Does not delete shards.
+    ///
+    /// Blocks until this and all earlier writes are durable. The caller must ensure that the group is not read or
+    /// applied to in the meantime.
     pub fn drop_group(&self, group: GroupId) -> Result<(), StorageError> {
         let mut batch = self.batch();
         if group == GroupId::META {
@@ -213,12 +221,12 @@ impl StateDb {
         self.flush()
     }
 
-    /// Changes after each flush: `durable_applied` may have advanced.
+    /// Returns a channel that is notified after each flush, when `durable_applied` may have advanced.
     pub fn flush_generation(&self) -> watch::Receiver<u64> {
         self.0.generation.subscribe()
     }
 
-    /// Whether a snapshot is being read, which retains data removed since it was taken.
+    /// Returns whether a snapshot export is in progress. An export pins data that was deleted after it started.
     pub(super) fn is_exporting(&self) -> bool {
         self.0.exports.load(Ordering::SeqCst) > 0
     }
@@ -228,7 +236,7 @@ impl StateDb {
         self.0.dirty_bytes.load(Ordering::Relaxed)
     }
 
-    /// Reads one index record and checks it.
+    /// Reads and verifies one index record.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let inner = &*self.0;
         let found = inner
@@ -242,9 +250,9 @@ impl StateDb {
         inner.shared.note(found)
     }
 
-    /// Makes everything written so far durable. Blocks; use a thread that may.
+    /// Makes all previous writes durable. Blocks, so do not call it from an async task.
     ///
-    /// The applied markers and floors are captured first: after the flush, those are durable.
+    /// The applied indexes and floors are captured before the flush and published as durable after it.
     pub fn flush(&self) -> Result<(), StorageError> {
         let inner = &*self.0;
         let mut number = inner.flushing.lock();
@@ -254,7 +262,8 @@ impl StateDb {
         let floors = inner.floors.read().clone();
         inner.dirty_bytes.store(0, Ordering::Relaxed);
         *number += 1;
-        // With data in the write buffer, the flush cannot return early while another one is still running.
+        // Write a record first. With an empty write buffer, RocksDB could return while an earlier flush is still
+        // running.
         let key = Key::Flush.encode();
         let value = super::record::frame(&key, 8, |out| out.extend_from_slice(&number.to_le_bytes()));
         inner
@@ -288,7 +297,7 @@ impl StateDb {
         Ok(())
     }
 
-    /// Loads the values kept in memory; called once at open. All of it is durable, since it was just read from disk.
+    /// Loads the in-memory applied indexes and floors at open. They were read from disk, so they are all durable.
     pub(super) fn load(&self) -> Result<(), StorageError> {
         let inner = &*self.0;
         let mut applied = BTreeMap::new();

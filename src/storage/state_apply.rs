@@ -20,10 +20,10 @@ use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 /// The shared iterator is not bounded to one subject, so a seek could run into the tombstones of any number of other
 /// subjects. After skipping this many keys, the lookup is repeated with a bounded iterator.
 const SKIPPED_KEYS_MAX: u64 = 16;
-/// The limit of offsets in the cached lists of deleted records.
+/// Maximum total number of offsets in the cached lists of deleted records.
 const CACHED_OFFSETS_MAX: usize = 1 << 22;
 
-/// A [`ShardView`] that must be dropped before the entry's writes are applied.
+/// A [`ShardView`] for applying one entry. It must be dropped before the entry's writes are committed.
 pub struct ApplyView<'a> {
     db: &'a StateDb,
     postings: RefCell<Option<(ShardId, DBRawIterator<'a>)>>,
@@ -33,7 +33,7 @@ pub struct ApplyView<'a> {
 }
 
 impl StateDb {
-    /// The view for applying one entry.
+    /// Creates the view for applying one entry.
     pub fn apply_view(&self) -> ApplyView<'_> {
         ApplyView {
             db: self,
@@ -45,7 +45,7 @@ impl StateDb {
     }
 }
 
-/// The iterator for a shard, opened on first use.
+/// Returns the cached iterator for a shard, opening it on first use.
 fn shared<'s, 'a>(
     slot: &'s mut Option<(ShardId, DBRawIterator<'a>)>,
     shard: ShardId,
@@ -118,14 +118,14 @@ impl ShardView for ApplyView<'_> {
             self.db.0.db.raw_iterator_opt(options)
         });
         let key_at = |base| Key::Posting(shard, subject.as_bytes(), base);
-        // A walk through a subject's history continues from the posting that it has just read.
+        // When iterating backwards through a subject's history, step from the previous posting instead of seeking.
         if below.is_some_and(|below| iter.key().and_then(Key::decode) == Some(key_at(below))) {
             iter.prev();
         } else {
             iter.seek_for_prev(key_at(Sequence::new(last)).encode());
         }
         let Some((key, value)) = iter.item() else {
-            // The bounded lookup also reports a real error.
+            // The skip limit was reached or the read failed. The bounded lookup handles both.
             return match iter.status() {
                 Ok(()) => Ok(None),
                 Err(_) => self.db.posting(shard, subject, below),

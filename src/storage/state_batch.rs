@@ -1,4 +1,4 @@
-//! The writes of an apply: collects them into one atomic write, together with the applied marker.
+//! Collects the writes of one applied entry, including its applied marker, into one atomic write.
 
 use rocksdb::WriteBatch;
 
@@ -11,7 +11,7 @@ use super::state::StateDb;
 use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 
-/// The effects of a written batch on the values kept in memory, in order.
+/// A change to the in-memory state, applied in order once the batch has been written.
 pub(super) enum Effect {
     Applied(GroupId, LogIndex),
     Floors(ShardId, Floors),
@@ -19,7 +19,7 @@ pub(super) enum Effect {
     DropApplied(GroupId),
 }
 
-/// Writes to state/ that are applied atomically.
+/// A set of writes to `state/` that take effect atomically.
 pub struct StateBatch {
     db: StateDb,
     writes: WriteBatch,
@@ -43,18 +43,17 @@ impl StateBatch {
         (self.writes, self.effects)
     }
 
-    /// Bytes gathered so far.
+    /// Returns the size of the batch in bytes.
     pub fn bytes(&self) -> usize {
         self.writes.size_in_bytes()
     }
 
-    /// Whether nothing was gathered.
+    /// Returns whether the batch contains no writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
     }
 
-    /// Sets the group's applied marker: the index of the last entry whose effects are in this batch, and the data that
-    /// the raft layer stores with it.
+    /// Sets the group's applied marker: the index of the last entry in this batch, and opaque data from the Raft layer.
     pub fn set_applied(&mut self, group: GroupId, index: LogIndex, marker: &[u8]) {
         self.put(&Key::Applied(group), |out| {
             out.extend_from_slice(&index.get().to_le_bytes());
@@ -76,12 +75,12 @@ impl StateBatch {
         self.writes.put(&self.key, &self.value);
     }
 
-    /// Removes every record of the meta group.
+    /// Deletes all catalog records.
     pub(super) fn drop_all_meta(&mut self) {
         self.delete_range(keys::all_meta());
     }
 
-    /// Removes a shard except for its batches in these ranges, which ascend. Its floors are removed too.
+    /// Deletes a shard and its floors, except for the batches in `kept`. The ranges must be sorted.
     pub(super) fn drop_shard_but(&mut self, shard: ShardId, kept: &[KeyRange]) {
         for of_shard in keys::INDEX_OF_SHARD {
             self.delete_range(of_shard(shard));
@@ -106,14 +105,14 @@ impl StateBatch {
     }
 
     fn delete_range(&mut self, (from, to): KeyRange) {
-        // Delete a single key as such: that costs later reads less than a range deletion.
+        // Use a point delete for a single key, because range tombstones slow down reads.
         match to.strip_prefix(&from[..]) {
             Some([0]) => self.writes.delete(from),
             _ => self.writes.delete_range(from, to),
         }
     }
 
-    /// The floors after the writes collected so far.
+    /// Returns the shard's floors, including changes made by this batch.
     fn floors(&self, shard: ShardId) -> Floors {
         for effect in self.effects.iter().rev() {
             match effect {
@@ -162,7 +161,7 @@ impl ShardSink for StateBatch {
         self.put(&Key::Ids(shard, at), |out| out.extend_from_slice(block));
     }
 
-    /// Only raises the floor: id blocks below it are no longer read, and a later compaction removes them.
+    /// Only raises the floor. ID blocks below it become invisible, and a later compaction removes them.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence) {
         let mut floors = self.floors(shard);
         if floors.ids < below {
@@ -209,8 +208,7 @@ impl ShardSink for StateBatch {
         });
     }
 
-    /// Only raises the floor. The batches are no longer read; they are removed in the background once the floor is
-    /// durable, by one range deletion per shard for many trims.
+    /// Only raises the floor. The batches become invisible, and `Reclaim` deletes them once the floor is durable.
     fn drop_batches(&mut self, shard: ShardId, _from: Sequence, to: Sequence) {
         let mut floors = self.floors(shard);
         if floors.batches < to {

@@ -1,4 +1,4 @@
-//! Finds the pieces of a sender that a replica already has: in files that it received before, or in its own state.
+//! Determines which pieces of a snapshot a replica already has, either in previously staged files or in its own state.
 
 use std::collections::HashSet;
 
@@ -13,22 +13,22 @@ use crate::model::ShardId;
 /// The result of a comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compared {
-    /// The stretches to transfer. United.
+    /// The ranges that must be transferred, sorted and merged.
     pub wanted: Vec<Stretch>,
     pub wanted_bytes: u64,
-    /// The bytes that need not be transferred.
+    /// Number of bytes that do not need to be transferred.
     pub reused_bytes: u64,
 }
 
 impl Staging {
-    /// Reads a sender's pieces, in order, from `next`, until `None`; finds those that are here. Reads the group's whole
-    /// state. Blocks; use a thread that may.
+    /// Compares the sender's pieces with the local data. `next` must yield the pieces in order, then `None`. Reads the
+    /// group's entire state and blocks, so do not call it from an async task.
     pub fn compare(&mut self, next: impl FnMut() -> Result<Option<Piece>, String>) -> Result<Compared, StageError> {
         let options = TableOptions::new();
         let mut writer = self.writer(&options);
         let staged: HashSet<Digest> = digests(&self.files);
         let (group, shards) = (self.place.group, self.shards.clone());
-        // These are copied before anybody asks whether the rest has room.
+        // Matching index pieces are copied before the transfer's free-space check, so limit their size here.
         let mut room = self.place.db.room_to_catch_up().unwrap_or(u64::MAX);
         let mut along = Along::new(next, |piece, data| {
             if piece.from.family == Family::Index && !staged.contains(&piece.digest) && piece.bytes <= room {
@@ -40,7 +40,7 @@ impl Staging {
         let db = &self.place.db;
         let mut here = ExportedShards::new();
         let walked = db.view_group(group, |view| {
-            // Data that another group's replica here still owns may be removed at any moment.
+            // Ignore shards that another local group still owns, because that group can delete them at any time.
             let owned = |shard: &ShardId| view.shards().contains_key(shard);
             here = self.shards.clone();
             here.retain(|shard, _| owned(shard));
@@ -52,7 +52,7 @@ impl Staging {
             })
         });
         if let Err(error) = &walked {
-            tracing::warn!(%group, %error, "not all of the state could be compared with a snapshot; the rest is replaced");
+            tracing::warn!(%group, %error, "could not compare all local state with the snapshot; the rest will be replaced");
             along.spoilt = true;
         }
         let found = along.end()?;
@@ -100,15 +100,15 @@ impl Staging {
     }
 }
 
-/// Walks through the records here in parallel with the sender's pieces.
+/// Matches local records against the sender's pieces in a single ordered pass.
 struct Along<N, T> {
     next: N,
     take: T,
     current: Option<Piece>,
     following: Option<Piece>,
-    /// The records here since the start of the current piece, in transfer format.
+    /// The local records within the current piece, in transfer format.
     data: Vec<u8>,
-    /// They cannot match the piece.
+    /// Set once the local records can no longer match the current piece.
     spoilt: bool,
     found: Vec<(Piece, bool)>,
     failed: Option<StageError>,
@@ -139,7 +139,7 @@ where
         let piece = (self.next)().map_err(StageError::Ended)?;
         match (&self.following, &piece) {
             (Some(before), Some(piece)) if before.from >= piece.from => {
-                Err(StageError::Refused("its pieces are out of order".into()))
+                Err(StageError::Refused("pieces are out of order".into()))
             }
             _ => Ok(piece),
         }
@@ -163,7 +163,7 @@ where
         Ok(())
     }
 
-    /// Handles a record. False: the comparison can stop.
+    /// Processes one local record. Returns `false` if the comparison should stop.
     fn visit(&mut self, record: Visited<'_>) -> bool {
         let (family, key) = match &record {
             Visited::Record(family, key, _) | Visited::Damaged(family, key, _) => (*family, *key),
@@ -177,7 +177,7 @@ where
         match record {
             Visited::Record(_, _, value) if !self.spoilt => {
                 put_record(&mut self.data, family, key, value);
-                // Data longer than the piece need not be kept in memory.
+                // Stop buffering once the data is longer than the piece.
                 self.spoilt = (self.current.as_ref()).is_none_or(|piece| self.data.len() as u64 > piece.bytes);
             }
             Visited::Record(..) => {}
@@ -186,7 +186,7 @@ where
         true
     }
 
-    /// There are no more records here: the remaining pieces have to be transferred.
+    /// Finishes after the last local record. Returns each piece and whether it matched.
     fn end(mut self) -> Result<Vec<(Piece, bool)>, StageError> {
         if let Some(error) = self.failed {
             return Err(error);

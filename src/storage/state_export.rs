@@ -1,8 +1,8 @@
-//! Exports the state of one group as a stream of records for another node (`state_pieces.rs`), from a consistent view
-//! of the engine, while applies continue.
+//! Exports a group's state as a stream of records. The export reads from a RocksDB snapshot, so entries can be applied
+//! concurrently.
 //!
-//! Values keep their frame with version and CRC, which both sides check, so that damage is never passed on. Records of
-//! a family ascend by key; the index comes first. Records below a floor are left out.
+//! Values keep their frame, and both sender and receiver verify its CRC, so corruption is never propagated. The index
+//! is exported before the batches, each in key order. Records below a floor are omitted.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -29,8 +29,8 @@ pub struct Exported {
     pub bytes: u64,
 }
 
-/// Prevents the permanent removal of trimmed records while an export may still have to read them, because the
-/// compaction filter ignores snapshots.
+/// Stops durable floors from advancing during an export. This is necessary because the compaction filter ignores
+/// RocksDB snapshots and would remove trimmed records that the export still needs.
 struct Held<'a>(&'a StateDb);
 
 impl<'a> Held<'a> {
@@ -49,7 +49,7 @@ impl Drop for Held<'_> {
 /// The shards of an export, with their floors.
 pub type ExportedShards = BTreeMap<ShardId, Floors>;
 
-/// A consistent view of a group's state. While there is one, no floor becomes durable.
+/// A consistent view of a group's state. Durable floors do not advance while a view exists.
 pub struct GroupView<'a> {
     db: &'a StateDb,
     group: GroupId,
@@ -59,17 +59,17 @@ pub struct GroupView<'a> {
     _held: Held<'a>,
 }
 
-/// A record that a walk through a view finds.
+/// A record found while scanning a view.
 pub(super) enum Visited<'r> {
     Record(Family, &'r [u8], &'r [u8]),
     /// An unreadable record.
     Damaged(Family, &'r [u8], StorageError),
 }
 
-/// All records of these shards, in the order of an export, except those below the batch floors.
+/// Returns the key ranges of these shards in export order, excluding batches below the floor.
 fn ranges_of(group: GroupId, shards: &ExportedShards) -> Vec<(Family, KeyRange)> {
     let mut ranges = Vec::new();
-    // By tag and then by shard: that is the order of keys.
+    // Keys sort by tag and then by shard.
     for of_shard in keys::INDEX_OF_SHARD {
         ranges.extend(shards.keys().map(|shard| (Family::Index, of_shard(*shard))));
     }
@@ -104,7 +104,7 @@ impl<'a> GroupView<'a> {
         Ok(view)
     }
 
-    /// The group's applied marker in the view; `None`: nothing of the group was ever applied.
+    /// Returns the group's applied marker, or `None` if the group has never applied an entry.
     pub fn applied(&self) -> Option<&(LogIndex, Bytes)> {
         self.applied.as_ref()
     }
@@ -114,7 +114,7 @@ impl<'a> GroupView<'a> {
         &self.shards
     }
 
-    /// Passes all pieces to the sink; if the sink returns false, this ends and returns false.
+    /// Passes a description of each piece to `sink`. Stops and returns `false` if `sink` returns `false`.
     pub fn pieces(&self, mut sink: impl FnMut(Piece) -> bool) -> Result<bool, StorageError> {
         self.cut(&[Stretch::everything()], |cut| {
             sink(Piece {
@@ -125,8 +125,8 @@ impl<'a> GroupView<'a> {
         })
     }
 
-    /// Exports these stretches, which are united, piece by piece. If the sink returns false, the export ends
-    /// (`Ok(None)`).
+    /// Exports the given ranges, which must be sorted and merged, one piece at a time. Stops and returns `Ok(None)` if
+    /// `sink` returns `false`.
     pub fn export(
         &self,
         stretches: &[Stretch],
@@ -148,7 +148,7 @@ impl<'a> GroupView<'a> {
             let mut failed = None;
             let goes_on = self.walk(&self.shards, stretch, |record| match record {
                 Visited::Record(family, key, value) => {
-                    // A piece belongs to one family.
+                    // A piece never spans column families.
                     let before = (family != last).then(|| cutter.take()).flatten();
                     last = family;
                     let cuts = cutter.push(family, key, value);
@@ -169,8 +169,7 @@ impl<'a> GroupView<'a> {
         Ok(true)
     }
 
-    /// Visits the records of a stretch, on the assumption that the group has these shards. Ends when `visit` returns
-    /// false.
+    /// Visits the records of `shards` within a range, until `visit` returns `false`.
     pub(super) fn walk(
         &self,
         shards: &ExportedShards,
@@ -206,7 +205,7 @@ impl<'a> GroupView<'a> {
             let mut iter = inner.db.raw_iterator_cf_opt(handle, options);
             iter.seek(from);
             while let Some((key, value)) = iter.item() {
-                // Records that are left out are checked too, so that damage is found here.
+                // Verify stale records too, so that corruption in them is detected.
                 let goes_on = match unframe(Area::State, key, value) {
                     Err(error) => visit(Visited::Damaged(family, key, error)),
                     Ok(_) if engine::is_stale(&floors, key, value) => true,
@@ -243,7 +242,7 @@ impl<'a> GroupView<'a> {
         Ok(shards)
     }
 
-    /// The group's shards in whose records something is found.
+    /// Returns the group's shards for which `find` returns a value, given the shard's record.
     pub fn find_shards<T>(&self, find: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<(ShardId, T)>, StorageError> {
         let mut found = Vec::new();
         self.each_record(|shard, record| {
@@ -253,7 +252,7 @@ impl<'a> GroupView<'a> {
         Ok(found)
     }
 
-    /// The group's shards with their records.
+    /// Visits each shard of the group with its record.
     fn each_record(
         &self,
         mut visit: impl FnMut(ShardId, &[u8]) -> Result<(), StorageError>,
@@ -285,7 +284,7 @@ impl<'a> GroupView<'a> {
     }
 }
 
-/// Checks whether a record can be part of an export of this group with these shards.
+/// Verifies that a received record is intact and belongs to this group and these shards.
 pub(super) fn check(
     group: GroupId,
     family: Family,
@@ -296,33 +295,33 @@ pub(super) fn check(
     let refused = |what: String| Err(StageError::Refused(what));
     let mut payload = unframe(Area::State, key, value).map_err(|e| StageError::Refused(e.to_string()))?;
     let Some(key) = Key::decode(key) else {
-        return refused("a key of no kind this version knows".into());
+        return refused("unknown key type".into());
     };
     if matches!(key, Key::Meta(..)) && group == GroupId::META && family == Family::Index {
         return Ok(());
     }
     let Some(of) = key.shard() else {
-        return refused(format!("a {} is not part of it", key.kind()));
+        return refused(format!("unexpected {} record", key.kind()));
     };
     if matches!(key, Key::Shard(_)) && take_u64(&mut payload) != Some(group.get()) {
-        return refused(format!("{of} is of another group"));
+        return refused(format!("{of} belongs to another group"));
     }
     if let Key::BatchFloor(_) | Key::IdFloor(_) = key {
         let of_batches = matches!(key, Key::BatchFloor(_));
         let announced = shards.get(&of).map(|f| if of_batches { f.batches } else { f.ids });
         if take_u64(&mut payload).map(Sequence::new) != announced {
-            return refused(format!("a floor of {of} is not what was announced before"));
+            return refused(format!("a floor of {of} differs from the announced value"));
         }
     }
     let right_family = (family == Family::Batches) == matches!(key, Key::Batch(..));
     if !right_family || !shards.contains_key(&of) {
-        return refused(format!("a {} of {of} where it does not belong", key.kind()));
+        return refused(format!("unexpected {} record for {of}", key.kind()));
     }
     Ok(())
 }
 
 impl StateDb {
-    /// Takes a consistent view of a group. Blocks while `work` runs; use a thread that may.
+    /// Runs `work` on a consistent view of a group. Blocks, so do not call it from an async task.
     pub fn view_group<T>(
         &self,
         group: GroupId,
@@ -332,8 +331,8 @@ impl StateDb {
         self.0.shared.note(result)
     }
 
-    /// Exports the whole current state of a group in chunks of whole records, of about half a mebibyte each. If the
-    /// sink returns false, the export ends (`Ok(None)`). Blocks; use a thread that may.
+    /// Exports a group's entire state in chunks of about 512 KiB. Stops and returns `Ok(None)` if `sink` returns
+    /// `false`. Blocks, so do not call it from an async task.
     pub fn export_group(
         &self,
         group: GroupId,

@@ -1,4 +1,5 @@
-//! Looks up single messages of a shard. Opening an iterator costs more than a seek, so the lookups of one request share theirs.
+//! Point lookups of messages in a shard. The lookups of one request share their iterators, because opening an iterator
+//! costs more than a seek.
 
 use rocksdb::{DBRawIterator, ReadOptions};
 
@@ -11,7 +12,8 @@ use super::shared::read_error;
 use super::state::StateDb;
 use crate::model::{Sequence, ShardId, StoredBatch};
 
-/// Each kind of lookup sees the shard as it was at the first of its kind. Damage is not noted.
+/// Lookups in one shard. Each method sees the shard as of its own first call. Corruption is returned but not recorded
+/// in the store.
 pub struct Lookups<'a> {
     db: &'a StateDb,
     shard: ShardId,
@@ -20,7 +22,7 @@ pub struct Lookups<'a> {
 }
 
 impl StateDb {
-    /// For the lookups of one request: it pins the engine's files.
+    /// Starts a series of lookups. The result pins RocksDB files, so keep it only for one request.
     pub fn lookups(&self, shard: ShardId) -> Lookups<'_> {
         Lookups {
             db: self,
@@ -32,7 +34,8 @@ impl StateDb {
 }
 
 impl Lookups<'_> {
-    /// The last message that was stored with exactly this subject. It may be deleted, or trimmed.
+    /// Returns the sequence of the last message stored with exactly this subject. The message may since have been
+    /// deleted or trimmed.
     pub fn newest(&mut self, subject: &str) -> Result<Option<Sequence>, StorageError> {
         let iter = self.postings.get_or_insert_with(|| {
             let (from, to) = keys::postings_of(self.shard, b"");
@@ -53,7 +56,7 @@ impl Lookups<'_> {
         Ok(last.map(|offset| base.plus(u64::from(*offset))))
     }
 
-    /// The batch that holds a sequence.
+    /// Returns the batch that contains `sequence`.
     pub fn batch_of(&mut self, sequence: Sequence) -> Result<Option<StoredBatch>, StorageError> {
         let iter = self.batches.get_or_insert_with(|| self.db.batch_iter(self.shard, 0));
         iter.seek_for_prev(envelope::key(self.shard, sequence));

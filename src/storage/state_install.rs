@@ -1,19 +1,20 @@
-//! Replaces a group's state by one that was received (`state_stage.rs`). This is quick, because the engine takes over
-//! the files as they are, and batches that both states have in common stay in place:
+//! Replaces a group's state with a staged snapshot.
 //!
-//! 1. if anything stays, `state/` is flushed, so that no crash can undo it (sealed shards stay as well: their target
-//!    group adopts them from this node, and the snapshot may no longer have them);
-//! 2. `INSTALL` is written beside the files and synced: from here on the installation will be finished, now or at the
-//!    next start; the group's other data is void;
-//! 3. the group's data is removed, except for what stays, and that is flushed;
-//! 4. the engine takes over links to the files, or copies them if links are impossible;
-//! 5. the floors and the applied marker are written and flushed, and `INSTALL` and the files are removed.
+//! Installation is fast, because RocksDB ingests the staged files as they are and batches common to both states stay in
+//! place. Every step is idempotent. The group must not be read or applied to in the meantime.
 //!
-//! Each step can be repeated. The group's state is neither read nor applied meanwhile.
+//! 1. If any local data is kept, flush `state/` so that a crash cannot revert that data. Sealed shards are also kept:
+//!    their target group adopts them from this node, and the snapshot may no longer contain them.
+//! 2. Write and fsync the `INSTALL` file. This is the commit point: the installation will complete, either now or at
+//!    the next start.
+//! 3. Delete the group's data except for the kept parts, and flush.
+//! 4. Ingest hard links to the staged files, or copies if hard links are unavailable.
+//! 5. Write and flush the floors and the applied marker, then remove `INSTALL` and the staged files.
 //!
-//! Why batches may stay: they were compared completely, and the sender has applied every entry that was applied here since. Such an entry
-//! can have added later batches, raised a floor, or written a batch again without what is deleted, and the sender has all of that: a
-//! batch that was equal when it was compared was not written again since. The index, which applies could change, is copied when it is compared.
+//! Keeping batches is safe even though entries may be applied between comparison and installation. The sender has
+//! applied those entries too. They can append batches, raise a floor, or rewrite a batch without its deleted records,
+//! and the snapshot already reflects all of that, so a batch that matched cannot have been rewritten since. Index
+//! records can change, so matching index pieces are copied during the comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -35,10 +36,10 @@ use super::state_stage::{INCOMING_DIR, INSTALL_FILE, StagedGroup, remove_dir};
 use crate::machine::port::ShardSink as _;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId};
 
-/// The applied marker of a group between its old state and the new one.
+/// Placeholder applied marker of a group whose old state is deleted and whose snapshot is not yet installed.
 const INSTALLING: &[u8] = b"installing";
 
-/// The content of `INSTALL`.
+/// The contents of the `INSTALL` file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Manifest {
     group: GroupId,
@@ -46,19 +47,21 @@ struct Manifest {
     marker: Vec<u8>,
     shards: ExportedShards,
     files: Vec<(Family, String)>,
-    /// The batches that stay, and the applied index when that was decided: `state/` must not be older. Ascending.
+    /// Sorted key ranges of the local batches to keep. They are valid only if `state/` has not reverted to before
+    /// `base`, the applied index at the start of the installation.
     kept: Vec<KeyRange>,
     base: Option<LogIndex>,
-    /// Shards that stay completely.
+    /// Sealed shards, which are kept in full.
     sealed: BTreeSet<ShardId>,
 }
 
 impl StateDb {
-    /// Replaces a group's data by a received state, including the applied marker. Durable when it returns. Shards of
-    /// `sealed` that are not received stay as they are: their next group adopts them from here. The caller ensures that
-    /// the group's state is neither read nor applied meanwhile. Blocks, but not for long.
+    /// Replaces a group's data and applied marker with a staged snapshot, and blocks until the change is durable.
     ///
-    /// After an error the store has stopped: the next start finishes the installation.
+    /// Shards in `sealed` that are not in the snapshot are kept, because their next group adopts them from this node.
+    /// The caller must ensure that the group is not read or applied to in the meantime.
+    ///
+    /// An error after the commit point poisons the store, and the next start completes the installation.
     pub fn install_group(
         &self,
         staged: StagedGroup,
@@ -76,19 +79,19 @@ impl StateDb {
         let dir = &staged.place.dir;
         let poison = |what, e: &dyn std::fmt::Display| StorageError::from(self.0.shared.poison(what, e));
         let incoming = self.incoming();
-        // Sync the folder's own name as well, which may be new.
+        // Also fsync the parent directories, whose entries may be new.
         let above = incoming.parent().unwrap_or(&incoming);
         identity::write_atomically(dir, INSTALL_FILE, &manifest.to_text())
             .and_then(|()| identity::sync_dir(&incoming))
             .and_then(|()| identity::sync_dir(above))
             .map_err(|e| poison("preparing to install a group", &e))?;
-        // `INSTALL` is in force: if the store continued after an error, a later start would replace newer state by the
-        // old snapshot.
+        // Past the commit point, any error must poison the store. If the store kept running, a later start would
+        // overwrite newer state with this snapshot.
         self.finish_install(dir, &manifest)
             .map_err(|e| poison("installing a group", &e))
     }
 
-    /// Batches stay only in shards that belonged to the group all the time.
+    /// Verifies that the group still owns every shard in which batches are kept.
     fn still_owns(&self, staged: &StagedGroup) -> Result<(), StorageError> {
         let mut needed: BTreeSet<ShardId> = staged.kept_of.clone();
         for (shard, owner, _) in self.shards()? {
@@ -100,7 +103,7 @@ impl StateDb {
             None => Ok(()),
             Some(shard) => Err(StorageError::Engine {
                 what: "installing a group",
-                detail: format!("{shard} left the group after a part of it was to stay; it is received again"),
+                detail: format!("{shard} left the group during the transfer; the snapshot must be received again"),
             }),
         }
     }
@@ -119,7 +122,7 @@ impl StateDb {
         Ok(())
     }
 
-    /// Removes the group's data, except for what stays.
+    /// Deletes the group's data, except for the kept parts.
     fn remove_replaced(&self, manifest: &Manifest) -> Result<(), StorageError> {
         let mut replaced: BTreeSet<ShardId> = manifest.shards.keys().copied().collect();
         let of_group = self
@@ -129,8 +132,8 @@ impl StateDb {
         replaced.extend(of_group.map(|(shard, _, _)| shard));
         let mut batch = self.batch();
         for shard in replaced {
-            // A range that stays extends to the start of the next piece, so it can contain shards that the sender does
-            // not have.
+            // A kept range extends to the start of the next piece, so it can cover shards that the sender does not
+            // have.
             let kept = match manifest.shards.contains_key(&shard) {
                 true => &manifest.kept[..],
                 false => &[],
@@ -140,7 +143,7 @@ impl StateDb {
         if manifest.group == GroupId::META {
             batch.drop_all_meta();
         }
-        // If `INSTALL` is lost, what is left must not pass for the state at that index.
+        // If `INSTALL` is lost, the remaining data must not be mistaken for the state at that index.
         batch.set_applied(manifest.group, manifest.index_meanwhile(), INSTALLING);
         self.write(batch)?;
         self.flush()
@@ -161,7 +164,7 @@ impl StateDb {
             }
             // Some file systems have no hard links, or do not permit them.
             Err(error) => {
-                tracing::info!(%error, "what was received cannot be linked: it is copied");
+                tracing::info!(%error, "cannot hard-link the snapshot files; copying them instead");
                 options.set_move_files(false);
                 files
             }
@@ -179,19 +182,19 @@ impl StateDb {
     fn set_installed(&self, manifest: &Manifest) -> Result<(), StorageError> {
         let mut batch = self.batch();
         for (shard, floors) in &manifest.shards {
-            // The files contain the same values; they are written again to update the values in memory.
+            // The files already contain the floors. Writing them again updates the in-memory copy.
             batch.drop_batches(*shard, Sequence::new(0), floors.batches);
             batch.drop_ids(*shard, floors.ids);
         }
         batch.set_applied(manifest.group, manifest.applied, &manifest.marker);
         self.write(batch)?;
         self.flush()?;
-        // Damage to the last record of the engine's manifest passes for a torn write. If that were the flush above, the new
-        // data would be opened with the old applied marker.
+        // Flush twice. Corruption of the last manifest record is treated as a torn write. If that record were the flush
+        // above, the new data would be opened with the old applied marker.
         self.flush()
     }
 
-    /// At start, when the interrupted installations are finished: no group is left in the middle of one.
+    /// Verifies at startup, after `recover_incoming`, that no group is left partially installed.
     pub(super) fn check_installed(&self) -> Result<(), StorageError> {
         for (group, _) in self.applied_groups() {
             if self.applied(group)?.is_some_and(|(_, marker)| marker == INSTALLING) {
@@ -199,17 +202,17 @@ impl StateDb {
                     area: Area::State,
                     kind: "install file",
                     key: group.to_string(),
-                    detail: format!("a snapshot was being installed, and its files in {INCOMING_DIR}/ are gone"),
+                    detail: format!("a snapshot was being installed, but its files in {INCOMING_DIR}/ are missing"),
                 });
             }
         }
         Ok(())
     }
 
-    /// At start: finishes the interrupted installations. Incomplete transfers are kept, to be continued.
+    /// Completes interrupted installations at startup. Incomplete transfers are kept so that they can resume.
     pub(super) fn recover_incoming(&self) -> Result<(), StorageError> {
         let io = |e: io::Error| StorageError::Engine {
-            what: "looking through incoming/",
+            what: "scanning incoming/",
             detail: e.to_string(),
         };
         let dir = self.incoming();
@@ -228,27 +231,29 @@ impl StateDb {
                         key: path.display().to_string(),
                         detail: detail.into(),
                     };
-                    let text = String::from_utf8(bytes).map_err(|_| bad("it is not text"))?;
-                    let manifest = Manifest::parse(&text).ok_or_else(|| bad("it is not what was written"))?;
+                    let text = String::from_utf8(bytes).map_err(|_| bad("the file is not valid UTF-8"))?;
+                    let manifest = Manifest::parse(&text).ok_or_else(|| bad("the file is corrupt"))?;
                     let here = self.0.applied.lock().get(&manifest.group).copied();
                     let expected = [manifest.base, Some(manifest.index_meanwhile()), Some(manifest.applied)];
                     if manifest.keeps() && !expected.contains(&here) {
-                        return Err(bad("the state is not the one that a part of was to stay"));
+                        return Err(bad(
+                            "the local state is not the one that the snapshot was compared with",
+                        ));
                     }
                     for (_, name) in &manifest.files {
                         if !path.join(name).try_exists().map_err(io)? {
-                            return Err(bad(&format!("{name}, which was received for it, is missing")));
+                            return Err(bad(&format!("the snapshot file {name} is missing")));
                         }
                     }
-                    // The manifest is in force from here on. That it can be read does not prove that it is on disk.
+                    // Rewrite and fsync the file before acting on it. Being readable does not prove that it is on disk.
                     identity::write_atomically(&path, INSTALL_FILE, &text)
                         .and_then(|()| identity::sync_dir(&dir))
                         .map_err(io)?;
-                    tracing::info!(group = %manifest.group, applied = %manifest.applied, "finishing a snapshot's install");
+                    tracing::info!(group = %manifest.group, applied = %manifest.applied, "completing an interrupted snapshot installation");
                     self.finish_install(&path, &manifest)?;
                 }
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    tracing::info!(dir = %path.display(), "a part of a snapshot was received before the last stop");
+                    tracing::info!(dir = %path.display(), "found a partially received snapshot");
                 }
                 Err(e) if e.kind() == io::ErrorKind::NotADirectory => {}
                 Err(e) => return Err(io(e)),
@@ -259,7 +264,7 @@ impl StateDb {
 }
 
 impl Manifest {
-    /// The applied index that goes with [`INSTALLING`].
+    /// Returns the applied index that is stored with [`INSTALLING`].
     fn index_meanwhile(&self) -> LogIndex {
         self.base.unwrap_or(LogIndex::new(0))
     }
@@ -284,7 +289,7 @@ impl Manifest {
         }
     }
 
-    /// Whether any old data stays.
+    /// Returns whether any local data is kept.
     fn keeps(&self) -> bool {
         !self.kept.is_empty() || !self.sealed.is_empty()
     }
@@ -353,7 +358,7 @@ impl Manifest {
     }
 }
 
-/// Links to these files, which the engine may take away. Links left over from an earlier attempt are replaced.
+/// Creates hard links that RocksDB may move, replacing any links from an earlier attempt.
 fn links_to(files: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     let link_to = |file: &PathBuf| {
         let link = file.with_extension("sst.link");
@@ -366,10 +371,10 @@ fn links_to(files: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     files.iter().map(link_to).collect()
 }
 
-/// The batches in a stretch, as a range of keys.
+/// Converts a range of the batches column family to a key range.
 fn batches_in(stretch: &Stretch) -> KeyRange {
     let end = |place: &ExportPosition| place.key.to_vec();
-    // Larger than any key of a batch.
+    // Sorts after every batch key.
     let to = stretch.to.as_ref().map_or_else(|| vec![u8::MAX; 32], end);
     (stretch.from.key.to_vec(), to)
 }

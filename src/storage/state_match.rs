@@ -1,5 +1,5 @@
-//! Finds the next message that matches a reader's filters, from the postings, so that the messages before it need not
-//! be read.
+//! Subject searches on the postings index. They let a filtered reader skip to the next matching message without reading
+//! the messages before it.
 
 use std::time::Instant;
 
@@ -13,19 +13,19 @@ use super::shared::read_error;
 use super::state::StateDb;
 use crate::model::{FilterSet, Sequence, ShardId};
 
-/// The result of the search.
+/// The result of [`StateDb::next_match`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextMatch {
     /// The first matching message. It may have been deleted since.
     At(Sequence),
     Nowhere,
-    /// More subjects would have to be searched than allowed.
+    /// The search would exceed the subject limit.
     TooManySubjects,
 }
 
 impl StateDb {
-    /// The first message at or after `from` whose subject matches. Searches at most this many subjects. Trimmed
-    /// messages may be missing: check the [floor](Self::batch_floor) afterwards.
+    /// Finds the first message at or after `from` whose subject matches, examining at most `subjects_max` subjects. A
+    /// concurrent trim can hide matches, so check the [floor](Self::batch_floor) afterwards.
     pub fn next_match(
         &self,
         shard: ShardId,
@@ -37,8 +37,9 @@ impl StateDb {
         self.0.shared.note(result)
     }
 
-    /// Subjects after this one that match, in order: up to so many, and until then. With the last subject that was looked at, if there are
-    /// more. Trimmed messages may be missing.
+    /// Lists matching subjects that sort after `after`, stopping at `max` subjects or at the deadline `until`. If it
+    /// stops early, it also returns the last subject examined, as a cursor. Subjects whose messages were all trimmed
+    /// may be omitted.
     pub fn subjects(
         &self,
         shard: ShardId,
@@ -73,7 +74,7 @@ impl StateDb {
         after: &str,
         (max, until): (usize, Instant),
     ) -> Result<(Vec<String>, Option<String>), StorageError> {
-        // One filter may rule out most of them.
+        // A single filter narrows the search to its literal prefix.
         let prefix = match filters.map(FilterSet::filters) {
             Some([filter]) => filter.literal_prefix(),
             Some(_) | None => "",
@@ -156,7 +157,7 @@ fn subject_here(iter: &DBRawIterator<'_>) -> Result<Option<String>, StorageError
     let Some(Key::Posting(_, subject, _)) = Key::decode(key) else {
         return Err(corrupt(Area::State, key, "not a posting"));
     };
-    let subject = std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not text"))?;
+    let subject = std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not valid UTF-8"))?;
     Ok(Some(subject.to_owned()))
 }
 

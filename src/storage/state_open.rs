@@ -1,11 +1,10 @@
-//! Opens state/: checks it, finishes interrupted installations, and verifies that it has everything that the log has
-//! purged.
+//! Opens `state/`, completes interrupted snapshot installations, and verifies that every purged log entry has been
+//! applied.
 //!
-//! **An installation that was interrupted.** When RocksDB takes over a file, it writes that into its manifest and syncs
-//! it. If the sync fails, it removes the file, but the manifest still names it: no later open succeeds. But the group's
-//! old data is void by then, and the received files still exist. So if an installation was under way, state/ goes back
-//! to the newest state for which all files exist, and the installation is repeated from its beginning. Other lost data
-//! is applied again from the log, or is detected as missing as usual.
+//! An interrupted installation can leave RocksDB unable to open. RocksDB records an ingested file in its manifest and
+//! fsyncs it. If that fsync fails, it deletes the file although the manifest still lists it. In that case `state/` is
+//! rolled back to the newest version whose files all exist, and the installation is repeated from the staged files. Any
+//! other data lost by the rollback is replayed from the log, or reported as missing by the usual check.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,7 +31,7 @@ use super::state::{FlushSignal, StateDb, StateInner};
 use super::state_stage::{INCOMING_DIR, INSTALL_FILE};
 use crate::model::{GroupId, LogIndex};
 
-/// `logs`: of all groups on this node.
+/// Opens `state/`. `logs` holds the log state of every group on this node.
 pub(super) fn open(
     opts: &StoreOptions,
     logs: &BTreeMap<GroupId, LogState>,
@@ -47,7 +46,7 @@ pub(super) fn open(
         file: dir.clone(),
         groups: Vec::new(),
     };
-    // An error that only prevents reading or writing now does not mean that the state is damaged.
+    // An I/O error does not mean that the state is corrupt.
     let failed = |what, fault, detail: String| match fault {
         Fault::Damage => damaged(detail),
         Fault::System => OpenError::Io {
@@ -61,7 +60,8 @@ pub(super) fn open(
         Ok(false) => return Err(damaged(FOLDER_MISSING.into())),
         Err(e) => return Err(failed("looking for state/", Fault::System, e.to_string())),
     }
-    // If the manifest has lost records, opening would delete the files that they named, which may hold the only copy.
+    // Check read-only first. If the manifest has lost records, a normal open would delete the files that they listed,
+    // which may hold the only copy of the data.
     if !is_installing(&opts.dir)
         && let Some(applied) = peek_applied(&dir, cache, logs)
     {
@@ -101,7 +101,8 @@ pub(super) fn open(
     Ok(state)
 }
 
-/// How far the groups are applied, read without changing anything. `None`: it cannot be read, and opening says why.
+/// Reads the applied indexes without modifying the database. Returns `None` on any error, which the normal open will
+/// then report.
 fn peek_applied(dir: &Path, cache: &Cache, logs: &BTreeMap<GroupId, LogState>) -> Option<BTreeMap<GroupId, LogIndex>> {
     let db = engine::peek_state(dir, cache).ok()?;
     let mut applied = BTreeMap::new();
@@ -119,7 +120,7 @@ fn open_db(dir: &Path, opts: &StoreOptions, cache: &Cache, floors: &Arc<DurableF
     let open = |how| engine::open_state(dir, opts, cache, floors, how);
     match open(How::Open) {
         Err(error) if fault::of_engine(&error) == Fault::Damage && is_installing(&opts.dir) => {
-            tracing::warn!(%error, "an install was cut short; state/ goes back to before it, and it is done again");
+            tracing::warn!(%error, "a snapshot installation was interrupted; rolling state/ back and repeating it");
             drop(open(How::GoBack)?);
             open(How::Open)
         }
@@ -127,13 +128,13 @@ fn open_db(dir: &Path, opts: &StoreOptions, cache: &Cache, floors: &Arc<DurableF
     }
 }
 
-/// Whether a group was being installed.
+/// Returns whether any snapshot installation was interrupted.
 fn is_installing(dir: &Path) -> bool {
     let groups = fs::read_dir(dir.join(INCOMING_DIR)).into_iter().flatten().flatten();
     groups.into_iter().any(|group| group.path().join(INSTALL_FILE).exists())
 }
 
-/// Verifies that the state has everything that the log has purged: otherwise it is lost on this node.
+/// Verifies that each group is applied at least up to its purge marker. Otherwise this node has lost data.
 fn check(
     applied: &BTreeMap<GroupId, LogIndex>,
     groups: &BTreeMap<GroupId, LogState>,

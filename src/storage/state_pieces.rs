@@ -1,21 +1,22 @@
-//! Cuts the export of a group into pieces. The position of a cut depends only on the records next to it, so two
-//! replicas with the same records in some range have the same pieces there, whatever differs before and after. Pieces
-//! are identified by their digests: a piece that was received in an earlier attempt, or is in the replica's own state,
-//! need not be transferred.
+//! Splits a snapshot into pieces by content-defined chunking.
 //!
-//! A record: family (1 byte: 0 index, 1 batches), length of the key and of the value (LEB128), key, value.
+//! A boundary depends only on the records next to it, so two replicas with the same records in a range produce the same
+//! pieces there, even if they differ elsewhere. Pieces are identified by digest. A piece that the receiver already has,
+//! from an earlier attempt or in its own state, is not transferred.
+//!
+//! Record format: column family (1 byte: 0 index, 1 batches), key length and value length (LEB128), key, value.
 
 use bytes::{Buf as _, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::record::{put_varint, take_varint};
 
-/// A piece has about this many bytes, …
+/// Target size of a piece.
 pub const PIECE_BYTES: usize = 512 << 10;
-/// … and at most this many, except for a single larger record.
+/// Maximum size of a piece, unless it consists of a single larger record.
 pub const PIECE_BYTES_MAX: usize = 2 << 20;
 
-/// A family of `state/`.
+/// A column family of `state/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Family {
     Index = 0,
@@ -57,7 +58,7 @@ impl ExportPosition {
         Self::new(Family::Index, Bytes::new())
     }
 
-    /// The next position after this one.
+    /// Returns the smallest position that is greater than this one.
     pub(super) fn after(&self) -> Self {
         let mut key = self.key.to_vec();
         key.push(0);
@@ -78,7 +79,7 @@ impl ExportPosition {
     }
 }
 
-/// A part of an export: from inclusive; to exclusive, or the end.
+/// A half-open range of an export. If `to` is `None`, the range extends to the end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stretch {
     pub from: ExportPosition,
@@ -99,7 +100,7 @@ impl Stretch {
     }
 }
 
-/// Merges stretches into ascending ones that do not touch and cover the same.
+/// Sorts ranges and merges those that overlap or touch.
 pub fn united(mut stretches: Vec<Stretch>) -> Vec<Stretch> {
     stretches.sort_by(|a, b| a.from.cmp(&b.from));
     let mut out: Vec<Stretch> = Vec::new();
@@ -118,7 +119,7 @@ pub fn united(mut stretches: Vec<Stretch>) -> Vec<Stretch> {
     out
 }
 
-/// The intersection of two lists, each of which must be united.
+/// Intersects two lists of ranges. Both must be sorted and merged.
 pub fn common(a: &[Stretch], b: &[Stretch]) -> Vec<Stretch> {
     let earlier = |a: &Option<ExportPosition>, b: &Option<ExportPosition>| match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b).clone()),
@@ -137,8 +138,7 @@ pub fn common(a: &[Stretch], b: &[Stretch]) -> Vec<Stretch> {
     out
 }
 
-/// The digest of a piece's bytes, which identifies it. Not safe against an adversary, who would have to be one of the
-/// cluster's nodes.
+/// The digest that identifies a piece. It is not cryptographic, because only trusted cluster members send snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(u128);
 
@@ -170,7 +170,7 @@ impl std::str::FromStr for Digest {
     }
 }
 
-/// A piece of an export, without its bytes. It extends to the start of the next one.
+/// Describes a piece without its data. A piece extends to the start of the next one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Piece {
     /// The position of its first record.
@@ -188,7 +188,7 @@ pub(super) fn put_record(out: &mut Vec<u8>, family: Family, key: &[u8], value: &
     out.extend_from_slice(value);
 }
 
-/// Takes a record off the front.
+/// Consumes one record from the front of `chunk`.
 pub(super) fn take_record(chunk: &mut Bytes) -> Option<(Family, Bytes, Bytes)> {
     let mut rest = &chunk[..];
     let (&family, after) = rest.split_first()?;
@@ -203,7 +203,7 @@ pub(super) fn take_record(chunk: &mut Bytes) -> Option<(Family, Bytes, Bytes)> {
     Some((family, chunk.split_to(key), chunk.split_to(value)))
 }
 
-/// Cuts ascending records of one family into pieces.
+/// Splits the sorted records of one column family into pieces.
 #[derive(Debug, Default)]
 pub(super) struct Cutter {
     data: Vec<u8>,
@@ -211,7 +211,7 @@ pub(super) struct Cutter {
     records: u64,
 }
 
-/// A piece with its bytes.
+/// A piece together with its data.
 #[derive(Debug, Clone)]
 pub(super) struct Cut {
     pub from: ExportPosition,
@@ -220,7 +220,7 @@ pub(super) struct Cut {
 }
 
 impl Cutter {
-    /// Adds a record; returns the pieces that ended with it or before it.
+    /// Adds a record. Returns up to two completed pieces: one that ends before the record, and one that ends with it.
     pub fn push(&mut self, family: Family, key: &[u8], value: &[u8]) -> [Option<Cut>; 2] {
         let bytes = key.len() + value.len() + 8;
         let before = (self.data.len() + bytes > PIECE_BYTES_MAX)
@@ -247,7 +247,7 @@ impl Cutter {
     }
 }
 
-/// Whether a record ends a piece: a pseudo-random decision from its key, with a chance in proportion to its size.
+/// Decides from a hash of the key whether a record ends a piece. The probability is proportional to the record's size.
 fn ends_piece(key: &[u8], bytes: usize) -> bool {
     let chance = (bytes as u64).saturating_mul(u64::MAX / PIECE_BYTES as u64);
     xxh3_64(key) <= chance
@@ -312,7 +312,7 @@ mod tests {
         changed.push((99_999u64.to_be_bytes().to_vec(), vec![1; 50]));
         let after = digests(&changed[5_000..]);
         let new = after.difference(&before).count();
-        assert!(new <= 8, "{new} of {} pieces are others", after.len());
+        assert!(new <= 8, "{new} of {} pieces changed", after.len());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads applied state: the state machine's view, and scans for loading and serving.
+//! Reads of applied state: the state machine's [`ShardView`], and the scans used to load shards and serve readers.
 
 use std::collections::VecDeque;
 
@@ -15,16 +15,17 @@ use super::state::StateDb;
 use crate::machine::port::{Awaited, DueAt, MetaKind, Posting, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
-/// Bytes a scan reads at a time.
+/// Number of bytes that a `BatchScan` reads at a time.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Bytes that are read from the disk at a time, if a scan takes that much. Many disks need large reads to be fast.
+/// Bounds for the readahead size. Many disks need large reads to reach full throughput.
 const READ_MIN: usize = 64 << 10;
 const READ_MAX: usize = 2 << 20;
-/// A batch of deleted messages is stored in a few bytes, but its reader passes on an offset for each record.
+/// Minimum size charged per record. A batch of deleted messages is tiny on disk, but its reader still sends one offset
+/// per record.
 const RECORD_BYTES_MIN: usize = 3;
 
-/// Decodes a posting. `None`: all of its messages are below the floor. A posting covers all batches of its entry, so its
-/// base may be below the floor earlier.
+/// Decodes a posting. Returns `None` if all of its messages are below the floor. A posting covers all batches of a log
+/// entry, so its base alone does not determine that.
 pub(super) fn decode_posting(key: &[u8], value: &[u8], floor: Sequence) -> Result<Option<Posting>, StorageError> {
     let Some(Key::Posting(_, _, base)) = Key::decode(key) else {
         return Err(corrupt(Area::State, key, "not a posting"));
@@ -39,25 +40,25 @@ pub(super) fn decode_posting(key: &[u8], value: &[u8], floor: Sequence) -> Resul
 }
 
 impl StateDb {
-    /// How many damaged records were found in this store.
+    /// Returns how many times corruption has been detected in this store.
     pub fn damage_found(&self) -> u64 {
         self.0.shared.damage_found()
     }
 
-    /// When the last of them was found.
+    /// Returns when corruption was last detected.
     pub fn last_damage(&self) -> Option<std::time::Instant> {
         self.0.shared.last_damage()
     }
 
-    /// `bytes`: so much is read from the disk at a time.
+    /// Opens an iterator over a shard's batches, with a readahead of about `bytes`.
     pub(super) fn batch_iter(&self, shard: ShardId, bytes: usize) -> DBRawIterator<'_> {
         self.batch_iter_to(shard, keys::batches_of(shard).1, bytes)
     }
 
-    /// The same for the batches whose keys are below `end`.
+    /// Like `batch_iter`, but limited to keys below `end`.
     pub(super) fn batch_iter_to(&self, shard: ShardId, end: Vec<u8>, bytes: usize) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
-        // Readers do not see data below the floor, whether or not it was removed yet.
+        // Hide data below the floor, which may not have been physically deleted yet.
         options.set_iterate_lower_bound(envelope::key(shard, self.batch_floor(shard)));
         options.set_iterate_upper_bound(end);
         options.set_readahead_size(bytes.clamp(READ_MIN, READ_MAX));
@@ -74,12 +75,12 @@ impl StateDb {
         }
     }
 
-    /// Base of the first batch kept, as applied; 0 if nothing was trimmed.
+    /// Returns the base sequence of the first retained batch, or 0 if the shard has never been trimmed.
     pub fn batch_floor(&self, shard: ShardId) -> Sequence {
         self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.batches)
     }
 
-    /// The shard's batch floor that survives a crash.
+    /// Returns the shard's batch floor as of the last flush.
     pub fn durable_floor(&self, shard: ShardId) -> Sequence {
         self.0
             .durable_floors
@@ -88,8 +89,8 @@ impl StateDb {
             .map_or(Sequence::new(0), |f| f.batches)
     }
 
-    /// Batches beginning with the one that holds `from` (or the first after it): at least one if there is any, and then
-    /// at most `bytes_max` bytes; none after a damaged one.
+    /// Reads batches starting with the one that contains `from`, or the first one after it. Returns up to `bytes_max`
+    /// bytes, but at least one batch if any exists. Stops before a corrupt batch.
     pub fn read_batches(
         &self,
         shard: ShardId,
@@ -129,7 +130,7 @@ impl StateDb {
             out.push(batch);
             iter.next();
             next = Self::batch_here(&iter).unwrap_or_else(|error| {
-                // The batches before it are intact. A read of the damaged batch itself returns the error.
+                // Return the intact batches. The next read starts at the corrupt batch and gets the error.
                 self.0.shared.note_error(&error);
                 None
             });
@@ -137,16 +138,16 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Offsets of the records deleted from the batch with this base, for its delivery. `None`: the batch was trimmed,
-    /// and the record of its deletions may be gone.
+    /// Returns the offsets of the deleted records in the batch at `base`. Returns `None` if the batch has been trimmed,
+    /// because its list of deletions may then have been removed.
     pub fn deleted_of(&self, shard: ShardId, base: Sequence) -> Result<Option<Vec<u32>>, ViewError> {
         let offsets = self.holes(shard, base)?;
-        // Check the floor last: the offsets are removed only after it was raised.
+        // Check the floor last, because the offsets are removed only after the floor is raised.
         Ok((base >= self.batch_floor(shard)).then_some(offsets))
     }
 
-    /// The deleted records of the batches from this base on: with the base of each batch, ascending. Ends when it has this
-    /// many records.
+    /// Lists the deleted records of each batch from base `from` on, in order. Stops after reaching `records_max`
+    /// records.
     pub fn deletions(
         &self,
         shard: ShardId,
@@ -168,7 +169,8 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Every batch from the one that holds `from` on, read in chunks. Nothing is pinned between chunks.
+    /// Iterates over all batches, starting with the one that contains `from`. Reads in chunks and pins nothing between
+    /// them.
     pub fn batches(&self, shard: ShardId, from: Sequence) -> BatchScan {
         BatchScan {
             db: self.clone(),
@@ -179,7 +181,8 @@ impl StateDb {
         }
     }
 
-    /// The first batch appended at or after `time`. Append times never decrease within a shard, so this bisects.
+    /// Finds the first batch appended at or after `time`. Uses binary search, because append times never decrease
+    /// within a shard.
     pub fn first_batch_at_time(&self, shard: ShardId, time: TimeUs) -> Result<Option<StoredBatch>, StorageError> {
         let result = self.bisect_time(shard, time);
         self.0.shared.note(result)
@@ -194,7 +197,7 @@ impl StateDb {
         if last.append_time < time {
             return Ok(None);
         }
-        // The answer is at or before `found`, and its base is at or above `low`.
+        // Invariant: the base of the result is in `low..=found.base`.
         let mut found = last;
         let mut low = 0;
         while low < found.base.get() {
@@ -202,7 +205,7 @@ impl StateDb {
             iter.seek(envelope::key(shard, Sequence::new(middle)));
             let Some(batch) = Self::batch_here(&iter)? else {
                 return Err(StorageError::Engine {
-                    what: "looking for a time",
+                    what: "searching by time",
                     detail: format!("{shard} lost batch {}", found.base),
                 });
             };
@@ -222,7 +225,7 @@ impl StateDb {
         Ok(Some(found))
     }
 
-    /// Calls back with each record's key and payload, until it returns false.
+    /// Calls `each` with the key and payload of every index record in a range, until it returns `false`.
     pub(super) fn scan(
         &self,
         (from, to): KeyRange,
@@ -245,7 +248,7 @@ impl StateDb {
         self.0.shared.note(result)
     }
 
-    /// Every shard, the group that holds it, and its record.
+    /// Returns every shard with its group and its record.
     pub fn shards(&self) -> Result<Vec<(ShardId, GroupId, Bytes)>, StorageError> {
         let mut out = Vec::new();
         self.scan(keys::all_shards(), |key, mut payload| {
@@ -260,12 +263,12 @@ impl StateDb {
         Ok(out)
     }
 
-    /// The group that owns a shard here.
+    /// Returns the group that owns a shard on this node.
     pub fn owner_of(&self, shard: ShardId) -> Result<Option<GroupId>, StorageError> {
         Ok(self.shard_record(shard)?.map(|(group, _)| group))
     }
 
-    /// A shard's group and record.
+    /// Returns a shard's group and record.
     pub fn shard_record(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, StorageError> {
         let key = Key::Shard(shard).encode();
         let Some(value) = self.get(&key)? else { return Ok(None) };
@@ -274,7 +277,7 @@ impl StateDb {
         Ok(Some((GroupId::new(group), Bytes::copy_from_slice(record))))
     }
 
-    /// Every producer of a shard: its id and record.
+    /// Returns the ID and record of every producer of a shard.
     pub fn producers(&self, shard: ShardId) -> Result<Vec<(u64, Bytes)>, StorageError> {
         let mut out = Vec::new();
         self.scan(keys::producers_of(shard), |key, payload| {
@@ -286,7 +289,7 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Every consumer of a shard: the records by id and part.
+    /// Returns all consumer records of a shard, keyed by consumer ID and part.
     pub fn consumers(&self, shard: ShardId) -> Result<Vec<ConsumerPart>, StorageError> {
         let mut out = Vec::new();
         self.scan(keys::consumers_of(shard), |key, payload| {
@@ -298,7 +301,7 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Every id block of a shard at or above its id floor. Ascending.
+    /// Returns a shard's message ID blocks at or above its ID floor, in order.
     pub fn id_blocks(&self, shard: ShardId) -> Result<Vec<(Sequence, Bytes)>, StorageError> {
         let floor = self.0.floors.read().get(&shard).map_or(Sequence::new(0), |f| f.ids);
         let (_, to) = keys::ids_of(shard);
@@ -312,7 +315,7 @@ impl StateDb {
         Ok(out)
     }
 
-    /// Every record of a kind in the meta group's state: key and record.
+    /// Returns the key and value of every catalog record of one kind.
     pub fn meta_records(&self, kind: MetaKind) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let mut out = Vec::new();
         self.scan(keys::meta_of(kind as u8), |key, payload| {
@@ -324,13 +327,13 @@ impl StateDb {
         Ok(out)
     }
 
-    /// One record of the meta group's state.
+    /// Returns one catalog record.
     pub fn meta_record(&self, kind: MetaKind, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         Ok(self.get(&Key::Meta(kind as u8, key).encode())?.map(Bytes::from))
     }
 
-    /// Every posting of a shard whose subject begins with `subject_prefix`, in order of subject and base, until
-    /// `each` returns false.
+    /// Calls `each` for every posting whose subject starts with `subject_prefix`, ordered by subject and base, until it
+    /// returns `false`.
     pub fn postings(
         &self,
         shard: ShardId,
@@ -342,10 +345,11 @@ impl StateDb {
             let Some(Key::Posting(_, subject, base)) = Key::decode(key) else {
                 return Err(corrupt(Area::State, key, "not a posting"));
             };
-            let subject = std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not text"))?;
+            let subject =
+                std::str::from_utf8(subject).map_err(|_| corrupt(Area::State, key, "subject is not valid UTF-8"))?;
             let list = offsets::decode(payload, offsets::OFFSETS_MAX)
                 .ok_or_else(|| corrupt(Area::State, key, "bad offsets"))?;
-            // A posting covers all batches of its entry, so it counts until its last record is below the floor.
+            // A posting covers all batches of a log entry, so it is live until its last record is below the floor.
             Ok(offsets::end(base, &list) <= floor || each(subject, base, list))
         })
     }
@@ -385,7 +389,7 @@ impl ShardView for StateDb {
         self.view(Self::batch_here(&iter))
     }
 
-    /// Without an iterator, which would look into every file.
+    /// Uses a point lookup, because an iterator would open every file.
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         if base < self.batch_floor(shard) {
             return Ok(None);
@@ -432,7 +436,7 @@ impl ShardView for StateDb {
                 return iter
                     .status()
                     .map(|()| None)
-                    .map_err(|e| read_error(Area::State, "reading what was deleted", &e));
+                    .map_err(|e| read_error(Area::State, "reading deleted offsets", &e));
             };
             let list = offsets::decode(unframe(Area::State, key, value)?, offsets::OFFSETS_MAX);
             match (Key::decode(key), list) {
@@ -482,7 +486,7 @@ impl ShardView for StateDb {
             found = Some((at, first, Bytes::copy_from_slice(payload)));
             Ok(false)
         });
-        // The scan has noted an error.
+        // `scan` has already recorded any corruption.
         scanned.map_err(|e| ViewError(e.to_string()))?;
         Ok(found)
     }
@@ -502,7 +506,7 @@ impl ShardView for StateDb {
     }
 }
 
-/// A record of a consumer, by its id and its part.
+/// A consumer record, keyed by consumer ID and part.
 type ConsumerPart = ((u64, u64), Bytes);
 
 /// An iterator over the batches of a shard. Ends after the last one, or after an error.

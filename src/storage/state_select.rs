@@ -1,4 +1,4 @@
-//! Reads batches for a reader with filters. The records that match are picked from the engine's buffer; the others are not copied.
+//! Filtered reads. Matching records are copied directly from RocksDB's buffer, and the others are never copied.
 
 use std::ops::Range;
 
@@ -12,13 +12,14 @@ use super::state::StateDb;
 use crate::model::batch::select_few;
 use crate::model::{FilterSet, Sequence, ShardId, StoredBatch};
 
-/// A stored batch, or the records of it that match.
+/// A stored batch, possibly reduced to the records that match a filter.
 #[derive(Debug)]
 pub struct Selected {
     pub batch: StoredBatch,
-    /// If `batch.batch` has only the records that match: the sequence of each, as an offset from the base. Without any it is empty.
+    /// If the batch was reduced, the sequence of each remaining record as an offset from the base. Empty if no record
+    /// matched.
     pub offsets: Option<Vec<u32>>,
-    /// The size of the whole batch.
+    /// Size of the batch before filtering.
     pub stored_bytes: usize,
 }
 
@@ -46,8 +47,8 @@ fn select(key: &[u8], value: &[u8], filters: &FilterSet) -> Result<Selected, Sto
 }
 
 impl StateDb {
-    /// What matches in consecutive batches whose bases are in a range, until about `bytes_max` were looked at; none after a
-    /// damaged one.
+    /// Reads the matching records of consecutive batches whose base is in `bases`. Stops after scanning about
+    /// `bytes_max` bytes, or before a corrupt batch.
     pub fn select_batches(
         &self,
         shard: ShardId,
@@ -73,7 +74,7 @@ impl StateDb {
         };
         match self.0.shared.note(read()) {
             Err(error) if found.is_empty() => Err(error),
-            // A read that begins at the damaged batch returns the error.
+            // Return the intact batches. The next read starts at the corrupt batch and gets the error.
             Ok(()) | Err(_) => Ok(found),
         }
     }

@@ -1,9 +1,9 @@
-//! The state of one group while it is being received: table files in `incoming/GROUP/`, each with a note (`.toc`) that
-//! lists its pieces and the CRC of its bytes, written once the file is complete. None of it is visible to readers.
+//! Receives a snapshot into table files under `incoming/GROUP/`, where it is invisible to readers.
 //!
-//! Complete files survive a lost connection and a restart. A new attempt, from the same or another sender, starts with
-//! the list of the sender's pieces: files whose pieces are all in that list count as received, and so do pieces in the
-//! replica's own state (batches stay in place, the index is copied). Only the rest is transferred.
+//! Completed files survive a lost connection or a restart. A new attempt, from the same or a different sender, starts
+//! by comparing the sender's list of pieces with the local data. A staged file is reused if all of its pieces are in
+//! the list. Matching pieces of the replica's own state are also reused: batches stay in place, and index records are
+//! copied. Only the remaining pieces are transferred.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
@@ -22,21 +22,21 @@ use crate::model::{GroupId, ShardId};
 
 pub(super) const INCOMING_DIR: &str = "incoming";
 pub(super) const INSTALL_FILE: &str = "INSTALL";
-/// How long the received files of an interrupted transfer are kept.
+/// How long the files of an interrupted transfer are kept.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(600);
 
-/// Why nothing was staged. The store has not changed.
+/// Error returned when a snapshot cannot be staged. The applied state is unchanged.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StageError {
-    /// The received data is not an export of this format, or is damaged.
-    #[error("what was received is refused: {0}")]
+    /// The received data is malformed or corrupt.
+    #[error("invalid snapshot data: {0}")]
     Refused(String),
-    /// The source ended early.
+    /// The transfer was interrupted.
     #[error("{0}")]
     Ended(String),
-    #[error("cannot write what was received: {0}")]
+    #[error("cannot write the received snapshot: {0}")]
     Io(String),
-    #[error("a snapshot of {0} is being received already")]
+    #[error("a snapshot of {0} is already being received")]
     Busy(GroupId),
 }
 
@@ -44,7 +44,7 @@ pub(super) fn io_error(e: impl std::fmt::Display) -> StageError {
     StageError::Io(e.to_string())
 }
 
-/// A group's folder in `incoming/`, for exclusive use.
+/// Exclusive access to a group's directory in `incoming/`.
 pub(super) struct Incoming {
     pub db: StateDb,
     pub group: GroupId,
@@ -56,7 +56,7 @@ impl Incoming {
         let dir = db.incoming().join(group.to_string());
         let mut receiving = db.0.receiving.lock();
         fs::create_dir_all(&dir).map_err(io_error)?;
-        // After an installation has failed, the next start needs its files as they are.
+        // After a failed installation, the next start needs the files unchanged.
         if is_begun(&dir) || !receiving.insert(group) {
             return Err(StageError::Busy(group));
         }
@@ -82,7 +82,7 @@ impl Drop for Incoming {
     }
 }
 
-/// Whether an installation has begun with the files in this folder. If that cannot be checked, assume that it has.
+/// Returns whether an installation from this directory has started. Assumes that it has if the check fails.
 fn is_begun(dir: &Path) -> bool {
     !matches!(dir.join(INSTALL_FILE).try_exists(), Ok(false))
 }
@@ -91,55 +91,55 @@ pub(super) fn remove_dir(dir: &Path) {
     if let Err(error) = fs::remove_dir_all(dir)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(dir = %dir.display(), %error, "cannot remove what was received; it is tried again later");
+        tracing::warn!(dir = %dir.display(), %error, "cannot remove a staged snapshot; will retry");
     }
 }
 
 /// The result of one round of receiving.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Received {
-    /// Records received intact.
+    /// Number of records received intact.
     pub records: u64,
-    /// Stretches that were damaged on the way, to be sent again. United.
+    /// Ranges that were corrupted in transit and must be resent, sorted and merged.
     pub again: Vec<Stretch>,
 }
 
-/// Whether everything was received and is intact.
+/// The result of verifying the staged files.
 #[derive(Debug)]
 pub enum Finish {
     Complete(StagedGroup),
-    /// The files of these stretches were damaged, so they must be sent again. United.
+    /// Some files were corrupt, and these ranges must be resent. The ranges are sorted and merged.
     Again(Staging, Vec<Stretch>),
 }
 
-/// A group that is being received. Its complete files stay when this is dropped.
+/// A snapshot that is being received. Dropping it keeps the completed files on disk.
 #[derive(Debug)]
 pub struct Staging {
     pub(super) place: Incoming,
     pub(super) shards: ExportedShards,
     pub(super) files: Vec<StagedFile>,
     next_file: u32,
-    /// The start of every known piece: each extends to the next.
+    /// Start position of every known piece. Each piece extends to the next start.
     pub(super) starts: BTreeSet<ExportPosition>,
-    /// Batches that stay in place.
+    /// Ranges of local batches that match the snapshot and stay in place.
     pub(super) kept: Vec<Stretch>,
-    /// The shards that these batches may belong to.
+    /// The shards that may contain the kept batches.
     pub(super) kept_of: BTreeSet<ShardId>,
 }
 
-/// A received group, complete and on disk, but not visible.
+/// A snapshot that is complete and durable, but not yet installed.
 #[derive(Debug)]
 pub struct StagedGroup {
     pub(super) place: Incoming,
     pub(super) shards: ExportedShards,
     pub(super) files: Vec<StagedFile>,
-    /// Batches that stay in place. United, ascending.
+    /// Ranges of local batches that stay in place, sorted and merged.
     pub(super) kept: Vec<Stretch>,
-    /// The shards that these batches may belong to.
+    /// The shards that may contain the kept batches.
     pub(super) kept_of: BTreeSet<ShardId>,
     /// The number of records in the files.
     pub records: u64,
-    /// Their size in bytes.
+    /// Total size of those records in transfer format.
     pub bytes: u64,
 }
 
@@ -154,15 +154,14 @@ impl StagedGroup {
         self.shards.len()
     }
 
-    /// Removes the received files, which are not needed.
+    /// Deletes the staged files without installing them.
     pub fn discard(self) {
         remove_dir(&self.place.dir);
     }
 }
 
 impl Staging {
-    /// Starts to receive a group with these shards, or continues with the existing files. Reads every existing file
-    /// once.
+    /// Starts or resumes receiving a snapshot with these shards. Verifies every file left by an earlier attempt.
     pub fn open(db: &StateDb, group: GroupId, shards: ExportedShards) -> Result<Self, StageError> {
         let place = Incoming::new(db, group)?;
         let mut files = Vec::new();
@@ -181,7 +180,7 @@ impl Staging {
             match StagedFile::parse(name, &text) {
                 Some(file) if is_whole(&place.dir, &file) => files.push(file),
                 Some(_) | None => {
-                    tracing::warn!(%group, name, "a file of a snapshot is damaged in incoming/; it is received again");
+                    tracing::warn!(%group, name, "a staged snapshot file is corrupt and will be received again");
                 }
             }
         }
@@ -200,18 +199,18 @@ impl Staging {
         })
     }
 
-    /// Whether comparing may save anything: there are received files, or the group has a state here.
+    /// Returns whether a comparison could save anything, because there are staged files or local state for the group.
     pub fn has_something(&self) -> bool {
         let db = &self.place.db;
         !self.files.is_empty() || db.0.applied.lock().contains_key(&self.place.group)
     }
 
-    /// Removes what was received and copied so far.
+    /// Deletes all staged files.
     pub fn discard(self) {
         remove_dir(&self.place.dir);
     }
 
-    /// The size of the complete files.
+    /// Returns the total size of the completed files.
     pub fn bytes(&self) -> u64 {
         self.files.iter().map(|f| f.bytes).sum()
     }
@@ -225,8 +224,8 @@ impl Staging {
         self.files.extend(writer.done);
     }
 
-    /// Receives pieces of `wanted`, each with its CRC-32, in order, from `next`, until `None`. An error of `next` ends
-    /// the receiving; what was received until then stays. Blocks; use a thread that may.
+    /// Receives the pieces in `wanted`. `next` must yield them in order, each with its CRC-32, then `None`. If `next`
+    /// fails, the pieces received so far are kept. Blocks, so do not call it from an async task.
     pub fn receive(
         &mut self,
         wanted: &[Stretch],
@@ -243,13 +242,13 @@ impl Staging {
                 Err(text) => break Err(StageError::Ended(text)),
             };
             if crc != crc32fast::hash(&data) {
-                tracing::warn!(group = %self.place.group, "a piece of a snapshot was damaged on the way; it is sent again");
+                tracing::warn!(group = %self.place.group, "a snapshot piece was corrupted in transit and will be resent");
                 gaps.damaged();
                 continue;
             }
             let put = Checked::new(self.place.group, &self.shards, data).and_then(|piece| {
                 if gaps.last.as_ref().is_some_and(|last| *last >= piece.from) {
-                    return Err(StageError::Refused("its pieces are out of order".into()));
+                    return Err(StageError::Refused("pieces are out of order".into()));
                 }
                 writer.put(&piece)?;
                 Ok(piece)
@@ -271,7 +270,7 @@ impl Staging {
                 again: common(&united(gaps.end()), wanted),
             }),
             Err(error) => {
-                // On a full disk, remove files that are of no use now.
+                // The disk may be full, so free the space.
                 if matches!(error, StageError::Io(_)) {
                     self.files.clear();
                     remove_dir(&self.place.dir);
@@ -281,7 +280,7 @@ impl Staging {
         }
     }
 
-    /// Reads every file and checks its CRC. Blocks; use a thread that may.
+    /// Verifies the CRC of every staged file. Blocks, so do not call it from an async task.
     pub fn finish(mut self) -> Result<Finish, StageError> {
         let dir = self.place.dir.clone();
         let mut again = Vec::new();
@@ -290,7 +289,7 @@ impl Staging {
             if is_whole(&dir, file) {
                 return true;
             }
-            tracing::warn!(%group, name = file.name, "a file of a snapshot is damaged in incoming/; it is received again");
+            tracing::warn!(%group, name = file.name, "a staged snapshot file is corrupt and will be received again");
             again.extend(file.pieces.iter().map(|(place, _)| Stretch {
                 from: place.clone(),
                 to: starts.range(place.after()..).next().cloned(),
@@ -314,7 +313,7 @@ impl Staging {
     }
 }
 
-/// Finds gaps in the received records.
+/// Tracks the ranges of pieces that were dropped because of a CRC mismatch.
 #[derive(Default)]
 struct Gaps {
     /// The last record received.
@@ -355,8 +354,8 @@ impl StateDb {
         state.parent().unwrap_or(state).join(INCOMING_DIR)
     }
 
-    /// Receives a whole group at once, without earlier files: `next` returns its pieces in order, and `None` at the
-    /// end; its error ends the staging. Blocks; use a thread that may.
+    /// Stages a complete snapshot in one pass, discarding any earlier files. `next` must yield the pieces in order,
+    /// then `None`. Blocks, so do not call it from an async task.
     pub fn stage_group(
         &self,
         group: GroupId,
@@ -371,16 +370,16 @@ impl StateDb {
         staging.receive(&[Stretch::everything()], || Ok(next()?.map(with_crc)))?;
         match staging.finish()? {
             Finish::Complete(staged) => Ok(staged),
-            Finish::Again(..) => Err(StageError::Io("what was written is not what is read".into())),
+            Finish::Again(..) => Err(StageError::Io("a staged file failed verification".into())),
         }
     }
 
-    /// Removes the received files of transfers that have been idle for this long.
+    /// Deletes the files of transfers that have been idle for at least `idle_for`.
     pub fn sweep_incoming(&self, idle_for: Duration) {
         let Ok(entries) = fs::read_dir(self.incoming()) else {
             return;
         };
-        // Held throughout, so that no transfer starts to write into a folder that is being removed.
+        // Hold the lock throughout, so that no transfer starts writing to a directory that is being removed.
         let receiving = self.0.receiving.lock();
         let active: BTreeSet<String> = receiving.iter().map(GroupId::to_string).collect();
         for dir in entries.flatten() {
@@ -392,14 +391,14 @@ impl StateDb {
             let touched = newest(&path);
             let idle = touched.and_then(|at| SystemTime::now().duration_since(at).ok());
             if idle.is_some_and(|idle| idle >= idle_for) {
-                tracing::info!(dir = %path.display(), "removing a snapshot that was not received to its end");
+                tracing::info!(dir = %path.display(), "removing an incomplete snapshot");
                 remove_dir(&path);
             }
         }
     }
 }
 
-/// When anything in a directory was last written.
+/// Returns the latest modification time of a directory and its files.
 fn newest(dir: &Path) -> Option<SystemTime> {
     let of = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
     let files = fs::read_dir(dir).into_iter().flatten().flatten();

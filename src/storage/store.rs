@@ -1,4 +1,4 @@
-//! A node's store: both databases, the threads that serve them, and their known damage.
+//! [`Store`], which owns a node's two databases and their background threads.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
@@ -27,10 +27,10 @@ use super::wal_check::Known;
 use super::witness::{Mark, WITNESS_FILE, Witness, WitnessFault};
 use crate::model::NodeId;
 
-/// The folder for bytes that are cut off or set aside.
+/// Directory in which truncated file tails are kept for inspection.
 pub(super) const ASIDE_DIR: &str = "aside";
 
-/// The id of a node until it joins a cluster, and so that of each cluster's founder.
+/// The ID of a node that has not joined a cluster. The node that bootstraps a cluster keeps this ID.
 pub const FIRST_NODE: NodeId = NodeId::new(1);
 
 /// An open data directory.
@@ -42,21 +42,23 @@ pub struct Store {
     meter: Arc<SpaceMeter>,
     opts: StoreOptions,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Only for a store without threads.
+    /// Set only if the store runs without background threads.
     pub(super) committer: OnceLock<Arc<Mutex<Committer>>>,
     upkeep: Arc<Upkeep>,
 }
 
 impl Store {
-    /// Opens a data directory, or creates one if it is missing or empty. Everything that can be checked without reading
-    /// all batches is checked first; if there is damage, nothing is changed.
+    /// Opens a data directory, creating it if it is missing or empty.
+    ///
+    /// Everything that can be verified without reading all batches is verified first. A corrupt directory is left
+    /// unchanged.
     pub fn open(opts: StoreOptions, expected_node: Option<NodeId>) -> Result<Arc<Store>, OpenError> {
         let io = |what, e: std::io::Error| OpenError::Io {
             dir: opts.dir.clone(),
             what,
             detail: e.to_string(),
         };
-        create::make_dir(&opts.dir).map_err(|e| io("making the directory", e))?;
+        create::make_dir(&opts.dir).map_err(|e| io("creating the directory", e))?;
         let lock = Arc::new(DirLock::take(&opts.dir)?);
         super::manifest_check::check(&opts.dir)?;
         let cache = Cache::new_lru_cache(opts.block_cache_bytes);
@@ -86,8 +88,8 @@ impl Store {
             },
         })?;
         if testimony.one_slot_bad {
-            // The other slot is sufficient: a power failure can tear a slot while it is written.
-            tracing::warn!("one of the two slots of the witness is unreadable; it is written again");
+            // A power failure can tear the slot that is being written. The other slot is sufficient.
+            tracing::warn!("one of the two witness slots is unreadable; rewriting it");
         }
         let known = Known {
             store_id: identity.store_id,
@@ -102,7 +104,7 @@ impl Store {
         witness.settle(opened.mark).map_err(|e| io("writing the witness", e))?;
         identity.open_again(rand::random());
         identity::write_atomically(&opts.dir, IDENTITY_FILE, &identity.to_text())
-            .map_err(|e| io("raising the incarnation", e))?;
+            .map_err(|e| io("incrementing the incarnation", e))?;
 
         let log = LogDb(Arc::new(LogInner {
             committer: OnceLock::new(),
@@ -132,12 +134,12 @@ impl Store {
         let committer = Committer::new(&self.log.0, witness, mark, self.opts.commit_batch_bytes_max);
         let committer = Arc::new(Mutex::new(committer));
         if !self.opts.threads {
-            // Set once: a store is started once.
+            // Cannot fail, because a store is started only once.
             let _ = self.committer.set(committer);
             return Ok(());
         }
         if self.opts.commit_on_caller {
-            // Set once: a store starts its threads once.
+            // Cannot fail, because a store is started only once.
             let _ = self.log.0.committer.set(committer.clone());
         }
         let queue = self.log.0.queue.clone();
@@ -182,22 +184,22 @@ impl Store {
         )
     }
 
-    /// The identity of this store, with the incarnation of this run.
+    /// Returns the store's identity, including the incarnation of this run.
     pub fn identity(&self) -> Identity {
         self.identity.lock().clone()
     }
 
-    /// Records the cluster that this node has founded or joined; durable on return. It can be set only once: another
-    /// one is refused.
+    /// Durably records the cluster that this node has bootstrapped or joined. Fails if a different cluster is already
+    /// recorded.
     pub fn set_cluster(&self, cluster_id: &str) -> std::io::Result<()> {
         let invalid = |m: &str| Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, m.to_string()));
         if cluster_id.is_empty() || cluster_id == "-" || cluster_id.contains(char::is_whitespace) {
-            return invalid("a cluster id is not empty and has no spaces");
+            return invalid("a cluster id must not be empty or contain spaces");
         }
         let mut identity = self.identity.lock();
         match &identity.cluster_id {
             Some(id) if id == cluster_id => return Ok(()),
-            Some(id) => return invalid(&format!("this store belongs to cluster {id} already")),
+            Some(id) => return invalid(&format!("this store already belongs to cluster {id}")),
             None => {}
         }
         let mut changed = identity.clone();
@@ -207,55 +209,56 @@ impl Store {
         Ok(())
     }
 
-    /// Records the cluster that this node has joined, and the node id that it was assigned there; durable on return.
-    /// The node has not used its former id with any other node. Refused once a cluster is recorded.
+    /// Durably records the cluster that this node has joined and the node ID that it was assigned. The node must not
+    /// have used its previous ID with any peer. Fails if a different membership is already recorded.
     pub fn join_cluster(&self, cluster_id: &str, node: NodeId) -> std::io::Result<()> {
         let before = {
             let mut identity = self.identity.lock();
             if identity.cluster_id.is_some() && identity.node_id != node {
                 return Err(std::io::Error::new(
                     std::io::ErrorKind::InvalidInput,
-                    format!("this store is that of node {} already", identity.node_id),
+                    format!("this store already belongs to node {}", identity.node_id),
                 ));
             }
             std::mem::replace(&mut identity.node_id, node)
         };
-        // One write contains both.
+        // This writes both values atomically.
         self.set_cluster(cluster_id)
             .inspect_err(|_| self.identity.lock().node_id = before)
     }
 
-    /// Raft logs.
+    /// Returns the Raft logs.
     pub fn log(&self) -> &LogDb {
         &self.log
     }
 
-    /// Applied state.
+    /// Returns the applied state.
     pub fn state(&self) -> &StateDb {
         &self.state
     }
 
-    /// Becomes `Some` when the store has stopped for good.
+    /// Returns a channel whose value becomes `Some` when a fatal error stops the store.
     pub fn poisoned(&self) -> watch::Receiver<Option<Poison>> {
         self.shared.poisoned()
     }
 
-    /// The first damage found while working, if any. Cheap if there is none.
+    /// Returns the first corruption that was detected at run time, if any.
     pub fn first_damage(&self) -> Option<DamageNote> {
         self.shared.first_damage()
     }
 
-    /// The state of the disk space. Cheap; to be checked before accepting a publish.
+    /// Returns the current disk usage. Cheap enough to call before every publish.
     pub fn space(&self) -> Space {
         self.state.space()
     }
 
-    /// The settings it was opened with.
+    /// Returns the options that the store was opened with.
     pub fn options(&self) -> &StoreOptions {
         &self.opts
     }
 
-    /// Writes all pending requests, flushes state/, joins the threads. Blocks; later requests fail with an error.
+    /// Writes all queued requests, stops the background threads and flushes `state/`. Blocks until done. Later requests
+    /// fail.
     pub fn close(&self) -> Result<(), StorageError> {
         self.stop_threads();
         let flushed = self.state.flush();
@@ -267,21 +270,20 @@ impl Store {
         flushed
     }
 
-    /// Whether requests for the log are waiting to be committed.
+    /// Returns whether any log requests are queued.
     pub fn has_waiting(&self) -> bool {
         self.log.0.queue.has_work()
     }
 
-    /// Commits the waiting requests for the log as one synced write, and answers them. Only has an effect on a store
-    /// without its own threads (`StoreOptions::threads`).
+    /// Commits the queued log requests in one fsynced write and completes them. Does nothing unless
+    /// `StoreOptions::threads` is disabled.
     pub fn commit_waiting(&self) {
         if let Some(committer) = self.committer.get() {
             committer.lock().commit_waiting();
         }
     }
 
-    /// Does immediately what the reclaim task does every `reclaim_interval`: releases the space of durable trims.
-    /// Blocks for as long as the compaction takes.
+    /// Runs one space reclamation pass immediately, and blocks until its compactions finish.
     pub fn reclaim_now(&self) -> Result<(), StorageError> {
         Reclaim::new(
             self.log.clone(),
@@ -300,7 +302,7 @@ impl Store {
         state.db.compact_range_cf(state.batches(), None::<&[u8]>, None::<&[u8]>);
     }
 
-    /// How many postings, id blocks and batches of a shard physically exist.
+    /// Counts the postings, ID blocks and batches of a shard that physically exist.
     #[doc(hidden)]
     pub fn raw_counts_for_test(&self, shard: crate::model::ShardId) -> (usize, usize, usize) {
         let state = &self.state.0;
@@ -374,7 +376,7 @@ mod tests {
         store.shared.poison("something else", "later");
         assert_eq!(poisoned.borrow().as_ref().map(|p| p.what), Some("flushing state/"));
         assert!(matches!(append(1), Err(StorageError::Poisoned(_))));
-        // A request that entered the queue before is not written either.
+        // A request that was already queued is not written either.
         let (tx, rx) = mpsc::channel();
         let op = super::super::queue::Op::Vote(Bytes::new());
         let done = Box::new(move |r| tx.send(r).expect("waited for"));

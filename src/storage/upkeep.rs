@@ -1,4 +1,4 @@
-//! Background work: flushing state/ by size and time, measuring free space, releasing the space of trimmed data.
+//! Background threads that flush `state/` and measure free space.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -11,11 +11,11 @@ use super::shared::Shared;
 use super::space::SpaceMeter;
 use super::state::StateDb;
 
-/// Below `flush_min_bytes`, a timed flush waits this many intervals: each creates a file, and so little data pins
-/// little of the log.
+/// Factor by which the flush interval grows while less than `flush_min_bytes` is dirty. Each flush creates a file, and
+/// a small amount of data pins only a small part of the log.
 const IDLE_INTERVALS: u32 = 60;
 
-/// Flushes state/ on request (by size), or when the interval has passed and something was written.
+/// Flushes `state/` when a size-triggered flush is requested, or periodically if it has unflushed writes.
 pub(super) fn run_flusher(state: &StateDb, interval: Duration, min_bytes: usize) {
     let inner = &*state.0;
     let mut last = Instant::now();
@@ -45,13 +45,13 @@ pub(super) fn run_flusher(state: &StateDb, interval: Duration, min_bytes: usize)
         }
         last = Instant::now();
         if let Err(error) = state.flush() {
-            tracing::error!(%error, "state/ is not flushed any more");
+            tracing::error!(%error, "flushing state/ failed; the flusher has stopped");
             return;
         }
     }
 }
 
-/// Ends the space and reclaim tasks.
+/// Shutdown signal for the space and reclaim threads.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     closing: Mutex<bool>,
@@ -64,7 +64,7 @@ impl Upkeep {
         self.changed.notify_all();
     }
 
-    /// Waits for this time; true if the task has to end.
+    /// Sleeps for `time` or until shutdown. Returns `true` on shutdown.
     pub fn wait(&self, time: Duration) -> bool {
         let mut closing = self.closing.lock();
         if !*closing {
@@ -84,13 +84,13 @@ pub(super) fn flush_log(db: &DB, shared: &Shared) {
         let mut options = FlushOptions::default();
         options.set_wait(false);
         if let Err(error) = db.flush_opt(&options) {
-            tracing::warn!(%error, "could not begin to flush the log's write buffer");
+            tracing::warn!(%error, "could not start flushing the log's write buffer");
         }
     }
 }
 
-/// Measures free space until closed, and flushes the log on request. Separate from the reclaim task, whose compactions
-/// take long.
+/// Measures free space periodically, and flushes the log on request. This has its own thread because the reclaim thread
+/// can be busy with long compactions.
 pub(super) fn run_space(db: &DB, meter: &SpaceMeter, shared: &Shared, opts: &StoreOptions, upkeep: &Upkeep) {
     loop {
         flush_log(db, shared);

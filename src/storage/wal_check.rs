@@ -1,26 +1,26 @@
-//! Checks the write-ahead log of log/ before RocksDB opens it, and cuts a torn tail.
+//! Verifies the write-ahead log (WAL) of `log/` before RocksDB opens it, and truncates a torn tail.
 //!
-//! RocksDB cannot distinguish a write that a power failure tore before its sync from one that was damaged after it: the
-//! tolerant modes drop both, the strict one refuses both. This check can, because every write ends with its number and
-//! a rolling digest (`committer.rs`), because a write is only started when the one before is synced, and because the
-//! witness names a write that was synced:
+//! RocksDB cannot distinguish a write that was torn before its fsync from one that was corrupted afterwards. Its
+//! tolerant recovery modes drop both, and its strict mode rejects both. This check can distinguish them, because every
+//! write ends with its number and a rolling digest, a write starts only after the previous one is fsynced, and the
+//! witness names an fsynced write:
 //!
-//! - a bad place followed by any good write was synced once: damage;
-//! - a bad place at the end, with fewer writes before it than the witness names: damage;
-//! - any other bad place at the end is the one write whose sync never returned: it was never acknowledged. The tail is
-//!   kept aside and cut, and RocksDB then opens a flawless log in its strictest mode.
+//! - An invalid record that is followed by a valid write was fsynced, so it is corruption.
+//! - An invalid tail that starts before the write named by the witness is corruption.
+//! - Any other invalid tail is the write whose fsync never returned, so it was never acknowledged. It is copied to
+//!   `aside/` and truncated. RocksDB then opens the WAL in its strictest mode.
 //!
-//! **Readable data need not be on disk.** After a failed sync, Linux marks the pages as clean: the next process reads
-//! their content, and its syncs do not write them, until the power fails or they are evicted. So everything after the
-//! write that the witness names is written again, in place, and synced before it counts. (RocksDB handles its manifest
-//! in a similar way: it writes a new one at each open.)
+//! **Readable data is not necessarily on disk.** After a failed fsync, Linux marks the pages clean. The next process
+//! can read them, but its fsyncs do not write them, so they are lost on eviction or power failure. Everything after the
+//! witnessed write is therefore rewritten in place and fsynced before it is used.
 //!
-//! **A torn write may contain a copy of a log**, as a message. So data after a bad place only counts as a later write
-//! if its number fits and it belongs to this store: each write begins with the store's id. Older versions did not write
-//! the id; their writes count if the file has none with an id, since each file is written by one process.
+//! **A torn write can contain a copy of a WAL** as a message payload. Data after an invalid record therefore counts as
+//! a later write only if it has a higher number and starts with this store's ID. Older versions did not write the ID. A
+//! write without one counts only if no write in the file has an ID, since each file is written by one process.
 //!
-//! The format read here: blocks of 32 KiB; in each, records of CRC-32C (masked, 4, over type and content), length (2),
-//! type (1: whole, 2, 3, 4: first, middle, last part), content. Fewer than 7 bytes left in a block are filled up.
+//! The file consists of 32 KiB blocks. Each record has a masked CRC-32C of its type and content (4), a length (2), a
+//! type (1 byte: 1 full, 2 first, 3 middle, 4 last fragment) and the content. A block remainder of less than 7 bytes is
+//! padded.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
@@ -37,47 +37,47 @@ use super::witness::Mark;
 
 /// The block size of RocksDB's log format, which manifests use as well.
 pub(super) const BLOCK: usize = 32 << 10;
-/// Checksum (4), length of the content (2), kind (1).
+/// Size of a record header: checksum (4), content length (2), type (1).
 pub(super) const HEADER: usize = 7;
 pub(super) const WHOLE: u8 = 1;
 pub(super) const FIRST: u8 = 2;
 pub(super) const MIDDLE: u8 = 3;
 pub(super) const LAST: u8 = 4;
-/// Longest value of the batch record: number and digest.
+/// Size of the batch record's value: frame, number and digest.
 const RECORD_VALUE: usize = FRAME_BYTES + 16;
-/// Put tag, key length, key, value length, value.
+/// Size of the batch record within a write: put tag, key length, key, value length, value.
 const RECORD_TAIL: usize = 4 + RECORD_VALUE;
-/// An item that is only in the log, not in any table: tag, length. The store's id follows.
+/// Tag and length of the WAL-only item that holds the store ID.
 const STORE_HEAD: [u8; 2] = [3, 16];
-/// How many bytes are read and written again at a time.
+/// Buffer size for rewriting a file.
 const CHUNK: usize = 1 << 20;
 
 /// The values that the log must match.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Known {
     pub store_id: u128,
-    /// The synced write that the witness names.
+    /// The last fsynced write according to the witness.
     pub witness: Mark,
 }
 
-/// The result of a check without errors.
+/// The result of a successful check.
 #[derive(Debug, Default)]
 pub(super) struct WalReport {
-    /// Every write in the WAL files, ascending.
+    /// Every write in the WAL files, in order.
     pub marks: Vec<Mark>,
     /// Each file, and the offset from which its content may not be on disk.
     unproven: Vec<(PathBuf, u64)>,
 }
 
 impl WalReport {
-    /// The digest at this number, if the write is still in the WAL.
+    /// Returns the digest of the write with this number, if it is still in the WAL.
     pub fn digest_at(&self, number: u64) -> Option<u64> {
         let at = self.marks.binary_search_by_key(&number, |m| m.number).ok()?;
         Some(self.marks[at].digest)
     }
 }
 
-/// The error that was found.
+/// Error returned when the WAL is corrupt or unreadable.
 #[derive(Debug)]
 pub(super) enum WalFault {
     Damaged { file: PathBuf, what: String },
@@ -90,16 +90,16 @@ impl From<std::io::Error> for WalFault {
     }
 }
 
-/// A place after which the file cannot be read.
+/// The location of an invalid record.
 pub(super) struct Bad {
     pub file: PathBuf,
-    /// Where the last good record ends.
+    /// Offset of the end of the last valid record.
     pub at: u64,
     pub what: String,
 }
 
-/// Checks every WAL file, cuts a torn tail (kept in `aside`), and makes the rest durable: all recovered writes count
-/// from now on, even if they were never synced before.
+/// Verifies every WAL file, truncates a torn tail, and makes the rest durable. Recovered writes are valid from then on,
+/// even if they had never been fsynced.
 pub(super) fn check(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, WalFault> {
     let report = look_through(dir, aside, known)?;
     for (path, from) in &report.unproven {
@@ -107,13 +107,13 @@ pub(super) fn check(dir: &Path, aside: &Path, known: Known) -> Result<WalReport,
     }
     sync_dir(dir)?;
     match report.marks.last() {
-        // The pages may have been evicted before they were written again: then this finds a torn tail.
+        // The pages may have been evicted before they were rewritten. A second pass detects that as a torn tail.
         Some(last) if last.number > known.witness.number => look_through(dir, aside, known),
         Some(_) | None => Ok(report),
     }
 }
 
-/// Writes a file's content from this byte on again, and syncs it.
+/// Rewrites a file in place from offset `from`, and fsyncs it.
 fn write_again(path: &Path, from: u64) -> std::io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
     let left = file.metadata()?.len().saturating_sub(from);
@@ -157,7 +157,7 @@ fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, Wal
             }
             if bad.is_some() {
                 return Err(damaged(format!(
-                    "{what} at byte {at}, and the file before ends badly too"
+                    "{what} at byte {at}, and the previous file also has an invalid tail"
                 )));
             }
             bad = Some(Bad {
@@ -172,17 +172,17 @@ fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, Wal
     {
         return Err(WalFault::Damaged {
             file: dir.to_path_buf(),
-            what: format!("write {} is not the one the witness saw", witness.number),
+            what: format!("write {} does not match the digest in the witness file", witness.number),
         });
     }
     if let Some(bad) = bad {
         let last = report.marks.last().map_or(0, |m| m.number);
-        // If no write is left at all, only the tables show how far the log reached; that is checked after opening.
+        // If the WAL has no writes at all, only the tables show how far the log reached. That is checked after opening.
         if last < witness.number && !report.marks.is_empty() {
             return Err(WalFault::Damaged {
                 file: bad.file,
                 what: format!(
-                    "{} at byte {}: it ends with write {last}, but write {} was synced",
+                    "{} at byte {}: the log ends with write {last}, but write {} was synced",
                     bad.what, bad.at, witness.number
                 ),
             });
@@ -192,7 +192,7 @@ fn look_through(dir: &Path, aside: &Path, known: Known) -> Result<WalReport, Wal
     Ok(report)
 }
 
-/// The WAL files in order.
+/// Lists the WAL files, oldest first.
 pub(super) fn wal_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -210,7 +210,7 @@ pub(super) fn wal_files(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     Ok(files.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Cuts a file at the bad place; the removed bytes are kept in `aside`.
+/// Truncates a file at the invalid record, and saves the removed bytes in the directory `aside`.
 pub(super) fn cut(bad: &Bad, aside: &Path) -> std::io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(&bad.file)?;
     let length = file.metadata()?.len();
@@ -225,34 +225,34 @@ pub(super) fn cut(bad: &Bad, aside: &Path) -> std::io::Result<()> {
         fs::write(&kept, &tail)?;
         tracing::warn!(
             file = %bad.file.display(), at = bad.at, cut_bytes, kept = %kept.display(), what = bad.what,
-            "a file ends with a write that was never synced; its bytes are kept aside and cut"
+            "a file ends with a write that was never synced; saving a copy and truncating it"
         );
     }
     file.set_len(bad.at)?;
     file.sync_all()
 }
 
-/// One pass over one file.
+/// The state of a scan of one WAL file.
 struct Scan {
     known: Known,
     marks: Vec<Mark>,
-    /// End of the last write that is at or before the one that the witness names.
+    /// End offset of the last write that the witness proves to be durable.
     proven_end: u64,
-    /// The file has writes that begin with the store's id.
+    /// Whether the file has writes that start with the store ID.
     has_ids: bool,
-    /// The first unreadable place: its offset and the error.
+    /// Offset and description of the first invalid record.
     bad: Option<(u64, String)>,
-    /// An intact write was found after the bad place.
+    /// Whether a valid write was found after the invalid record.
     good_after_bad: bool,
-    /// The records are intact, but a write between them is missing or changed.
+    /// Set if the records are intact but the chain of writes has a gap or a wrong digest.
     broken_chain: Option<String>,
     /// The previous write, in this file or the one before.
     before: Option<Mark>,
     /// Whether a write was already read from this file.
     in_file: bool,
-    /// The collected content of a record in parts, and its start.
+    /// Start offset and accumulated content of a fragmented record.
     parts: Option<(u64, Vec<u8>)>,
-    /// End of the last good record.
+    /// End offset of the last valid record.
     good_end: u64,
 }
 
@@ -288,7 +288,7 @@ impl Scan {
             }
         }
         if let Some((at, _)) = scan.parts.take() {
-            scan.set_bad(at, "a write without its end");
+            scan.set_bad(at, "an incomplete write");
         }
         Ok(scan)
     }
@@ -311,7 +311,7 @@ impl Scan {
                 }
                 Err(what) => {
                     self.set_bad(offset + at as u64, what);
-                    // Search for a later record anywhere in this block: is this the end, or the middle?
+                    // Search the rest of the block for a valid record, to tell a torn tail from corruption.
                     match (at + 1..block.len().saturating_sub(HEADER)).find(|&i| parse(&block[i..]).is_ok()) {
                         Some(next) => at = next,
                         None => return,
@@ -322,7 +322,7 @@ impl Scan {
         let rest = &block[at..];
         let full_block = block.len() == BLOCK;
         if !rest.is_empty() && (!full_block || rest.iter().any(|&b| b != 0)) {
-            self.set_bad(offset + at as u64, "a header cut short");
+            self.set_bad(offset + at as u64, "a truncated header");
         }
     }
 
@@ -330,19 +330,19 @@ impl Scan {
         match kind {
             WHOLE => {
                 if self.parts.is_some() {
-                    self.set_bad(start, "a write without its end");
+                    self.set_bad(start, "an incomplete write");
                 }
                 self.write(content, end);
             }
             FIRST => {
                 if self.parts.is_some() {
-                    self.set_bad(start, "a write without its end");
+                    self.set_bad(start, "an incomplete write");
                 }
                 self.parts = Some((start, content.to_vec()));
             }
             MIDDLE | LAST => {
                 let Some((_, parts)) = &mut self.parts else {
-                    self.set_bad(start, "a part without its beginning");
+                    self.set_bad(start, "a fragment without a start");
                     return;
                 };
                 parts.extend_from_slice(content);
@@ -380,12 +380,12 @@ impl Scan {
         }
         let store = store_of(content);
         if store.is_some_and(|id| id != self.known.store_id) {
-            self.broken_chain = Some(format!("write {} is another store's", mark.number));
+            self.broken_chain = Some(format!("write {} belongs to another store", mark.number));
             return;
         }
         let follows = self.before.is_some_and(|b| b.number + 1 == mark.number);
         if let Some(before) = self.before {
-            // There may be a gap between two files: files that are no longer needed are removed one by one.
+            // Gaps between files are allowed, because obsolete files are deleted one at a time.
             if self.in_file && !follows || mark.number <= before.number {
                 self.broken_chain = Some(format!("write {} follows write {}", mark.number, before.number));
                 return;
@@ -409,7 +409,8 @@ impl Scan {
         self.good(end);
     }
 
-    /// Whether a write after a bad place belongs to this log, and is not the content of a torn write.
+    /// Returns whether a write found after an invalid record belongs to this log, rather than to a torn write's
+    /// payload.
     fn is_later(&self, mark: Mark, content: &[u8]) -> bool {
         let ours = match store_of(content) {
             Some(id) => id == self.known.store_id,
@@ -419,7 +420,7 @@ impl Scan {
     }
 }
 
-/// A record at the front of `bytes`.
+/// Parses the record at the start of `bytes` and returns its type and content.
 pub(super) fn parse(bytes: &[u8]) -> Result<(u8, &[u8]), &'static str> {
     let crc = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
     let length = usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
@@ -436,13 +437,13 @@ pub(super) fn parse(bytes: &[u8]) -> Result<(u8, &[u8]), &'static str> {
     Ok((kind, content))
 }
 
-/// The id of the store at the start of a write, if it has one.
+/// Returns the store ID at the start of a write, if present.
 fn store_of(content: &[u8]) -> Option<u128> {
     let id = content.get(BATCH_HEAD_BYTES..)?.strip_prefix(&STORE_HEAD)?;
     id.first_chunk().map(|id| u128::from_le_bytes(*id))
 }
 
-/// The mark at the end of a write; `None` for a write without records, which RocksDB occasionally produces.
+/// Reads the mark at the end of a write. Returns `None` for an empty write, which RocksDB occasionally produces.
 fn read_mark(content: &[u8]) -> Result<Option<Mark>, String> {
     if content.len() == BATCH_HEAD_BYTES {
         return Ok(None);

@@ -1,16 +1,16 @@
-//! The witness: a file outside `log/` that knows how far the log was synced.
+//! The witness file, which records outside `log/` how far the log has been fsynced.
 //!
-//! After each sync the committer writes the number and digest of that write, unsynced, into two alternating slots.
-//! After a kill the file is exact (the page cache survives the process). After a power failure it may lag behind: then
-//! it proves less, but nothing wrong. A log that is behind its witness, or has another digest at its number, has lost
-//! data.
+//! After each fsync, the committer writes the number and digest of that write to the witness, without another fsync.
+//! After a process crash the witness is exact, because the page cache survives. After a power failure it may lag behind
+//! the log, but it is never ahead. A log that ends before the witnessed write, or has a different digest for it, has
+//! therefore lost data.
 //!
-//! One case remains undetected: a power failure that loses the newest witness writes, together with damage that takes
-//! the end of the log back no further than the witness. Damage to a write that an intact one follows is detected without
-//! the witness.
+//! One case is undetectable: a power failure loses the latest witness updates, and corruption also removes the end of
+//! the log, but no further back than the witnessed write. A corrupt write that is followed by an intact one is detected
+//! without the witness.
 //!
-//! Slot, 64 bytes, at 0 and at 4096, little endian: magic "MSWITNES" (8), version (1), zero (3), CRC of all the rest
-//! (4), store id (16), number (8), digest (8), zero (16).
+//! Writes alternate between two 64-byte slots at offsets 0 and 4096. Slot layout, little endian: magic "MSWITNES" (8),
+//! version (1), zero (3), CRC of the other bytes (4), store ID (16), write number (8), digest (8), zero (16).
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -19,37 +19,36 @@ use std::path::Path;
 use super::identity::sync_dir;
 use super::slots;
 
-/// Name of the file.
 pub const WITNESS_FILE: &str = "witness";
 
 const MAGIC: &[u8; 8] = b"MSWITNES";
 const SLOT_BYTES: usize = 64;
 
-/// A position that the log must have reached.
+/// Identifies one group commit in the log's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Mark {
-    /// Number of the committer's write; the first is 1, 0 before it.
+    /// Write number, starting at 1. Zero means that nothing has been written.
     pub number: u64,
-    /// Rolling digest up to it.
+    /// Rolling digest of all writes up to and including this one.
     pub digest: u64,
 }
 
-/// The content of the file.
+/// The contents of the witness file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Testimony {
     /// The later of the valid slots.
     pub mark: Mark,
-    /// A slot was unreadable: torn by a power failure, or damaged. The other one is at most one write older.
+    /// Whether one slot was torn or corrupt. The other slot is at most one write older.
     pub one_slot_bad: bool,
 }
 
-/// Why the file could not be read.
+/// Error returned when the witness file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WitnessFault {
     Missing,
     /// Neither slot is valid.
     Bad,
-    /// It belongs to another store.
+    /// The file belongs to another store.
     OtherStore,
     Io(String),
 }
@@ -65,7 +64,7 @@ impl std::fmt::Display for WitnessFault {
     }
 }
 
-/// The open file.
+/// Write handle for the witness file.
 #[derive(Debug)]
 pub struct Witness {
     file: File,
@@ -73,7 +72,7 @@ pub struct Witness {
     next_slot: u64,
 }
 
-/// One slot's bytes.
+/// Encodes one slot.
 pub fn encode_slot(store_id: u128, mark: Mark) -> [u8; SLOT_BYTES] {
     slots::encode(MAGIC, |slot| {
         slot[16..32].copy_from_slice(&store_id.to_le_bytes());
@@ -92,7 +91,7 @@ fn decode_slot(slot: &[u8; SLOT_BYTES]) -> (u128, Mark) {
 }
 
 impl Witness {
-    /// Makes the file for a new store, durable.
+    /// Creates and fsyncs the file for a new store.
     pub fn create(dir: &Path, store_id: u128) -> std::io::Result<()> {
         let file = File::create(dir.join(WITNESS_FILE))?;
         let slot = encode_slot(store_id, Mark::default());
@@ -135,14 +134,14 @@ impl Witness {
         self.store_id
     }
 
-    /// The number in the file of any store; `None` if it cannot be read.
+    /// Reads the latest write number without checking the store ID. Returns `None` if the file is unreadable.
     pub fn number(dir: &Path) -> Option<u64> {
         let file = File::open(dir.join(WITNESS_FILE)).ok()?;
         let slots = slots::read(&file, MAGIC).ok()?;
         slots.iter().flatten().map(|slot| decode_slot(slot).1.number).max()
     }
 
-    /// Records a write that was synced. Not synced itself.
+    /// Records an fsynced write. The witness itself is not fsynced.
     pub fn note(&mut self, mark: Mark) -> std::io::Result<()> {
         let slot = encode_slot(self.store_id, mark);
         self.file.write_all_at(&slot, self.next_slot * slots::STRIDE)?;
@@ -150,7 +149,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Makes the record durable, in both slots. Only at open and close.
+    /// Writes the mark to both slots and fsyncs each. Used only at open and close.
     pub fn settle(&mut self, mark: Mark) -> std::io::Result<()> {
         self.note(mark)?;
         self.file.sync_data()?;

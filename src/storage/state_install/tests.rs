@@ -22,12 +22,12 @@ pub(in crate::storage) fn open(dir: &Path) -> Arc<Store> {
 fn try_open(dir: &Path) -> Result<Arc<Store>, OpenError> {
     let mut options = StoreOptions::new(dir);
     options.min_free_bytes = 0;
-    // The files contain values on both sides of the bound.
+    // Low enough that some values go to blob files and others do not.
     options.min_blob_bytes = 512;
     Store::open(options, None)
 }
 
-/// Puts some of everything. `seed` makes two stores differ.
+/// Writes records of several kinds to each shard. Different seeds produce different contents.
 pub(in crate::storage) fn fill(store: &Store, shards: &[u64], seed: u64) {
     for shard in shards.iter().map(|s| ShardId::new(*s)) {
         let mut batch = store.state().batch();
@@ -93,7 +93,7 @@ fn manifest(staged: &StagedGroup) -> Manifest {
     Manifest::of(staged, &BTreeSet::new(), LogIndex::new(90), b"new marker", None)
 }
 
-/// Starts the installation, does this many of its steps, and crashes.
+/// Performs the first `steps` steps of an installation, then simulates a crash.
 pub(in crate::storage) fn crash_in_install(
     store: Arc<Store>,
     staged: StagedGroup,
@@ -126,14 +126,14 @@ pub(in crate::storage) fn crash_in_install(
     let shards = staged.shards.clone();
     drop(staged);
     if steps > 0 {
-        // The leader offers the snapshot again before the process has ended.
+        // The leader offers the snapshot again before the process exits.
         let again = super::super::Staging::open(state, GROUP, shards);
         assert!(again.is_err() && dir.join(INSTALL_FILE).exists(), "after {steps} steps");
     }
     drop(store);
 }
 
-/// The number of steps that [`crash_in_install`] knows.
+/// Number of steps in [`crash_in_install`].
 pub(in crate::storage) const INSTALL_STEPS: usize = 5;
 
 #[test]
@@ -147,7 +147,7 @@ fn an_installed_group_is_the_same_as_its_source_and_nothing_else_changes() {
     to.state().write(other).unwrap();
     let source = chunks(&from);
     let staged = stage_all(&to, &from);
-    assert_ne!(chunks(&to), source, "not visible before");
+    assert_ne!(chunks(&to), source, "staged data must not be visible");
     let marker = b"new marker";
     to.state()
         .install_group(staged, &BTreeSet::new(), LogIndex::new(90), marker)
@@ -157,7 +157,7 @@ fn an_installed_group_is_the_same_as_its_source_and_nothing_else_changes() {
     assert_eq!(to.state().durable_applied(GROUP), Some(LogIndex::new(90)));
     let shards: Vec<u64> = to.state().shards().unwrap().iter().map(|s| s.0.get()).collect();
     assert_eq!(shards, [1, 2, 3, 50]);
-    // Compaction, which moves values into blob files, changes nothing that is read.
+    // Compaction moves values into blob files, which must not affect reads.
     to.compact_all_for_test();
     assert_eq!(chunks(&to), source);
     drop(to);
@@ -187,9 +187,9 @@ fn what_cannot_be_linked_is_copied() {
     assert_eq!(incoming(dirs[1].path()), 0);
 }
 
-/// A shard that is sealed here and missing in the snapshot was adopted by another group on the sending node. That
-/// group's replica here may be behind, and no other node is sure to have the shard: so it stays, whenever the
-/// installation is interrupted.
+/// A sealed shard that is missing from the snapshot was adopted by another group on the sender. That group's local
+/// replica may be lagging, and no other node is guaranteed to have the shard. It must therefore survive a crash at any
+/// step of the installation.
 #[test]
 fn a_sealed_shard_that_is_not_received_stays() {
     for steps in 0..=INSTALL_STEPS {
@@ -210,10 +210,14 @@ fn a_sealed_shard_that_is_not_received_stays() {
         assert_eq!(messages(&to, 9), sealed, "after {steps} steps");
         let shards: Vec<u64> = to.state().shards().unwrap().iter().map(|s| s.0.get()).collect();
         match steps {
-            0 => assert_eq!(shards, [2, 8, 9], "nothing was begun"),
+            0 => assert_eq!(shards, [2, 8, 9], "the installation had not started"),
             _ => {
                 assert_eq!(shards, [1, 2, 9], "after {steps} steps");
-                assert_eq!(messages(&to, 2), received, "what is received is not what stays");
+                assert_eq!(
+                    messages(&to, 2),
+                    received,
+                    "a shard in the snapshot is replaced even if sealed"
+                );
             }
         }
     }
@@ -228,12 +232,12 @@ fn what_was_received_and_not_installed_changes_nothing_and_goes_in_time() {
     let before = chunks(&to);
     let staged = stage_all(&to, &from);
     to.state().sweep_incoming(Duration::ZERO);
-    assert_eq!(incoming(dirs[1].path()), 1, "not what is being received");
+    assert_eq!(incoming(dirs[1].path()), 1, "an active transfer is not swept");
     drop((staged, to));
     let to = open(dirs[1].path());
     assert_eq!(chunks(&to), before);
     to.state().sweep_incoming(Duration::from_secs(3_600));
-    assert_eq!(incoming(dirs[1].path()), 1, "it may go on");
+    assert_eq!(incoming(dirs[1].path()), 1, "a recent transfer can still resume");
     to.state().sweep_incoming(Duration::ZERO);
     assert_eq!(incoming(dirs[1].path()), 0);
     let staged = stage_all(&to, &from);
@@ -261,8 +265,8 @@ fn a_switch_that_was_begun_is_finished_at_the_next_start() {
     }
 }
 
-/// A store whose installation was interrupted after this many steps, its expected content, and the folder of the
-/// received files.
+/// Interrupts an installation after `steps` steps. Returns the directories, the expected contents and the staging
+/// directory.
 fn cut_short(steps: usize) -> ([tempfile::TempDir; 2], Vec<Bytes>, PathBuf) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let (from, to) = (open(dirs[0].path()), open(dirs[1].path()));
@@ -274,7 +278,7 @@ fn cut_short(steps: usize) -> ([tempfile::TempDir; 2], Vec<Bytes>, PathBuf) {
     (dirs, chunks(&from), received)
 }
 
-/// If RocksDB cannot sync its manifest, it removes the file that it was taking over, although the manifest names it.
+/// If RocksDB cannot fsync its manifest, it deletes the file that it was ingesting, although the manifest lists it.
 #[test]
 fn an_install_is_done_again_where_the_engine_has_removed_a_file_of_it() {
     for steps in [3, 4] {
@@ -297,7 +301,7 @@ fn an_install_is_done_again_where_the_engine_has_removed_a_file_of_it() {
     }
 }
 
-/// Whichever bit has flipped, the node can recover.
+/// A flipped bit must be reported as corruption, even if it produces invalid UTF-8, so that the node can be rebuilt.
 #[test]
 fn a_damaged_install_file_is_damage() {
     for bit in [0, 7] {
@@ -311,7 +315,7 @@ fn a_damaged_install_file_is_damage() {
     }
 }
 
-/// A sealed shard outlives its replica, and the next one has applied nothing.
+/// A sealed shard outlives its replica, so a new replica can find one before it has applied anything.
 #[test]
 fn a_first_install_beside_a_sealed_shard_is_finished() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -330,7 +334,7 @@ fn an_install_whose_files_were_removed_is_damage() {
     assert!(matches!(refused, OpenError::StateDamaged { .. }), "{refused}");
 }
 
-/// A full disk, for example, is not damage, for which a node would give up its data.
+/// An I/O error such as a full disk must not be reported as corruption, which would make the node abandon its data.
 #[test]
 fn an_install_that_cannot_be_finished_now_is_finished_later() {
     let (dirs, source, received) = cut_short(2);
@@ -342,7 +346,7 @@ fn an_install_that_cannot_be_finished_now_is_finished_later() {
     }
     fs::remove_dir(in_the_way).unwrap();
     assert_eq!(chunks(&open(dirs[1].path())), source);
-    // A required file that is missing will not return.
+    // A missing snapshot file is permanent, so it does count as corruption.
     let (dirs, _, received) = cut_short(2);
     fs::remove_file(received.join("000000.sst")).unwrap();
     let refused = try_open(dirs[1].path()).map(|_| ()).unwrap_err();

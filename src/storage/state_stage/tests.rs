@@ -1,5 +1,4 @@
-//! Receiving in several attempts, on top of existing data: whatever happens in between, the result is the sender's
-//! state.
+//! Tests that a snapshot received in several attempts, on top of existing data, always yields the sender's state.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -213,7 +212,7 @@ fn total(store: &Store) -> u64 {
     pieces(store).iter().map(|p| p.bytes).sum()
 }
 
-/// Two stores: the first has applied everything, the second everything but the last `behind` entries.
+/// Creates a sender that has applied the whole history, and a receiver that lags by `behind` entries.
 fn pair(dirs: &[tempfile::TempDir; 2], seed: u64, behind: usize) -> (History, Arc<Store>, Arc<Store>) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut history = History::new();
@@ -262,8 +261,7 @@ fn the_same_state_costs_nothing() {
 fn what_differs_below_the_tail_is_corrected() {
     let dirs = dirs();
     let (history, from, to) = pair(&dirs, 13, 10);
-    // Differences that no replica would have: a batch with other content, a missing one, an additional one, other
-    // holes.
+    // Introduce differences that replication cannot produce: changed and extra batches, holes and a producer.
     let (shard, (next, floor)) = history
         .shards
         .iter()
@@ -295,7 +293,7 @@ fn what_differs_below_the_tail_is_corrected() {
     assert!(chunks(&to) == chunks(&from));
 }
 
-/// The data that stays is given as ranges of keys, which may contain a shard that the sender has removed.
+/// Kept data is described by key ranges, which can cover a shard that the sender has removed.
 #[test]
 fn a_removed_shard_goes_while_its_neighbours_stay() {
     let dirs = dirs();
@@ -332,7 +330,7 @@ fn a_transfer_goes_on_where_it_broke_off() {
     let there: usize = all[..half].iter().map(|(_, data)| data.len()).sum();
     assert_eq!(staging.bytes(), there as u64, "everything received is kept");
     drop((staging, to));
-    // Meanwhile the sender continues, and the receiver was restarted.
+    // The receiver restarts while the sender applies more entries.
     let mut rng = StdRng::seed_from_u64(15);
     let before = history.ops.len();
     history.go_on(&mut rng, 3, 60_000);
@@ -367,7 +365,7 @@ fn only_what_was_damaged_on_the_way_comes_again() {
     }
     let mut all = all.into_iter();
     let received = staging.receive(&everything, || Ok(all.next())).unwrap();
-    assert_eq!(received.again.len(), 3, "two of them are side by side");
+    assert_eq!(received.again.len(), 3, "two of the pieces are adjacent");
     let again = wanted_chunks(&from, &received.again);
     assert_eq!(again.iter().map(|(_, data)| data.len()).sum::<usize>(), bytes);
     assert_eq!(receive(&mut staging, &from, &received.again).again, []);
@@ -397,7 +395,7 @@ fn a_file_that_was_damaged_in_incoming_comes_again() {
             drop((staging, to));
             to = open(dirs[1].path());
             staging = begin(&to, &from);
-            assert!(!path.exists(), "found at once");
+            assert!(!path.exists(), "corruption is detected on open");
             compare(&mut staging, &from).wanted
         } else {
             match staging.finish().unwrap() {
@@ -427,8 +425,8 @@ fn a_group_is_received_once_at_a_time() {
     begin(&to, &from);
 }
 
-/// Attempts that break off anywhere, from a sender that continues; restarts, also in the middle of the installation;
-/// entries that are applied between comparison and installation; trims that are made durable and reclaimed.
+/// Randomly combines interrupted transfers, a sender that keeps applying entries, restarts (including during
+/// installation), entries applied between comparison and installation, and space reclamation.
 #[test]
 fn whatever_comes_between_the_result_is_the_senders_state() {
     let seeds = match std::env::var("SNAPSHOT_SEED") {
@@ -436,7 +434,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
         Err(_) => (0..8).map(|_| rand::random::<u32>().into()).collect::<Vec<u64>>(),
     };
     for seed in seeds {
-        println!("seed {seed} (SNAPSHOT_SEED={seed} does it again)");
+        println!("seed {seed} (set SNAPSHOT_SEED={seed} to reproduce)");
         let mut rng = StdRng::seed_from_u64(seed);
         let dirs = dirs();
         let behind = rng.random_range(1..400);
@@ -467,7 +465,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
             if received.is_err() {
                 drop(staging);
                 if rng.random_bool(0.5) {
-                    // Data that was not flushed is lost, and applied again.
+                    // Unflushed data is lost and must be reapplied.
                     drop(to);
                     to = open(dirs[1].path());
                     let index = to.state().applied(GROUP).unwrap().map_or(0, |(i, _)| i.get() as usize);
@@ -500,7 +498,7 @@ fn whatever_comes_between_the_result_is_the_senders_state() {
             break;
         }
         assert!(chunks(&to) == chunks(&from), "seed {seed}");
-        // The replica continues from there, like the sender.
+        // Both replicas must stay identical as they apply further entries.
         let before = history.ops.len();
         history.go_on(&mut rng, 50, 60_000);
         for store in [&from, &to] {
