@@ -1,4 +1,4 @@
-//! The `mainstem` program: the server and the command line.
+//! The `mainstem` binary: the server and the command-line client.
 
 use std::process::ExitCode;
 
@@ -10,7 +10,7 @@ use mainstem::node::{self, DevArgs, RescueArgs, ServerArgs};
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Durable streams: an acknowledged message is on the disks of a quorum
+/// A Raft-replicated stream store
 #[derive(Debug, Parser)]
 #[command(name = "mainstem", version, max_term_width = 110, arg_required_else_help = true)]
 struct Mainstem {
@@ -22,11 +22,11 @@ struct Mainstem {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a node for development with sane defaults, and print what to type next
+    /// Start a local node or cluster for development, and print example commands
     Dev(Box<DevArgs>),
     /// Run a node
     Server(Box<ServerArgs>),
-    /// Make the catalog of a stopped node the cluster's, when most nodes that vote on it are gone for good
+    /// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
     Rescue(RescueArgs),
     #[command(flatten)]
     Client(Box<cli::Command>),
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     let Mainstem { globals, command } = Mainstem::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let runs_a_node = !matches!(command, Command::Client(_));
     if let Some(flag) = globals.given().filter(|_| runs_a_node) {
-        let text = format!("{flag} is for commands that ask a server; --listen says where one listens");
+        let text = format!("{flag} applies only to client commands; set a node's address with --listen");
         Mainstem::command().error(ErrorKind::ArgumentConflict, text).exit();
     }
     match command {

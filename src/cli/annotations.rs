@@ -1,4 +1,4 @@
-//! Describes the headers of a message in output for people.
+//! Formats message headers for human-readable output.
 
 use super::output::printable;
 use super::scheduled::Schedule;
@@ -7,7 +7,7 @@ use crate::client::StoredMessage;
 use crate::client::model::instruction::{MARKER_REASON, TTL, span_us};
 use crate::client::model::schedule::is_of_schedule;
 
-/// Longer header values are cut; `--jsonl` prints them in full.
+/// Longer header values are truncated; `--jsonl` prints them in full.
 const VALUE_CHARS_MAX: usize = 200;
 
 /// Describes a message's server-defined headers, followed by the other headers as `NAME: VALUE`.

@@ -1,4 +1,4 @@
-//! `mainstem certs`: creates certificates for trying out gateways.
+//! `mainstem certs`: generates certificates for testing gateways.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,16 +13,16 @@ use rcgen::{
 use super::failure::{Exit, Failure};
 use super::output;
 
-/// Make a certificate for each cluster, to try gateways with TLS; for production use your own authority
+/// Generate TLS certificates for testing gateways; in production, use your own CA
 #[derive(Debug, Args)]
 pub struct CertsArgs {
-    /// Names of the clusters, separated by commas
+    /// Cluster names, separated by commas
     #[arg(long, value_name = "NAME", value_delimiter = ',', required = true)]
     clusters: Vec<String>,
-    /// The directory for the files; the authority in it signs further certificates later
+    /// Output directory; a CA that already exists in it is reused
     #[arg(long, value_name = "DIR", default_value = "certs")]
     out: PathBuf,
-    /// Host names and IP addresses of the nodes, besides localhost and 127.0.0.1, separated by commas
+    /// Host names and IP addresses of the nodes, separated by commas; localhost and 127.0.0.1 are always included
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     hosts: Vec<String>,
 }
@@ -44,10 +44,10 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
         .map_err(|e| failed(&format!("cannot write {shown}"), e))
 }
 
-/// Returns the authority that an earlier call created in this directory, or creates one.
+/// Loads the certificate authority from `dir`, or creates one there.
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>, Failure> {
     let (certificate, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
-    let unusable = |e: rcgen::Error| failed("the authority cannot be used", e);
+    let unusable = |e: rcgen::Error| failed("cannot use the certificate authority", e);
     if key.exists() {
         let read = |path: &Path| {
             std::fs::read_to_string(path).map_err(|e| failed(&format!("cannot read {}", path.display()), e))
@@ -106,11 +106,11 @@ impl CertsArgs {
                 "--gateway-cert {out}/{cluster}.pem --gateway-key {out}/{cluster}-key.pem --gateway-ca {out}/ca.pem"
             );
             if pem.exists() && key.exists() {
-                output::line(format!("{cluster}: {flags} (they exist, and are kept)"))?;
+                output::line(format!("{cluster}: {flags} (existing files kept)"))?;
                 continue;
             }
             let (certificate, secret) = certificate(&authority, cluster, &hosts)
-                .map_err(|e| failed(&format!("no certificate for {cluster:?}"), e))?;
+                .map_err(|e| failed(&format!("cannot create a certificate for {cluster:?}"), e))?;
             write(&pem, &certificate, 0o644)?;
             write(&key, &secret, 0o600)?;
             output::line(format!("{cluster}: {flags}"))?;

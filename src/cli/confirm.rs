@@ -4,12 +4,12 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use super::failure::{Exit, Failure};
 
-/// Whether there is a terminal on which the user can answer.
+/// Returns whether standard input is a terminal, so that the user can be prompted.
 pub(super) fn can_ask() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Asks the user, unless `yes` is set. Without a terminal the operation is refused.
+/// Prompts for confirmation unless `yes` is set. Fails if there is no terminal to prompt on.
 pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -17,7 +17,7 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if !can_ask() {
         return Err(
             Failure::usage(format!("not confirmed, nothing was changed: {question}"))
-                .hint("--yes does it without a question; on a terminal you are asked"),
+                .hint("pass --yes to confirm, or run the command in a terminal"),
         );
     }
     let mut err = io::stderr().lock();
@@ -27,6 +27,8 @@ pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     io::stdin().read_line(&mut answer)?;
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(Exit::Failed, "not confirmed, nothing was changed").hint("--yes does not ask")),
+        _ => {
+            Err(Failure::new(Exit::Failed, "not confirmed, nothing was changed").hint("pass --yes to skip the prompt"))
+        }
     }
 }

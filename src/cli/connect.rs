@@ -1,4 +1,4 @@
-//! Selects the servers to talk to: flags, environment, contexts, default, in this order.
+//! Connection settings. In order of precedence: flags, environment, context, default.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::client::{Client, ClientConfig, DEFAULT_ADDRESS, TlsConfig};
 /// A longer timeout does not fit the request header.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
-/// What may also stand before the command.
+/// Global flags, which may precede the subcommand.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Globals {
-    /// Servers of the command that follows, separated by commas
+    /// Server addresses, separated by commas
     #[arg(
         id = "global_server",
         long = "server",
@@ -27,13 +27,13 @@ pub struct Globals {
     )]
     server: Vec<String>,
 
-    /// The context of the command that follows
+    /// Context to use
     #[arg(id = "global_context", long = "context", value_name = "NAME")]
     context: Option<String>,
 }
 
 impl Globals {
-    /// The flag that was given, if any, for commands that do not use it.
+    /// Returns the name of the global flag that was passed, if any, so that commands that ignore it can reject it.
     pub fn given(&self) -> Option<&'static str> {
         if self.server.is_empty() {
             self.context.as_ref().map(|_| "--context")
@@ -43,20 +43,20 @@ impl Globals {
     }
 }
 
-/// How to reach a cluster.
+/// Connection flags.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Connection")]
 pub(super) struct Connect {
-    /// Servers, separated by commas; any of the cluster's nodes. A context's TLS settings are used with them if they are the
-    /// context's own, or with --context [env: MAINSTEM_SERVER] [default: 127.0.0.1:7411]
+    /// Addresses of any of the cluster's nodes, separated by commas. A context's TLS settings apply only if the context
+    /// lists these addresses or is named with --context [env: MAINSTEM_SERVER] [default: 127.0.0.1:7411]
     #[arg(long, short = 's', value_name = "HOST:PORT", value_delimiter = ',', global = true)]
     server: Vec<String>,
 
-    /// The context to use, see `mainstem context` [env: MAINSTEM_CONTEXT]
+    /// Context to use; see `mainstem context` [env: MAINSTEM_CONTEXT]
     #[arg(long, value_name = "NAME", global = true)]
     context: Option<String>,
 
-    /// A linked cluster, to which the servers pass the command on; see `mainstem gateway`
+    /// Forward the command to this linked cluster; see `mainstem gateway`
     #[arg(long, value_name = "NAME", global = true)]
     cluster: Option<String>,
 
@@ -64,41 +64,41 @@ pub(super) struct Connect {
     #[arg(long, value_name = "NAME", global = true)]
     namespace: Option<String>,
 
-    /// Speak TLS, and trust the authorities in this PEM file
+    /// Connect with TLS and trust the CA certificates in this PEM file
     #[arg(long, value_name = "FILE", global = true)]
     tls_ca: Option<PathBuf>,
 
-    /// This client's certificate chain, PEM
+    /// Client certificate chain (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_key", global = true)]
     tls_cert: Option<PathBuf>,
 
-    /// The private key of --tls-cert, PEM
+    /// Private key for --tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert", global = true)]
     tls_key: Option<PathBuf>,
 
-    /// The name in the server's certificate, if it is not the host in the address
+    /// Name to expect in the server's certificate, if it differs from the host in the address
     #[arg(long, value_name = "NAME", global = true)]
     tls_server_name: Option<String>,
 
-    /// Use only the servers named, not the cluster's other nodes
+    /// Connect only to the given servers; do not discover other nodes
     #[arg(long, global = true)]
     no_learn: bool,
 
-    /// How long to wait for an answer; 0: for ever
+    /// Request timeout; 0 disables it
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration, global = true)]
     timeout: Duration,
 
-    /// How long to look for a server that answers
+    /// Keep retrying for this long if no server is reachable
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::duration, global = true)]
     connect_for: Duration,
 }
 
-/// The value of an environment variable, if it is not empty.
+/// Returns the value of an environment variable, unless it is unset or empty.
 pub(super) fn env(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|v| !v.is_empty())
 }
 
-/// Whether a command without a server uses another one than [`DEFAULT_ADDRESS`].
+/// Returns whether a context or the environment selects a server other than [`DEFAULT_ADDRESS`].
 pub(super) fn goes_elsewhere() -> bool {
     let named = |name| env(name).is_some_and(|servers| servers != DEFAULT_ADDRESS);
     let in_use = || match context::current() {
@@ -121,13 +121,13 @@ impl Connect {
         }
     }
 
-    /// The namespace of the streams.
+    /// Returns the effective namespace.
     pub(super) fn namespace(&self, globals: &Globals) -> Result<String, Failure> {
         let named = self.with(globals).config(env)?.namespace;
         Ok(if named.is_empty() { "default".to_owned() } else { named })
     }
 
-    /// The flags that another command needs to reach the same streams, each with a leading space.
+    /// Returns the flags that another command needs to reach the same streams, each with a leading space.
     pub(super) fn flags(&self, globals: &Globals) -> String {
         let connect = self.with(globals);
         let path = |path: Option<PathBuf>| path.map(|path| path.display().to_string());
@@ -212,7 +212,7 @@ impl Connect {
                     (Some(cert), Some(key)) => Some((read(&cert)?, read(&key)?)),
                     (Some(_), None) | (None, Some(_)) => {
                         return Err(Failure::usage(
-                            "a client certificate needs its key, and a key its certificate",
+                            "a client certificate and its key must be given together (--tls-cert and --tls-key)",
                         ));
                     }
                     (None, None) => None,

@@ -1,4 +1,4 @@
-//! `mainstem context`: named addresses, one TOML file each.
+//! `mainstem context`: named connection settings, stored as one TOML file per context.
 
 use std::ffi::OsString;
 use std::io;
@@ -27,7 +27,7 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// Whether an address is one of its servers.
+    /// Returns whether `address` is one of the context's servers.
     pub(super) fn has(&self, address: &str) -> bool {
         let bare = |address: &str| {
             let address = address.trim().trim_end_matches('/');
@@ -61,48 +61,48 @@ pub struct ContextArgs {
 
 #[derive(Debug, Subcommand)]
 enum ContextCommand {
-    /// Make a context, or replace one
+    /// Create or replace a context
     Add {
-        /// Its name: letters, digits, `-`, `_` and `.`
+        /// Context name: letters, digits, `-`, `_` and `.`
         name: String,
-        /// Servers, separated by commas
+        /// Server addresses, separated by commas
         #[arg(long, short = 's', value_name = "HOST:PORT", value_delimiter = ',', required = true)]
         server: Vec<String>,
-        /// What it is
+        /// Free-form description
         #[arg(long)]
         description: Option<String>,
         /// Namespace of the streams
         #[arg(long)]
         namespace: Option<String>,
-        /// Speak TLS, and trust the authorities in this PEM file
+        /// Connect with TLS and trust the CA certificates in this PEM file
         #[arg(long, value_name = "FILE")]
         tls_ca: Option<PathBuf>,
-        /// This client's certificate chain, PEM
+        /// Client certificate chain (PEM)
         #[arg(long, value_name = "FILE", requires = "tls_key")]
         tls_cert: Option<PathBuf>,
-        /// The private key of --tls-cert, PEM
+        /// Private key for --tls-cert (PEM)
         #[arg(long, value_name = "FILE", requires = "tls_cert")]
         tls_key: Option<PathBuf>,
-        /// The name in the server's certificate, if it is not the host in the address
+        /// Name to expect in the server's certificate, if it differs from the host in the address
         #[arg(long, value_name = "NAME")]
         tls_server_name: Option<String>,
-        /// Also use it from now on
+        /// Also make it the current context
         #[arg(long = "use")]
         select: bool,
     },
-    /// List the contexts
+    /// List contexts
     #[command(visible_alias = "list")]
     Ls(FormatArg),
-    /// Use a context from now on
+    /// Set the current context
     #[command(visible_alias = "select")]
     Use {
-        /// Its name; `-` for none
+        /// Context name, or `-` for none
         name: String,
     },
     /// Remove a context
     #[command(visible_alias = "delete")]
     Rm {
-        /// Its name
+        /// Context name
         name: String,
     },
 }
@@ -112,8 +112,7 @@ fn home() -> Result<PathBuf, Failure> {
 }
 
 fn home_of(env: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, Failure> {
-    // The XDG specification: a relative path is invalid, and ignored. Otherwise contexts would depend on the current
-    // directory.
+    // The XDG specification says to ignore relative paths. Otherwise contexts would depend on the working directory.
     let set = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
     set("XDG_CONFIG_HOME")
         .or_else(|| set("HOME").map(|h| h.join(".config")))
@@ -121,7 +120,7 @@ fn home_of(env: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, Failure> {
         .ok_or_else(|| {
             Failure::new(
                 Exit::Failed,
-                "there is no place for contexts: neither XDG_CONFIG_HOME nor HOME is an absolute path",
+                "cannot locate the contexts: neither XDG_CONFIG_HOME nor HOME is an absolute path",
             )
         })
 }
@@ -130,15 +129,16 @@ fn path_of(home: &Path, name: &str) -> Result<PathBuf, Failure> {
     let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > 64 || name.starts_with(['.', '-']) || !name.chars().all(good) {
         return Err(Failure::usage(format!(
-            "`{name}` cannot name a context: 1-64 letters, digits, `-`, `_` and `.`, and not `-` or `.` first"
+            "invalid context name `{name}`: use 1-64 letters, digits, `-`, `_` and `.`, and do not start with `-` or \
+             `.`"
         )));
     }
     Ok(home.join("contexts").join(format!("{name}.toml")))
 }
 
-/// The context in use, if any.
+/// Returns the current context, if any.
 pub(super) fn current() -> Result<Option<Context>, Failure> {
-    // Without a home directory there are no contexts, which is no error.
+    // A missing home directory is not an error: it only means that there are no contexts.
     let Ok(home) = home() else { return Ok(None) };
     current_in(&home)?.map(|name| load_in(&home, &name)).transpose()
 }
@@ -147,10 +147,10 @@ fn current_in(home: &Path) -> Result<Option<String>, Failure> {
     let path = home.join("current-context");
     match std::fs::read_to_string(&path) {
         Ok(name) => Ok(Some(name.trim().to_owned()).filter(|n| !n.is_empty())),
-        // There is none, or the user has no access to the directory, and so no contexts in it.
+        // The file does not exist, or the directory is inaccessible and so holds no usable contexts.
         Err(_) if path.symlink_metadata().is_err() => Ok(None),
         Err(e) => Err(Failure::from(e).context(format!(
-            "cannot read {}, which names the context in use",
+            "cannot read {}, which names the current context",
             path.display()
         ))),
     }
@@ -167,12 +167,13 @@ fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
         if e.kind() != io::ErrorKind::NotFound {
             return Failure::from(e).context(path.display());
         }
-        Failure::new(Exit::NotFound, format!("there is no context `{name}`"))
-            .hint("`mainstem context ls` lists them, `mainstem context add NAME --server HOST:PORT` makes one")
+        Failure::new(Exit::NotFound, format!("context `{name}` was not found")).hint(
+            "`mainstem context ls` lists the contexts; `mainstem context add NAME --server HOST:PORT` creates one",
+        )
     })?;
     toml::from_str(&text).map_err(|e| {
         Failure::usage(format!(
-            "{} is not a good context: {}",
+            "invalid context file {}: {}",
             path.display(),
             e.to_string().trim()
         ))
@@ -196,7 +197,7 @@ fn names_in(home: &Path) -> Result<Vec<String>, Failure> {
 
 /// Replaces a file atomically, so that readers see either the old or the new one.
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let folder = path.parent().expect("a file in a folder");
+    let folder = path.parent().expect("the path has a parent directory");
     let put = || {
         std::fs::create_dir_all(folder)?;
         let new = path.with_extension("new");
@@ -232,9 +233,9 @@ impl ContextArgs {
                     server_name: tls_server_name,
                 };
                 for file in [&tls.ca, &tls.cert, &tls.key].into_iter().flatten() {
-                    // It may be created later.
+                    // Only a warning, because the file may be created later.
                     if let Err(e) = std::fs::File::open(file) {
-                        output::status(format!("{} cannot be read now: {e}", file.display()));
+                        output::status(format!("warning: cannot read {}: {e}", file.display()));
                     }
                 }
                 let tls = Some(tls).filter(|t| *t != Tls::default());
@@ -244,11 +245,11 @@ impl ContextArgs {
                     namespace,
                     tls,
                 };
-                // Refuses addresses that can never work.
+                // Reject malformed addresses now rather than at first use.
                 crate::client::ClientConfig::new(context.servers.clone()).check()?;
                 let path = path_of(home, &name)?;
-                write(&path, &toml::to_string(&context).expect("plain values"))?;
-                output::status(format!("context {name} is in {}", path.display()));
+                write(&path, &toml::to_string(&context).expect("a context serializes to TOML"))?;
+                output::status(format!("saved context {name} to {}", path.display()));
                 if select || names_in(home)?.len() == 1 {
                     write(&home.join("current-context"), &name)?;
                     print_current(&name, &context);
@@ -282,7 +283,7 @@ impl ContextArgs {
                 if current_in(home)?.as_deref() == Some(name.as_str()) {
                     write(&home.join("current-context"), "")?;
                 }
-                output::status(format!("context {name} is gone"));
+                output::status(format!("removed context {name}"));
                 Ok(())
             }
         }
@@ -291,26 +292,26 @@ impl ContextArgs {
 
 fn print_current(name: &str, context: &Context) {
     match outweighed(name, context, env) {
-        None => output::status(format!("{name} is used from now on")),
-        Some(why) => output::status(format!("{name} is used from now on, but not yet here: {why}")),
+        None => output::status(format!("the current context is now {name}")),
+        Some(why) => output::status(format!("the current context is now {name}, but {why}")),
     }
 }
 
-/// Why commands do not use the current context, if the environment selects another server.
+/// Returns an explanation if an environment variable overrides the current context.
 fn outweighed(name: &str, context: &Context, env: impl Fn(&str) -> Option<String>) -> Option<String> {
     if let Some(servers) = env("MAINSTEM_SERVER") {
         // If the environment names the context's own servers, the whole context is used.
         let elsewhere = servers.split(',').any(|server| !context.has(server));
         return elsewhere.then(|| {
             format!(
-                "MAINSTEM_SERVER is set, and outweighs contexts: commands go to {servers}; `unset MAINSTEM_SERVER` ends that, and \
-                 --context NAME outweighs it"
+                "MAINSTEM_SERVER overrides the current context: commands go to {servers}; run `unset \
+                 MAINSTEM_SERVER` or pass --context NAME"
             )
         });
     }
     let other = env("MAINSTEM_CONTEXT").filter(|other| other != name)?;
     Some(format!(
-        "MAINSTEM_CONTEXT is set, and outweighs the context in use: commands go to {other}; `unset MAINSTEM_CONTEXT` ends that"
+        "MAINSTEM_CONTEXT overrides the current context: commands go to {other}; run `unset MAINSTEM_CONTEXT`"
     ))
 }
 
@@ -334,7 +335,7 @@ fn list(home: &Path, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(&json!(all)),
         Format::Table if all.is_empty() => {
-            output::status("no contexts; `mainstem context add NAME --server HOST:PORT` makes one");
+            output::status("no contexts; create one with `mainstem context add NAME --server HOST:PORT`");
             Ok(())
         }
         Format::Table => output::line(table),
@@ -368,7 +369,7 @@ mod tests {
         assert_eq!(
             current_in(home).unwrap().as_deref(),
             Some("one"),
-            "the first one is used"
+            "the first context becomes current"
         );
         run(home, "add two -s c:3 --tls-ca /ca.pem").unwrap();
         assert_eq!(current_in(home).unwrap().as_deref(), Some("one"));
@@ -400,7 +401,11 @@ mod tests {
             })
         };
         assert!(why("MAINSTEM_SERVER", "c:3").unwrap().contains("commands go to c:3"));
-        assert_eq!(why("MAINSTEM_SERVER", "b:2, a:1"), None, "these are its own");
+        assert_eq!(
+            why("MAINSTEM_SERVER", "b:2, a:1"),
+            None,
+            "these are the context's own servers"
+        );
         assert!(why("MAINSTEM_CONTEXT", "two").unwrap().contains("commands go to two"));
         assert_eq!(why("MAINSTEM_CONTEXT", "one"), None);
     }
@@ -426,7 +431,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
-        assert_eq!(current_in(&file.join("mainstem")).unwrap(), None, "a file is no folder");
+        assert_eq!(
+            current_in(&file.join("mainstem")).unwrap(),
+            None,
+            "the parent is not a directory"
+        );
         // A file that exists but cannot be read may name another cluster.
         std::fs::create_dir(dir.path().join("current-context")).unwrap();
         assert!(current_in(dir.path()).unwrap_err().message.contains("current-context"));

@@ -1,4 +1,4 @@
-//! Progress of copies between nodes, for the commands that wait for them.
+//! Progress reports for commands that wait while replicas are copied between nodes.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,11 @@ use super::output;
 use super::units::show_size;
 use crate::client::proto::GroupReport;
 
-/// How often changing figures are printed while nothing else changes.
+/// Minimum interval between progress lines that differ only in their numbers.
 const FIGURES_EVERY: Duration = Duration::from_secs(2);
 
-/// How much data the new replicas of these groups still have to receive, and the rate; empty if nothing, or not known.
+/// Formats the bytes that the new replicas of these groups have yet to receive, and the transfer rate. Returns an empty
+/// string if nothing remains or the amount is unknown.
 pub(super) fn left<'a>(groups: impl Iterator<Item = &'a GroupReport>) -> String {
     let (mut left, mut rate) = (0, 0);
     for change in groups.filter_map(|group| group.change.as_ref()) {
@@ -23,7 +24,7 @@ pub(super) fn left<'a>(groups: impl Iterator<Item = &'a GroupReport>) -> String 
     }
 }
 
-/// Prints each change once, and figures from time to time while they change.
+/// Prints each status change immediately, and changes in the numbers at most once per [`PROGRESS_INTERVAL`].
 #[derive(Debug, Default)]
 pub(super) struct ProgressPrinter {
     last: Option<(String, String, Instant)>,
@@ -83,8 +84,8 @@ mod tests {
         let mut is_due = |text, figures, after| printer.is_due(text, figures, begun + Duration::from_secs(after));
         assert!(is_due("a", "3", 0));
         assert!(!is_due("a", "2", 1), "too early");
-        assert!(is_due("a", "1", 2), "it moves");
-        assert!(!is_due("a", "1", 9), "it does not move");
-        assert!(is_due("b", "1", 9), "news");
+        assert!(is_due("a", "1", 2), "the numbers changed");
+        assert!(!is_due("a", "1", 9), "the numbers did not change");
+        assert!(is_due("b", "1", 9), "the status changed");
     }
 }

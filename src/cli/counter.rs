@@ -6,7 +6,7 @@ use super::connect::{Connect, Globals};
 use super::failure::Failure;
 use super::output;
 
-/// Numbers that programs add to, each kept under a subject of a stream created with --counters
+/// Increment and read counters in a stream created with --counters
 #[derive(Debug, Args)]
 pub struct CounterArgs {
     #[command(subcommand)]
@@ -17,24 +17,24 @@ pub struct CounterArgs {
 
 #[derive(Debug, Args)]
 struct Which {
-    /// The stream
+    /// Stream name
     stream: String,
-    /// The subject, e.g. `hits.home`
+    /// Subject of the counter, e.g. `hits.home`
     subject: String,
 }
 
 #[derive(Debug, Subcommand)]
 enum CounterCommand {
-    /// Add to a counter, and print its new total
+    /// Add to a counter and print the new total
     #[command(visible_alias = "incr")]
     Add {
         #[command(flatten)]
         which: Which,
-        /// How much; may be negative
+        /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
     },
-    /// Print the total of a counter
+    /// Print a counter's total
     Get {
         #[command(flatten)]
         which: Which,

@@ -1,4 +1,5 @@
-//! Exit codes, and errors that say what was wrong, whether the operation may have happened, and what to do next.
+//! Exit codes and command errors. An error states the cause, whether the operation may have taken effect, and the next
+//! step.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};
@@ -11,43 +12,43 @@ use crate::client::{ClientError, RetryClass, reason};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Exit {
-    /// An error.
+    /// Any error without a more specific code.
     Failed = 1,
-    /// Wrong usage.
+    /// Invalid arguments.
     Usage = 2,
-    /// There is no such stream, message or context.
+    /// The stream, message or context does not exist.
     NotFound = 3,
-    /// No server answered, or it cannot serve at present.
+    /// No server responded, or the server cannot handle the request now.
     Unavailable = 4,
-    /// A condition (`--expect-…`) did not hold.
+    /// An `--expect-…` condition failed.
     Expectation = 5,
-    /// The cluster is not healthy, or an operation needs the operator's help.
+    /// The cluster is unhealthy, or an operation needs operator intervention.
     Unhealthy = 10,
-    /// Ended by SIGINT, in the convention of shells.
+    /// Stopped by SIGINT (128 + 2, as in shells).
     Interrupted = 130,
-    /// Ended by SIGTERM.
+    /// Stopped by SIGTERM.
     Terminated = 143,
 }
 
-/// Why a command failed.
+/// The error of a failed command.
 #[derive(Debug)]
 pub struct Failure {
     /// The process's exit code.
     pub exit: Exit,
-    /// What was wrong.
+    /// The cause.
     pub message: String,
-    /// Whether the operation may have happened; empty if that is clear.
+    /// Whether the operation may have taken effect; empty if that is obvious.
     pub outcome: Cow<'static, str>,
-    /// What to do next.
+    /// The suggested next step.
     pub hint: Option<String>,
-    /// The exit code of a command that was run, in place of `exit`.
+    /// Overrides `exit`, to pass on the exit code of a child process.
     code: Option<u8>,
-    /// The reader of the output has closed it: the error is not printed.
+    /// Suppresses the error. Set if the output pipe was closed by its reader.
     quiet: bool,
 }
 
 impl Failure {
-    /// A failure without further details.
+    /// Creates a failure without an outcome or a hint.
     pub fn new(exit: Exit, message: impl Into<String>) -> Self {
         Failure {
             exit,
@@ -59,30 +60,30 @@ impl Failure {
         }
     }
 
-    /// Ends with this exit code.
+    /// Overrides the exit code.
     pub fn with_code(mut self, code: u8) -> Self {
         self.code = Some(code);
         self
     }
 
-    /// Ends with the exit code of a command that was run; if a signal has ended it, as shells do.
+    /// Uses a child process's exit code, or 128 + N if signal N killed it.
     pub fn with_code_of(mut self, status: std::process::ExitStatus) -> Self {
         let code = status.code().or(status.signal().map(|signal| 128 + signal));
         self.code = code.and_then(|code| u8::try_from(code).ok());
         self
     }
 
-    /// Wrong usage.
+    /// Creates a usage error.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
-    /// Whether something that was named does not exist.
+    /// Returns whether the failure is a not-found error.
     pub fn is_not_found(&self) -> bool {
         self.exit == Exit::NotFound
     }
 
-    /// Adds advice.
+    /// Sets the suggested next step.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -100,7 +101,7 @@ impl Failure {
             return ExitCode::SUCCESS;
         }
         let mut err = io::stderr().lock();
-        // If the standard error is closed, too, nothing can be done.
+        // If standard error is closed too, there is nowhere to report that.
         let _ = writeln!(err, "error: {}", self.message);
         if !self.outcome.is_empty() {
             let _ = writeln!(err, "  outcome: {}", self.outcome);
@@ -128,7 +129,7 @@ impl From<ClientError> for Failure {
         let outcome = match e.retry {
             _ if wants_tls(&e) => "nothing was changed",
             RetryClass::DidNotHappen => "nothing was changed",
-            RetryClass::MayHaveHappened => "it may have happened; this is not known",
+            RetryClass::MayHaveHappened => "unknown; the operation may have taken effect",
             RetryClass::CannotWork => "nothing was changed",
         };
         Failure {
@@ -142,8 +143,8 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Whether a client without TLS has reached a server with TLS. The server says so in its answer; older ones sent an
-/// alert that looks like a frame of more than a megabyte.
+/// Returns whether a plaintext client connected to a TLS port. The server says so in its response. Older servers send a
+/// TLS alert, which HTTP/2 parses as an oversized frame.
 fn wants_tls(e: &ClientError) -> bool {
     e.message.contains("this port speaks TLS")
         || (e.reason == reason::CONNECTION_LOST && e.message.contains("frame with invalid size"))
@@ -151,99 +152,105 @@ fn wants_tls(e: &ClientError) -> bool {
 
 fn hint(e: &ClientError) -> Option<String> {
     if wants_tls(e) {
-        let advice = "the server seems to speak TLS: name the authorities that vouch for it with --tls-ca FILE, or the context that does \
-                      with --context NAME";
+        let advice = "the server appears to require TLS: pass its CA certificate with --tls-ca FILE, or use a \
+            context that has it with --context NAME";
         return Some(advice.to_owned());
     }
     if let Some(actual) = e.actual.filter(|_| e.is_expectation_failed()) {
         return Some(format!(
-            "the last sequence is {actual}: look at what came since, then expect {actual}"
+            "the last sequence is {actual}: review the newer messages, then retry and expect {actual}"
         ));
     }
     let advice = match e.reason.as_str() {
         "UNIMPLEMENTED" if e.message.is_empty() => {
-            "the server does not know this request: the address is a peer or gateway port, or the server is too old"
+            "the server does not support this request: the address is a peer or gateway port, or the server is too \
+             old"
         }
         reason::UNREACHABLE if e.message.contains("InvalidContentType") => {
-            "a server is there, but it speaks no TLS: leave --tls-ca out, and use no context that has it"
+            "the server is reachable but speaks no TLS: omit --tls-ca, and do not use a context with TLS settings"
         }
         reason::UNREACHABLE if e.message.contains("invalid peer certificate") => {
-            "a server is there, but its certificate is not accepted: --tls-ca names the authorities that vouch for it, \
-             --tls-server-name the name that it has"
+            "the server is reachable but its certificate is not trusted: pass its CA certificate with --tls-ca, or \
+             the name in the certificate with --tls-server-name"
         }
         reason::UNREACHABLE => {
-            "start a server with `mainstem dev`, or name another with --server ADDRESS or `mainstem context use NAME`"
+            "start a server with `mainstem dev`, or select another with --server ADDRESS or `mainstem context use \
+             NAME`"
         }
         "STREAM_NOT_FOUND" => {
-            "`mainstem stream ls --removed` lists the streams, also those that `mainstem stream undelete NAME` brings back; `mainstem \
-             stream create NAME` makes a new one"
+            "`mainstem stream ls --removed` lists the streams, including removed ones that `mainstem stream undelete \
+             NAME` can restore; `mainstem stream create NAME` creates a stream"
         }
         "NAME_TAKEN" => {
-            "`mainstem stream info NAME` shows that one. A mirror has its origin's name, and a stream that comes back (`stream \
-             undelete NAME --id STREAM_ID`) its former one, so neither can be beside it"
+            "`mainstem stream info NAME` shows the stream that has the name. A mirror must use its origin's name, \
+             and a restored stream (`stream undelete NAME --id STREAM_ID`) its former name"
         }
         "STREAM_REMOVED" => {
-            "until its grace period ends `mainstem stream undelete NAME` brings it back, unless another stream has its name"
+            "`mainstem stream undelete NAME` restores the stream until its grace period ends, unless another stream \
+             has taken its name"
         }
         "NO_STREAM_FOR_SUBJECT" | "SUBJECT_NOT_IN_STREAM" => {
-            "`mainstem stream info NAME` shows the subjects of a stream, --subject says which a message has"
+            "`mainstem stream info NAME` shows a stream's subjects; --subject sets the subject of a message"
         }
         "NOT_RETAINED" | "NO_MESSAGE" | "DELETED" => {
             "`mainstem stream info NAME` shows the first and the next sequence of each shard"
         }
         "CONSUMER_NOT_FOUND" => "`mainstem consumer ls STREAM` lists the consumers of a stream",
-        "CONSUMER_DIFFERS" => "`mainstem consumer edit` changes a consumer, another name makes another",
+        "CONSUMER_DIFFERS" => "change the consumer with `mainstem consumer edit`, or create one with another name",
         "STREAM_DIFFERS" => {
-            "`mainstem stream edit NAME` changes the settings that it has options for; for the others, create a stream with another name"
+            "change the stream with `mainstem stream edit NAME`; for settings that cannot be edited, create a stream \
+             with another name"
         }
         "SUBJECTS_OVERLAP" => {
-            "publish to that stream, `mainstem stream info NAME` shows its subjects; or choose others for this one with --subject"
+            "publish to the existing stream (`mainstem stream info NAME` shows its subjects), or choose other \
+             subjects with --subject"
         }
         "MESSAGE_TOO_LARGE" => {
-            "its subject, key, message id and headers count, too, and a few bytes for each; `mainstem stream edit NAME \
-             --max-message-size SIZE` lets a stream take larger ones, up to 4 MiB"
+            "the size includes the subject, key, message id and headers, plus a few bytes for each; `mainstem stream \
+             edit NAME --max-message-size SIZE` raises the limit, up to 4 MiB"
         }
-        "REVISION_MISMATCH" => "`mainstem stream info NAME` shows the revision it has now",
+        "REVISION_MISMATCH" => "`mainstem stream info NAME` shows the current revision",
         reason::STREAM_FULL => {
-            "make room with `mainstem stream purge`, or raise the limits with `mainstem stream edit`"
+            "free space with `mainstem stream purge`, or raise the limits with `mainstem stream edit`"
         }
         "NODE_NOT_FOUND" | "NO_REPLICA_THERE" => {
-            "`mainstem cluster nodes` lists the nodes, `mainstem shard ls` what they hold"
+            "`mainstem cluster nodes` lists the nodes; `mainstem shard ls` lists their replicas"
         }
         "CLUSTER_NOT_FOUND" => "`mainstem gateway ls` lists the linked clusters",
-        "CLUSTER_UNREACHABLE" => "`mainstem gateway report` shows the links, and why they are not up",
-        "REMOTE_DENIED" => {
-            "the other cluster's operators decide what this one may do there, with `mainstem gateway add`"
+        "CLUSTER_UNREACHABLE" => "`mainstem gateway report` shows each link and why it is down",
+        "REMOTE_DENIED" => "an operator of the other cluster must grant the right with `mainstem gateway add --allow`",
+        "NODE_HOLDS_REPLICAS" => {
+            "move its replicas first with `mainstem node drain NODE`, or pass --force to remove it anyway"
         }
-        "NODE_HOLDS_REPLICAS" => "`mainstem node drain NODE` empties it first; --force removes it as it is",
         "WOULD_BREAK_QUORUM" => {
-            "bring other nodes back first: `mainstem cluster health` shows what is missing; --accept-loss gives up what \
-             cannot be kept"
+            "restore the missing nodes first (`mainstem cluster health` lists them), or pass --accept-loss to \
+             abandon the groups that lose their quorum"
         }
-        "NOT_ENOUGH_NODES" => {
-            "`mainstem cluster nodes` shows which nodes there are; add nodes, or ask for fewer replicas"
-        }
-        "GROUP_SHARED" => "--whole-group moves all of them",
+        "NOT_ENOUGH_NODES" => "add nodes or request fewer replicas; `mainstem cluster nodes` lists the nodes",
+        "GROUP_SHARED" => "pass --whole-group to move all shards of the Raft group",
         "LEADERLESS" | "NO_QUORUM" => "`mainstem cluster health` shows which nodes are missing",
-        "HAND_OVER_FAILED" | "NODE_SILENT" => "`mainstem shard ls` shows who leads now and who could",
+        "HAND_OVER_FAILED" | "NODE_SILENT" => {
+            "`mainstem shard ls` shows the current leader and the replicas that can take over"
+        }
         "MESSAGE_IDS_FULL" => {
             "the stream accepts --duplicate-ids messages with an id per shard within each --duplicate-window: shorten the window \
              (`mainstem stream edit NAME --duplicate-window 30s`), or raise the limit (`--duplicate-ids 8000000`)"
         }
-        "DISK_LOW" => "make room on the node's disk, or purge streams; reading goes on",
+        "DISK_LOW" => "free disk space on the node, or purge streams; reads are not affected",
         reason::BAD_CONFIG | reason::BAD_MESSAGE => return None,
         _ if e.is_not_found() => "`mainstem stream ls` lists the streams",
         _ => match e.retry {
             RetryClass::DidNotHappen => "try again",
             RetryClass::MayHaveHappened => {
-                "check before you repeat it; a publish that had a --msg-id can be repeated with the same one, nothing is stored twice then"
+                "check the result before you retry; a publish with --msg-id is safe to retry with the same id, \
+                 because duplicates are dropped"
             }
             RetryClass::CannotWork => return None,
         },
     };
     Some(match (e.cluster(), &e.leader) {
-        (Some(cluster), _) => format!("with `--cluster {cluster}` the command goes there"),
-        (None, Some(leader)) => format!("{advice}; the node to ask is {leader}"),
+        (Some(cluster), _) => format!("pass `--cluster {cluster}` to send the command to that cluster"),
+        (None, Some(leader)) => format!("{advice}; the leader is {leader}"),
         (None, None) => advice.to_owned(),
     })
 }

@@ -12,11 +12,11 @@ use super::units::{show_age_us, show_latency_us};
 use crate::client::Client;
 use crate::client::proto::{GatewayLink, LinkState, ListRemotesResponse, Remote, RemoteRight, RemoteStatus};
 
-/// How long `add`, `pause` and `resume` wait for the link to change its state.
+/// Maximum time that `add`, `pause` and `resume` wait for the link to change state.
 const LINKED_IN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Link this cluster to others, so that their streams are reached from here
+/// Manage links to other clusters
 #[derive(Debug, Args)]
 pub struct GatewayArgs {
     #[command(subcommand)]
@@ -25,20 +25,20 @@ pub struct GatewayArgs {
     connect: Connect,
 }
 
-/// What another cluster may do here.
+/// A right that this cluster grants to a linked cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Right {
     /// Read messages, and list and describe streams
     Read,
     /// Publish messages
     Publish,
-    /// Everything that changes streams, nodes or settings
+    /// Change streams, nodes and settings
     Admin,
     /// Mirror streams
     Mirror,
-    /// Write streams in the place of this cluster, which then stops: for mirrors that are promoted
+    /// Promote a mirror, which stops writes to the stream in this cluster
     TakeOver,
-    /// Nothing
+    /// No rights
     None,
 }
 
@@ -57,17 +57,19 @@ impl Right {
 
 #[derive(Debug, Subcommand)]
 enum GatewayCommand {
-    /// Link to another cluster, or change the link. The other cluster needs a link to this one, too
+    /// Create or update a link. The other cluster must also link to this one
     Add {
-        /// The other cluster's name, as its nodes have it
+        /// Name of the other cluster, as configured on its nodes
         name: String,
-        /// Gateway addresses of its nodes, separated by commas; one is enough. Without any, it calls this cluster only
+        /// Gateway addresses of the other cluster, separated by commas; one is enough. Without any, the link is inbound
+        /// only
         #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
         url: Option<Vec<String>>,
-        /// What it may do here, separated by commas [default: none, or as it is]
+        /// Rights that the other cluster has here, separated by commas [default: none for a new link, otherwise
+        /// unchanged]
         #[arg(long, value_enum, value_name = "RIGHT", value_delimiter = ',')]
         allow: Option<Vec<Right>>,
-        /// The other cluster was rebuilt: accept its new id
+        /// Accept a new cluster id, after the other cluster was rebuilt
         #[arg(long)]
         renew: bool,
         #[command(flatten)]
@@ -76,35 +78,35 @@ enum GatewayCommand {
     /// Remove a link
     #[command(visible_alias = "remove")]
     Rm {
-        /// The other cluster's name
+        /// Name of the other cluster
         name: String,
     },
-    /// List the linked clusters
+    /// List linked clusters
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show a linked cluster, and the connection of each node to it
+    /// Show a linked cluster and each node's connection to it
     Info {
-        /// The other cluster's name
+        /// Name of the other cluster
         name: String,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the connections of every node, and clusters that were turned away
+    /// Show every node's connections, and rejected connection attempts
     Report {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Block traffic in both directions, but keep the link
+    /// Block traffic in both directions without removing the link
     Pause {
-        /// The other cluster's name
+        /// Name of the other cluster
         name: String,
     },
-    /// End a pause
+    /// Resume a paused link
     Resume {
-        /// The other cluster's name
+        /// Name of the other cluster
         name: String,
     },
 }
@@ -120,7 +122,8 @@ fn state_name(state: LinkState) -> &'static str {
     }
 }
 
-/// The link that best describes the connection of the whole cluster: one that is up, or else one with a reason why not.
+/// Returns the connection that best represents the whole cluster: one that is up, or else one that has a failure
+/// reason.
 fn best(status: &RemoteStatus) -> Option<&GatewayLink> {
     let rank = |link: &&GatewayLink| match link.state() {
         LinkState::Up => 0,
@@ -180,7 +183,7 @@ fn round_trip(link: &GatewayLink) -> String {
     }
 }
 
-/// How long ago something happened, by this machine's clock.
+/// Formats the time since `time_us`, measured by the local clock.
 fn ago(time_us: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     show_age_us(
@@ -192,7 +195,7 @@ fn ago(time_us: u64) -> String {
 
 fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> output::Table {
     let mut table = output::table(&[
-        "REMOTE", "NODE", "STATE", "TO", "RTT", "SINCE", "CONNECTS", "CALLS", "WHY",
+        "REMOTE", "NODE", "STATE", "TO", "RTT", "SINCE", "CONNECTS", "CALLS", "REASON",
     ]);
     for (remote, link) in links {
         table.add_row([
@@ -212,7 +215,7 @@ fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> o
 
 fn warn_silent(report: &ListRemotesResponse) {
     if !report.silent_nodes.is_empty() {
-        output::status(format!("no answer from {}", report.silent_nodes.join(", ")));
+        output::status(format!("no response from {}", report.silent_nodes.join(", ")));
     }
 }
 
@@ -227,8 +230,8 @@ async fn find(client: &Client, name: &str) -> Result<RemoteStatus, Failure> {
         })
 }
 
-/// Waits until the link has reached a final state: paused if `paused` is set, otherwise up, refused or not called.
-/// Returns its status then, or after [`LINKED_IN`].
+/// Waits until the link reaches a final state: paused if `paused` is set, otherwise up, refused or not called. Returns
+/// its status at that point, or after [`LINK_STATE_TIMEOUT`].
 async fn outcome(client: &Client, name: &str, paused: bool) -> Result<RemoteStatus, Failure> {
     let begun = Instant::now();
     loop {
@@ -256,7 +259,7 @@ fn print_outcome(status: &RemoteStatus, format: FormatArg) -> Result<(), Failure
         Some(link) => format!("{}: {}", state_name(link.state()), link.reason),
         None => "no node has reported yet".to_owned(),
     };
-    output::line(format!("{}: {text}; it may do here: {}", remote.name, rights(&remote)))
+    output::line(format!("{}: {text}; rights here: {}", remote.name, rights(&remote)))
 }
 
 impl GatewayArgs {
@@ -290,7 +293,7 @@ impl GatewayArgs {
             GatewayCommand::Rm { name } => {
                 find(&client, &name).await?;
                 client.remove_remote(&name).await?;
-                output::status(format!("the link to {name} is removed"));
+                output::status(format!("removed the link to {name}"));
                 Ok(())
             }
             GatewayCommand::Ls { format } => list(&client.remotes().await?, format),
@@ -304,7 +307,7 @@ impl GatewayArgs {
                     output::pairs(&[
                         ("cluster", format!("{} ({})", remote.name, remote.cluster_id)),
                         ("addresses", remote.addresses.join(", ")),
-                        ("it may do here", rights(&remote)),
+                        ("rights here", rights(&remote)),
                     ])
                     .as_bytes(),
                 )?;
@@ -336,12 +339,12 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
     warn_silent(report);
     if report.remotes.is_empty() {
         output::status(format!(
-            "cluster {:?} is linked to no other; `mainstem gateway add` links it",
+            "cluster {:?} has no links; create one with `mainstem gateway add`",
             report.cluster
         ));
         return Ok(());
     }
-    let mut table = output::table(&["REMOTE", "STATE", "NODES", "RTT", "MAY DO HERE", "ADDRESSES", "WHY"]);
+    let mut table = output::table(&["REMOTE", "STATE", "NODES", "RTT", "RIGHTS HERE", "ADDRESSES", "REASON"]);
     for status in &report.remotes {
         let remote = remote_of(status);
         let up = status.links.iter().filter(|link| link.state() == LinkState::Up).count();
@@ -370,7 +373,7 @@ fn report(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure
     });
     output::line(links_table(links))?;
     if !report.refused.is_empty() {
-        let mut table = output::table(&["TURNED AWAY", "AT", "AGO", "WHY"]);
+        let mut table = output::table(&["REJECTED", "NODE", "AGO", "REASON"]);
         for caller in &report.refused {
             table.add_row([
                 caller.cluster.clone(),

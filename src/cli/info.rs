@@ -8,7 +8,7 @@ use super::failure::Failure;
 use super::output::{self, Format, FormatArg};
 use super::units::{show_count, show_time_us};
 
-/// Show what a server says of itself
+/// Show a server's version, features, limits and alarms
 #[derive(Debug, Args)]
 pub struct InfoArgs {
     #[command(flatten)]

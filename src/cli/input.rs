@@ -1,4 +1,4 @@
-//! Messages from files and pipes: split at separators, or one JSON object per line.
+//! Reads messages from files and pipes, either split at a separator or as one JSON object per line.
 
 pub(super) mod encoding;
 mod json;
@@ -7,53 +7,55 @@ use std::io::{self, BufRead, Read as _};
 
 pub(super) use json::{Defaults, parse_json};
 
-/// Where one record ends and the next begins.
+/// The boundary between two records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Separator {
-    /// After these bytes, which belong to neither record.
+    /// A byte string, which is part of neither record.
     Bytes(Vec<u8>),
-    /// After `\n` or `\r\n`.
+    /// `\n` or `\r\n`.
     Line,
-    /// At empty lines, any number of them.
+    /// One or more empty lines.
     BlankLine,
-    /// At line ends of any system: `\n`, `\r\n` or `\r`.
+    /// Any line ending: `\n`, `\r\n` or `\r`.
     AnyLine,
 }
 
-/// An input whose lines end with `\r` alone: it would be read as one record although several are expected.
+/// The input uses bare `\r` line endings, so it would be read as one record where several are expected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the input has no line feed, but {returns} carriage returns: its lines seem to end as on an old Mac")]
+#[error("the input has {returns} carriage returns and no line feed, so it probably uses classic Mac line endings")]
 pub(super) struct OldLines {
     returns: usize,
     paragraphs: bool,
 }
 
 impl OldLines {
-    /// This error, if it is the reason why an input could not be read.
+    /// Extracts this error from an I/O error that wraps it.
     pub(super) fn of(e: &io::Error) -> Option<Self> {
         e.get_ref()?.downcast_ref().copied()
     }
 
     pub(super) fn advice(self) -> &'static str {
         match self.paragraphs {
-            false => "--delimiter '\\r' cuts it into lines; --delimiter '' publishes it as one message, as it is",
-            true => "--delimiter '\\r\\r' cuts it at empty lines; --delimiter '' publishes it as one message, as it is",
+            false => "--delimiter '\\r' splits it into lines; --delimiter '' publishes it unchanged as one message",
+            true => {
+                "--delimiter '\\r\\r' splits it at empty lines; --delimiter '' publishes it unchanged as one message"
+            }
         }
     }
 }
 
-/// Maximum length of a record: far more than a message may have, so that users get the server's own limit as the error.
+/// Maximum length of a record. It is far above the message size limit, so that users see the server's error instead.
 const RECORD_BYTES_MAX: u64 = 32 << 20;
 
-/// Records of an input, one at a time in one buffer.
+/// Reads records one at a time into a reused buffer.
 #[derive(Debug)]
 pub(super) struct Records<R> {
     reader: R,
     separator: Separator,
     buffer: Vec<u8>,
-    /// The last line ended with `\r`: a following `\n` belongs to it.
+    /// The previous line ended with `\r`, so a following `\n` is part of that line ending.
     after_return: bool,
-    /// A line feed was found.
+    /// At least one line feed has been read.
     has_lines: bool,
 }
 
@@ -68,8 +70,8 @@ impl<R: BufRead> Records<R> {
         }
     }
 
-    /// Called at the first line feed, or at the end if there is none: fails if the input would be a single record only
-    /// because its lines end differently.
+    /// Fails if the input uses bare `\r` line endings. Called at the first line feed, or at the end of an input that
+    /// has none.
     fn check_lines(&mut self, paragraphs: bool) -> io::Result<()> {
         self.has_lines = self.buffer.ends_with(b"\n");
         let returns = self.buffer.iter().filter(|byte| **byte == b'\r').count();
@@ -80,7 +82,7 @@ impl<R: BufRead> Records<R> {
         Err(io::Error::new(io::ErrorKind::InvalidData, old))
     }
 
-    /// The next record without its separator. Text after the last separator is a record if it is not empty.
+    /// Returns the next record without its separator. Text after the last separator is a record unless it is empty.
     pub(super) fn next(&mut self) -> io::Result<Option<&[u8]>> {
         self.buffer.clear();
         match &self.separator {
@@ -97,12 +99,12 @@ impl<R: BufRead> Records<R> {
         }
     }
 
-    /// How many more bytes the record may have.
+    /// Returns how many more bytes the current record may hold, or an error if it is full.
     fn left(&self) -> io::Result<u64> {
         match RECORD_BYTES_MAX.saturating_sub(self.buffer.len() as u64) {
             0 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                format!("there is no separator within {RECORD_BYTES_MAX} bytes"),
+                format!("no separator found within {RECORD_BYTES_MAX} bytes"),
             )),
             left => Ok(left),
         }
@@ -165,11 +167,12 @@ impl<R: BufRead> Records<R> {
     }
 
     fn whole(&mut self) -> io::Result<Option<&[u8]>> {
-        // One more byte shows whether that was all: a part must not be taken for the whole message.
+        // Read one byte past the limit, so that a truncated input is not mistaken for the whole message.
         let input = &mut self.reader;
         let read = input.take(RECORD_BYTES_MAX + 1).read_to_end(&mut self.buffer)?;
         if read as u64 > RECORD_BYTES_MAX {
-            let what = format!("the message has more than {RECORD_BYTES_MAX} bytes, which no server takes");
+            let what =
+                format!("the message has more than {RECORD_BYTES_MAX} bytes, which exceeds every server's limit");
             return Err(io::Error::new(io::ErrorKind::InvalidData, what));
         }
         Ok(Some(&self.buffer[..]).filter(|b| !b.is_empty()))
@@ -231,11 +234,11 @@ mod tests {
         assert_eq!(cut("a\n\nb\r\nc", lines()), ["a", "", "b", "c"]);
         assert_eq!(cut("a\n", lines()), ["a"]);
         assert!(cut("", lines()).is_empty());
-        assert_eq!(cut("a\r\n\r\nb\nc", lines()), ["a", "", "b", "c"], "saved by Windows");
+        assert_eq!(cut("a\r\n\r\nb\nc", lines()), ["a", "", "b", "c"], "CRLF");
         assert_eq!(
             cut("a\r\nb", Separator::Bytes(b"\n".to_vec())),
             ["a\r", "b"],
-            "asked for"
+            "an explicit separator keeps the carriage return"
         );
     }
 

@@ -16,7 +16,7 @@ use super::output::{self, Format, FormatArg, printable};
 use super::units::{self, show_time_us};
 use crate::client::{Client, ClientError, Entry, WatchEvent, WatchFrom, reason};
 
-/// Key-value buckets, with a history of each key
+/// Manage key-value buckets and their keys
 #[derive(Debug, Args)]
 pub struct KvArgs {
     #[command(subcommand)]
@@ -27,9 +27,9 @@ pub struct KvArgs {
 
 #[derive(Debug, Args)]
 struct Which {
-    /// The bucket
+    /// Bucket name
     bucket: String,
-    /// The key, e.g. `shop.currency`
+    /// Key, e.g. `shop.currency`
     key: String,
 }
 
@@ -51,37 +51,37 @@ struct GetArgs {
 struct PutArgs {
     #[command(flatten)]
     which: Which,
-    /// The value; `-` reads the standard input [default: -]
+    /// Value; `-` reads standard input [default: -]
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
-    /// Only if the key has no value
+    /// Fail if the key already has a value
     #[arg(long, conflicts_with = "revision")]
     create: bool,
-    /// Only if the key still has this revision
+    /// Fail unless the key is at this revision
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
-    /// The value expires after this time, unless it is set again
+    /// Expire the value after this time, unless it is set again
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     ttl: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
 struct WatchArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
-    /// A key, or a filter such as `shop.*`
+    /// Key, or a filter such as `shop.*`
     #[arg(default_value = ">")]
     keys: String,
     /// Skip the current values
     #[arg(long, alias = "updates")]
     new: bool,
-    /// Begin with every retained revision, including removals
+    /// Start with every retained revision, including deletions
     #[arg(long, conflicts_with = "new")]
     history: bool,
     /// Print each change as a line of JSON
     #[arg(long)]
     jsonl: bool,
-    /// Report the end of the current values on the standard output: `{"caught_up":true}` with --jsonl, otherwise `caught up`
+    /// Mark the end of the current values on standard output: `{"caught_up":true}` with --jsonl, otherwise `caught up`
     #[arg(long)]
     caught_up: bool,
 }
@@ -94,19 +94,19 @@ enum KvCommand {
     /// Show the settings and the size of a bucket
     #[command(visible_alias = "status")]
     Info {
-        /// The bucket
+        /// Bucket name
         bucket: String,
         #[command(flatten)]
         format: FormatArg,
     },
     /// Change the settings of a bucket
     Edit(EditArgs),
-    /// List the buckets, or the keys of one
+    /// List buckets, or the keys of a bucket
     #[command(visible_alias = "list")]
     Ls {
-        /// The bucket
+        /// Bucket whose keys to list
         bucket: Option<String>,
-        /// Only keys that match a filter such as `shop.*`
+        /// List only keys that match this filter, e.g. `shop.*`
         #[arg(default_value = ">")]
         filter: String,
         #[command(flatten)]
@@ -114,9 +114,9 @@ enum KvCommand {
     },
     /// List the keys of a bucket
     Keys {
-        /// The bucket
+        /// Bucket name
         bucket: String,
-        /// Only keys that match a filter such as `shop.*`
+        /// List only keys that match this filter, e.g. `shop.*`
         #[arg(default_value = ">")]
         filter: String,
         #[command(flatten)]
@@ -124,16 +124,16 @@ enum KvCommand {
     },
     /// Print a value
     Get(GetArgs),
-    /// Set a value, and print its revision
+    /// Set a value and print its revision
     Put(PutArgs),
-    /// Set a value if the key still has a given revision, and print the new revision
+    /// Set a value if the key is at the given revision, and print the new revision
     Update {
         #[command(flatten)]
         which: Which,
-        /// The value; `-` reads the standard input
+        /// Value; `-` reads standard input
         #[arg(allow_negative_numbers = true)]
         value: String,
-        /// The revision that the key must have
+        /// Expected current revision of the key
         revision: u64,
     },
     /// Show the retained revisions of a key
@@ -148,14 +148,14 @@ enum KvCommand {
     /// Remove a key, or a whole bucket
     #[command(visible_aliases = ["del", "delete"])]
     Rm {
-        /// The bucket
+        /// Bucket name
         bucket: String,
-        /// The key [default: the bucket with everything in it]
+        /// Key to remove; without it, the whole bucket is removed
         key: Option<String>,
-        /// Remove the key's history, too
+        /// Also remove the key's history
         #[arg(long, requires = "key")]
         purge: bool,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
@@ -167,9 +167,9 @@ enum KvCommand {
         #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
         yes: bool,
     },
-    /// Remove the markers and the history of all removed keys
+    /// Remove the delete markers and history of all removed keys
     Compact {
-        /// The bucket
+        /// Bucket name
         bucket: String,
         /// Accepted for compatibility with NATS; this command does not ask
         #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
@@ -195,7 +195,7 @@ fn entry_text(entry: &Entry) -> String {
         Some(value) => printable(value, usize::MAX),
         None => "(removed)".to_owned(),
     };
-    // The watch has found the key missing; its marker has expired.
+    // The watch found that the key is gone, but its delete marker has already expired.
     if entry.revision == 0 {
         return format!("- - {} {value}", entry.key);
     }
@@ -210,7 +210,7 @@ fn no_value(which: &Which) -> Failure {
     )
 }
 
-/// The failure for an error, with advice about buckets instead of streams.
+/// Converts an error into a failure whose hint refers to buckets instead of streams.
 fn failure(bucket: &str, error: ClientError) -> Failure {
     let hint = match (error.reason.as_str(), error.actual) {
         _ if error.cluster().is_some() => None,

@@ -13,47 +13,48 @@ use super::signals::{Ask, Signals};
 use super::units;
 use crate::client::{BucketSettings, Client, Lock};
 
-/// The most replicas of a bucket that is created on the way.
+/// Maximum number of replicas of an automatically created bucket.
 const REPLICAS_MAX: u32 = 3;
 const LEASE_MIN: Duration = Duration::from_secs(1);
-/// Exit codes of a shell for a program that cannot be run, or is not there.
+/// Shell exit codes for a program that is not executable (126) or not found (127).
 const CANNOT_RUN: u8 = 126;
 const NOT_THERE: u8 = 127;
 
-/// Run a command on one machine at a time
+/// Run a command while holding a distributed lock
 ///
-/// The lock is free again when the command has ended, or when its machine was cut off or dead for as long as the lease. If the lease cannot be
-/// renewed, the command is ended before another machine gets the lock, with all that it has started. But if this program is killed with -9, the
-/// command goes on: let it check MAINSTEM_LOCK_TOKEN where that would do harm.
+/// The lock is released when the command exits, or when its lease expires because the machine is down or unreachable.
+/// If the lease cannot be renewed, the command and its child processes are stopped before another client can acquire
+/// the lock. If `mainstem lock` itself is killed with SIGKILL, the command keeps running. Where that could do harm, use
+/// MAINSTEM_LOCK_TOKEN as a fencing token.
 ///
-/// Ends with the exit code of the command; with 5 if another machine has the lock.
+/// Exits with the command's exit code, or with 5 if another client holds the lock.
 #[derive(Debug, Args)]
 pub struct LockArgs {
-    /// The lock's name, e.g. `nightly.report`
+    /// Lock name, e.g. `nightly.report`
     name: String,
-    /// The command, with its arguments. Its environment has MAINSTEM_LOCK_TOKEN, a number that is higher each time
+    /// Command and its arguments. It receives MAINSTEM_LOCK_TOKEN, a fencing token that increases with each acquisition
     #[arg(last = true, required = true)]
     command: Vec<String>,
-    /// The bucket that has the lock; it is created if it is not there
+    /// Bucket that stores the lock; created if it does not exist
     #[arg(long, default_value = "locks")]
     bucket: String,
-    /// Another machine gets the lock when it was not renewed for this time
+    /// Release the lock if it is not renewed within this time
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = units::duration)]
     lease: Duration,
-    /// SIGTERM and Ctrl-C are passed on to the command as SIGTERM; after this time it is killed
+    /// Time between forwarding SIGTERM or Ctrl-C to the command (as SIGTERM) and killing it
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = units::duration)]
     grace: Duration,
-    /// How long to wait for the lock; 0s: do not wait [default: until it is free]
+    /// Maximum time to wait for the lock; 0s does not wait [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     wait: Option<Duration>,
     #[command(flatten)]
     connect: Connect,
 }
 
-/// Sends a signal to a command and all that it has started.
+/// Sends a signal to the command's process group.
 fn signal(group: Option<u32>, signal: libc::c_int) {
     if let Some(group) = group.and_then(|pid| libc::pid_t::try_from(pid).ok()) {
-        // SAFETY: plain system call, for a group that this program has made.
+        // SAFETY: `kill` takes no pointers, and the process group was created by this process.
         #[allow(unsafe_code)]
         unsafe {
             libc::kill(-group, signal);
@@ -75,7 +76,7 @@ async fn end(child: &mut Child, grace: Duration) -> Result<(), Failure> {
 impl LockArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         if self.lease < LEASE_MIN {
-            return Err(Failure::usage(format!("--lease is at least {LEASE_MIN:?}")));
+            return Err(Failure::usage(format!("--lease must be at least {LEASE_MIN:?}")));
         }
         let client = self.connect.client(globals)?;
         let mut signals = Signals::watch()?;
@@ -86,17 +87,17 @@ impl LockArgs {
         let Some(lock) = lock else {
             return Err(Failure::new(
                 Exit::Expectation,
-                format!("another client has lock {}", self.name),
+                format!("another client holds lock {}", self.name),
             ));
         };
         let [program, arguments @ ..] = self.command.as_slice() else {
-            return Err(Failure::usage("a command is missing"));
+            return Err(Failure::usage("no command was given"));
         };
         let child = Command::new(program)
             .args(arguments)
             .env("MAINSTEM_LOCK_TOKEN", lock.token().to_string())
             .process_group(0)
-            // Only the group in the foreground may read from a terminal.
+            // Only the foreground process group may read from a terminal.
             .stdin(match std::io::stdin().is_terminal() {
                 true => Stdio::null(),
                 false => Stdio::inherit(),
@@ -111,7 +112,7 @@ impl LockArgs {
                     true => NOT_THERE,
                     false => CANNOT_RUN,
                 };
-                let failure = Failure::new(Exit::Failed, format!("{program} cannot be started: {error}"));
+                let failure = Failure::new(Exit::Failed, format!("cannot start {program}: {error}"));
                 return Err(failure.with_code(code));
             }
         };
@@ -119,7 +120,7 @@ impl LockArgs {
             status = child.wait() => status?,
             () = lock.lost() => {
                 end(&mut child, self.grace.min(self.lease / 4)).await?;
-                let message = format!("lock {} could not be kept, so the command was ended", self.name);
+                let message = format!("lost lock {}, so the command was stopped", self.name);
                 return Err(Failure::new(Exit::Unavailable, message));
             }
             ask = signals.next() => {
@@ -131,11 +132,11 @@ impl LockArgs {
         lock.release().await?;
         match status.success() {
             true => Ok(()),
-            false => Err(Failure::new(Exit::Failed, format!("the command ended with {status}")).with_code_of(status)),
+            false => Err(Failure::new(Exit::Failed, format!("the command failed with {status}")).with_code_of(status)),
         }
     }
 
-    /// Waits for the lock, and creates its bucket if there is none.
+    /// Acquires the lock, first creating its bucket if necessary. Returns `None` if `--wait` elapses.
     async fn take(&self, client: &Client) -> Result<Option<Lock>, Failure> {
         if !client.buckets().await?.contains(&self.bucket) {
             let nodes = u32::try_from(client.nodes(false).await?.len()).unwrap_or(REPLICAS_MAX);
@@ -156,6 +157,6 @@ impl LockArgs {
 fn ended_by(ask: Ask) -> Failure {
     match ask {
         Ask::Interrupt => Failure::new(Exit::Interrupted, "interrupted"),
-        Ask::Terminate => Failure::new(Exit::Terminated, "ended by SIGTERM"),
+        Ask::Terminate => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
     }
 }

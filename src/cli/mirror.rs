@@ -15,14 +15,14 @@ use crate::client::proto::{
     CreateMirrorRequest, GatheredSource, ListMirrorsResponse, Mirror, MirrorRole, MirrorShard, RetentionPolicy,
 };
 
-/// How often `failback` looks whether the mirror has caught up.
+/// Interval at which `failback` checks whether the mirror has caught up.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// `failback` tells this often how far it is.
+/// Interval at which `failback` prints its progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// A mirror that is at most this far behind is handed the stream.
+/// Maximum lag at which `failback` starts the promotion.
 const CAUGHT_UP_US: u64 = 1_000_000;
 
-/// Copy streams of other clusters, and fail over to this cluster when theirs is lost
+/// Mirror streams from other clusters, and fail over between regions
 #[derive(Debug, Args)]
 pub struct MirrorArgs {
     #[command(subcommand)]
@@ -33,43 +33,43 @@ pub struct MirrorArgs {
 
 #[derive(Debug, Subcommand)]
 enum MirrorCommand {
-    /// Copy a stream of a linked cluster, and follow it: with the same sequences, times and bytes
+    /// Mirror a stream of a linked cluster, with identical sequences, timestamps and contents
     Create {
-        /// The stream's name, there and here
+        /// Stream name, which is the same in both clusters
         stream: String,
-        /// The cluster that has it
+        /// Cluster to mirror from
         #[arg(long, value_name = "CLUSTER")]
         from: String,
-        /// Replicas of the mirror [default: as many as the stream has there]
+        /// Number of replicas [default: same as the origin]
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
         replicas: u32,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// List the streams that other clusters write or have written
+    /// List mirrors, failed-over streams and sources
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show how far each shard of a mirror is, and why nothing comes
+    /// Show the lag of each shard of a mirror, and any errors
     Status {
-        /// The stream
+        /// Stream name
         stream: String,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Let this cluster write a stream that it mirrors
+    /// Make this cluster the writer of a mirrored stream
     ///
     /// The current writer stops, waits until this cluster has every message, and becomes a mirror. No message is lost.
     ///
-    /// Consumers are not mirrored. With interest or work-queue retention, the promotion is refused until each consumer of the
-    /// current writer also exists here.
+    /// Consumers are not mirrored. With interest or work-queue retention, the promotion is rejected until each consumer
+    /// of the current writer also exists here.
     Promote {
-        /// The stream
+        /// Stream name
         stream: String,
-        /// Do not contact the other cluster, because it is lost. Messages that were not mirrored stay there, and its
-        /// consumers are not checked
+        /// Promote without contacting the current writer, when its cluster is lost. Messages that were not yet mirrored
+        /// stay there, and its consumers are not checked
         #[arg(long)]
         force: bool,
         /// Do not ask for confirmation
@@ -78,11 +78,11 @@ enum MirrorCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Let a stream that another cluster has taken over follow that cluster
+    /// Make a stream a mirror of the cluster that took it over
     ///
-    /// What only this cluster has of it is kept as a stream of its own.
+    /// Messages that exist only in this cluster are quarantined in a separate stream.
     Rejoin {
-        /// The stream
+        /// Stream name
         stream: String,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -90,9 +90,9 @@ enum MirrorCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Rejoin, wait until everything is here, and write the stream again
+    /// Rejoin, wait for the mirror to catch up, and promote it
     Failback {
-        /// The stream
+        /// Stream name
         stream: String,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -100,9 +100,9 @@ enum MirrorCommand {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Turn a mirror into an independent stream. The other cluster keeps its own
+    /// Turn a mirror into an independent stream; the origin is not affected
     Detach {
-        /// The stream
+        /// Stream name
         stream: String,
         /// Do not ask for confirmation
         #[arg(long, short)]
@@ -123,24 +123,24 @@ pub(super) fn role_name(role: MirrorRole) -> &'static str {
     }
 }
 
-/// How many messages a shard lacked when its origin was last heard; `None`: it never was.
+/// Returns the shard's lag in messages at the last contact with its origin, or `None` if there was no contact yet.
 fn missing_then(shard: &MirrorShard) -> Option<u64> {
     Some(shard.origin_tail?.saturating_sub(shard.tail))
 }
 
-/// How many messages a shard lacks; `None`: not known, as its origin is not heard.
+/// Returns the shard's current lag in messages, or `None` if its origin is out of contact.
 fn missing(shard: &MirrorShard) -> Option<u64> {
     shard.behind_us?;
     missing_then(shard)
 }
 
-/// How a shard follows its origin.
+/// Describes the replication state of a shard.
 fn state(mirror: &Mirror, shard: &MirrorShard) -> &'static str {
     match missing(shard) {
         _ if mirror.role() != MirrorRole::Mirror => "-",
         None if !shard.problem.is_empty() => "not following",
         Some(0) => "up to date",
-        // On a narrow link, the lag is unknown until the frame in flight has arrived.
+        // On a slow link, the lag is unknown until the frame in flight has arrived.
         Some(_) | None => "catching up",
     }
 }
@@ -157,7 +157,7 @@ fn mirror_json(mirror: &Mirror) -> Value {
     })
 }
 
-/// What is behind, over all shards, in words.
+/// Describes the mirror's total lag over all shards.
 fn behind(mirror: &Mirror) -> String {
     if mirror.role() != MirrorRole::Mirror {
         return "-".to_owned();
@@ -169,8 +169,8 @@ fn behind(mirror: &Mirror) -> String {
         (Some(messages), Some(time)) => format!("{} messages, {}", show_count(messages), show_age_us(time)),
         (Some(messages), None) => format!("{} messages", show_count(messages)),
         (None, _) => match mirror.shards.iter().filter_map(|shard| shard.heard_us).min() {
-            Some(heard) => format!("not known since {}", show_time_us(heard)),
-            None => "not known".to_owned(),
+            Some(heard) => format!("unknown since {}", show_time_us(heard)),
+            None => "unknown".to_owned(),
         },
     }
 }
@@ -200,7 +200,7 @@ fn print_sources(sources: &[GatheredSource]) -> Result<(), Failure> {
     if sources.is_empty() {
         return Ok(());
     }
-    let mut table = output::table(&["STREAM", "SOURCE", "BEHIND", "SKIPPED", "WHY"]);
+    let mut table = output::table(&["STREAM", "SOURCE", "BEHIND", "SKIPPED", "REASON"]);
     for source in sources {
         table.add_row([
             source.name.clone(),
@@ -208,7 +208,7 @@ fn print_sources(sources: &[GatheredSource]) -> Result<(), Failure> {
             match source.missing {
                 Some(0) => "nothing".to_owned(),
                 Some(missing) => format!("{} messages", show_count(missing)),
-                None => "not known".to_owned(),
+                None => "unknown".to_owned(),
             },
             show_count(source.skipped),
             source.problem.clone(),
@@ -228,17 +228,17 @@ fn list(found: &ListMirrorsResponse, format: FormatArg) -> Result<(), Failure> {
         );
     }
     if !found.silent_nodes.is_empty() {
-        output::status(format!("no answer from {}", found.silent_nodes.join(", ")));
+        output::status(format!("no response from {}", found.silent_nodes.join(", ")));
     }
     print_sources(&found.sources)?;
     if found.mirrors.is_empty() && !found.sources.is_empty() {
         return Ok(());
     }
     if found.mirrors.is_empty() {
-        output::status("no stream here has to do with another cluster; `mainstem mirror create` copies one");
+        output::status("no mirrors or sources; create a mirror with `mainstem mirror create`");
         return Ok(());
     }
-    let mut table = output::table(&["STREAM", "ROLE", "WRITTEN IN", "EPOCH", "BEHIND", "WHY"]);
+    let mut table = output::table(&["STREAM", "ROLE", "WRITTEN IN", "EPOCH", "BEHIND", "REASON"]);
     for mirror in &found.mirrors {
         table.add_row([
             mirror.name.clone(),
@@ -261,7 +261,7 @@ async fn one(client: &Client, stream: &str) -> Result<Mirror, Failure> {
 }
 
 fn no_stream(name: &str) -> Failure {
-    Failure::new(Exit::NotFound, format!("there is no stream {name:?}"))
+    Failure::new(Exit::NotFound, format!("stream {name:?} was not found"))
 }
 
 fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Result<(), Failure> {
@@ -280,11 +280,11 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
         "SHARD",
         "STATE",
         "TAIL",
-        "TAIL THERE",
+        "ORIGIN TAIL",
         "MESSAGES BEHIND",
         "BYTES",
         "TIME",
-        "WHY",
+        "REASON",
     ]);
     for shard in &mirror.shards {
         table.add_row([
@@ -302,21 +302,22 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
     print_sources(&found.sources)
 }
 
-/// What a forced promotion gives up, as far as it is known.
+/// Describes the messages that a forced promotion may leave behind.
 fn at_stake(mirror: &Mirror) -> String {
     let messages: Option<u64> = mirror.shards.iter().map(missing_then).sum();
     let heard = mirror.shards.iter().filter_map(|shard| shard.heard_us).min();
     let heard = heard.map_or_else(String::new, |heard| format!(" ({})", show_time_us(heard)));
     let lacks = match messages {
-        Some(0) => format!("When it was last heard{heard}, everything was here"),
+        Some(0) => format!("At the last contact{heard}, the mirror was up to date"),
         Some(messages) => format!(
-            "When it was last heard{heard}, it had {} messages more",
+            "At the last contact{heard}, the mirror was {} messages behind",
             show_count(messages)
         ),
-        None => "How much it has more is not known".to_owned(),
+        None => "The mirror's lag is unknown".to_owned(),
     };
     format!(
-        "{0} is not asked. {lacks}; what it took since is not known. That stays there, and {0} stops writing when it hears of this.",
+        "{0} will not be contacted. {lacks}, and {0} may have accepted more messages since. Messages that were not \
+         mirrored stay in {0}, which stops writing when it detects the promotion.",
         mirror.cluster
     )
 }
@@ -338,7 +339,7 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let joined = client.rejoin_mirror(stream).await?;
     if !joined.aside.is_empty() {
         output::status(format!(
-            "{} messages that only this cluster had are kept in {}",
+            "{} messages that existed only in this cluster are kept in {}",
             show_count(joined.aside_messages),
             joined.aside
         ));
@@ -353,15 +354,16 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
         if !names.is_empty() {
             let (names, aside) = (names.join(", "), &joined.aside);
             output::status(format!(
-                "so are its consumers, {names}. Create them again once {stream} has caught up, from where `mainstem consumer ls {aside}` shows them, \
-                 but no later than the sequences above: from there on {stream} has other messages"
+                "the consumers ({names}) were moved there too. When {stream} has caught up, create them again at the \
+                 positions that `mainstem consumer ls {aside}` shows, but no later than the sequences above: from \
+                 those on, {stream} has different messages"
             ));
         }
     }
     Ok(joined.mirror.unwrap_or_default())
 }
 
-/// Waits until a mirror has everything but the last moment.
+/// Waits until every shard of the mirror lags by at most [`CAUGHT_UP_US`].
 async fn caught_up(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let mut last_report = Instant::now();
     loop {
@@ -417,7 +419,7 @@ impl MirrorArgs {
                     let mirror = one(&client, &stream).await?;
                     output::status(at_stake(&mirror));
                     warn_of_unchecked_consumers(&client, &mirror).await?;
-                    confirm(yes, &format!("Write {stream} here?"))?;
+                    confirm(yes, &format!("Make this cluster the writer of {stream}?"))?;
                 }
                 let mirror = client.promote_mirror(&stream, force).await?;
                 print(&mirror, format, || {
@@ -426,7 +428,7 @@ impl MirrorArgs {
             }
             MirrorCommand::Rejoin { stream, yes, format } => {
                 let mirror = one(&client, &stream).await?;
-                confirm(yes, &format!("Let {stream} follow {}?", mirror.cluster))?;
+                confirm(yes, &format!("Make {stream} a mirror of {}?", mirror.cluster))?;
                 let mirror = rejoin(&client, &stream).await?;
                 print(&mirror, format, || {
                     format!("{} follows {}", mirror.name, mirror.cluster)
@@ -436,7 +438,10 @@ impl MirrorArgs {
                 let mirror = one(&client, &stream).await?;
                 confirm(
                     yes,
-                    &format!("Write {stream} here again, in the place of {}?", mirror.cluster),
+                    &format!(
+                        "Move the writer of {stream} from {} back to this cluster?",
+                        mirror.cluster
+                    ),
                 )?;
                 if mirror.role() == MirrorRole::Fenced {
                     rejoin(&client, &stream).await?;
@@ -444,7 +449,7 @@ impl MirrorArgs {
                 caught_up(&client, &stream).await?;
                 let promoted = client.promote_mirror(&stream, false).await;
                 let mirror = promoted.map_err(|error| {
-                    let done = format!("{stream} follows {} now, and is not written here", mirror.cluster);
+                    let done = format!("{stream} now mirrors {}, but was not promoted", mirror.cluster);
                     Failure::from(error).context(done)
                 })?;
                 print(&mirror, format, || {
@@ -454,12 +459,14 @@ impl MirrorArgs {
             MirrorCommand::Detach { stream, yes, format } => {
                 let mirror = one(&client, &stream).await?;
                 let question = format!(
-                    "Make {stream} a stream of its own, that does not follow {} any more?",
+                    "Stop mirroring {stream} from {} and make it an independent stream?",
                     mirror.cluster
                 );
                 confirm(yes, &question)?;
                 let mirror = client.detach_mirror(&stream).await?;
-                print(&mirror, format, || format!("{} is a stream of its own", mirror.name))
+                print(&mirror, format, || {
+                    format!("{} is now an independent stream", mirror.name)
+                })
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The command line. Uses only the client; `main.rs` adds the commands that run a server.
+//! The command line. Depends only on the client; `main.rs` adds the commands that run a server.
 
 mod annotations;
 mod arguments;
@@ -42,56 +42,56 @@ pub use arguments::{report_parse_error, with_shorthands};
 pub use connect::Globals;
 pub use failure::{Exit, Failure};
 
-/// Every command but those that run a server.
+/// All commands except those that run a server.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create, list, change and remove streams, and look into them
+    /// Create, inspect, edit and remove streams
     #[command(visible_alias = "str")]
     Stream(stream::StreamArgs),
-    /// Publish messages: an argument, the lines of a file or of the standard input
+    /// Publish messages from an argument, a file or standard input
     #[command(visible_alias = "publish")]
     Pub(Box<publish::PubArgs>),
-    /// Read messages, and follow a stream
+    /// Read or follow a stream without storing a position
     #[command(visible_alias = "subscribe")]
     Sub(subscribe::SubArgs),
-    /// Create, list, change and remove consumers: the cluster remembers what they have got and acknowledged
+    /// Create, inspect, edit and remove consumers
     #[command(visible_alias = "con")]
     Consumer(consumer::ConsumerArgs),
     Kv(kv::KvArgs),
     Counter(counter::CounterArgs),
     Lock(lock::LockArgs),
-    /// Get the messages of a consumer, and acknowledge them
+    /// Receive and acknowledge messages from a consumer
     Consume(consume::ConsumeArgs),
-    /// Inspect the cluster: nodes, leaders, replicas, quorums, and changes in progress
+    /// Inspect the cluster and change its settings
     Cluster(cluster::ClusterArgs),
-    /// List shards, and move their leaders and replicas
+    /// List shards, transfer leadership and move replicas
     Shard(shard::ShardArgs),
-    /// List nodes, take them out of use, and back in
+    /// List, drain and remove nodes
     Node(node::NodeArgs),
-    /// Link this cluster to others, so that their streams are reached from here
+    /// Manage links to other clusters
     Gateway(gateway::GatewayArgs),
-    /// Copy streams of other clusters, and fail over to this cluster when theirs is lost
+    /// Mirror streams from other clusters, and fail over between regions
     Mirror(mirror::MirrorArgs),
-    /// Make certificates to try gateways with TLS
+    /// Generate TLS certificates for testing gateways
     Certs(certs::CertsArgs),
-    /// Measure publishing and reading
+    /// Measure publish and read performance
     Bench(bench::BenchArgs),
-    /// Keep the addresses of clusters, so that they are typed once
+    /// Save connection settings under a name
     #[command(visible_alias = "ctx")]
     Context(context::ContextArgs),
     /// Show a server's version, features, limits and alarms
     Info(info::InfoArgs),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Print the reference of the command line as Markdown
+    /// Print the command-line reference as Markdown
     #[command(hide = true)]
     HelpMarkdown,
 }
 
-/// Whether a command without a server uses another one than that of `mainstem dev`: from a context or the environment.
+/// Returns whether a context or the environment selects a server other than the default one of `mainstem dev`.
 pub fn goes_elsewhere() -> bool {
     connect::goes_elsewhere()
 }
@@ -139,7 +139,7 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
         .build()
         .map_err(|e| Failure::new(Exit::Failed, format!("cannot start: {e}")))?;
     let ended = runtime.block_on(command);
-    // A thread may wait for input that never arrives.
+    // A thread may be blocked on input that never arrives.
     runtime.shutdown_background();
     ended
 }

@@ -12,7 +12,7 @@ use super::output::{self, Format, FormatArg};
 use crate::client::Client;
 use crate::client::proto::{Node, NodeState};
 
-/// List nodes, take them out of use, and back in
+/// List, drain and remove nodes
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -23,30 +23,30 @@ pub struct NodeArgs {
 
 #[derive(Debug, Subcommand)]
 enum NodeCommand {
-    /// List the nodes and what they hold
+    /// List nodes with their replica and leader counts
     #[command(visible_alias = "list")]
     Ls(NodesArgs),
-    /// Let a node hand over what it leads and give its replicas away; shows how far it is
+    /// Move all leaders and replicas off a node, and show the progress
     Drain(drain::DrainArgs),
-    /// Let a drained node take leaders and replicas again
+    /// Let a drained node hold leaders and replicas again
     Undrain {
-        /// Its name, or its id (2)
+        /// Node name or id
         node: String,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Take a node out of the cluster permanently
+    /// Remove a node from the cluster permanently
     #[command(visible_alias = "rm")]
     Remove {
-        /// Its name, or its id (2)
+        /// Node name or id
         node: String,
-        /// Also while it holds replicas, so long as their groups keep a quorum without it
+        /// Remove the node even if it holds replicas, provided that their Raft groups keep a quorum
         #[arg(long)]
         force: bool,
-        /// Also if groups lose their quorum, and with it their messages, for ever
+        /// Remove the node even if Raft groups lose their quorum; their messages are lost permanently
         #[arg(long)]
         accept_loss: bool,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y')]
         yes: bool,
         #[command(flatten)]
@@ -64,31 +64,31 @@ fn print_result(node: &Node, format: FormatArg, text: &str) -> Result<(), Failur
     }
 }
 
-/// "n4 (#6)".
+/// Formats a node as `n4 (#6)`.
 fn named(node: &Node) -> String {
     format!("{} (#{})", node.name, node.node_id)
 }
 
-/// The node with this name or id, if it is in the cluster. From here on it is addressed by its name, which is unique.
+/// Looks up a current member by name or id. Callers then address it by name, which is unique among members.
 async fn present(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
     let node = client.node(name_or_id).await?;
     if node.state() == NodeState::Removed {
         let text = format!("node {} was removed from the cluster", named(&node));
-        return Err(Failure::new(Exit::NotFound, text).hint("`mainstem cluster nodes` lists those that there are"));
+        return Err(Failure::new(Exit::NotFound, text).hint("`mainstem cluster nodes` lists the current nodes"));
     }
     Ok(node)
 }
 
-/// The question before a node is removed, with the consequences.
+/// Returns the confirmation prompt for removing a node.
 fn question(node: &Node) -> String {
     let at = match node.peer_address.as_str() {
         "" => String::new(),
         address => format!(" at {address}"),
     };
     let how = if node.live {
-        "which answers"
+        "which is online"
     } else {
-        "which does not answer"
+        "which is offline"
     };
     let holds = match node.replicas {
         0 => String::new(),
@@ -96,7 +96,7 @@ fn question(node: &Node) -> String {
         n => format!(" and holds {n} replicas"),
     };
     format!(
-        "Take node {}{at}, {how}{holds}, out of the cluster for good? This cannot be undone.",
+        "Permanently remove node {}{at}, {how}{holds}? This cannot be undone.",
         named(node)
     )
 }
@@ -110,7 +110,7 @@ impl NodeArgs {
             NodeCommand::Undrain { node, format } => {
                 let node = present(&client, &node).await?;
                 let node = client.undrain_node(&node.name).await?;
-                print_result(&node, format, "takes leaders and replicas again")
+                print_result(&node, format, "accepts leaders and replicas again")
             }
             NodeCommand::Remove {
                 node,
@@ -121,10 +121,10 @@ impl NodeArgs {
             } => {
                 let node = client.node(&node).await?;
                 if node.state() == NodeState::Removed {
-                    return print_result(&node, format, "was removed before");
+                    return print_result(&node, format, "was already removed");
                 }
                 confirm(yes, &question(&node))?;
-                // By its id: another node may get the name while the question is open.
+                // Remove by id, because another node may take the name while the prompt is open.
                 let id = format!("#{}", node.node_id);
                 let removed = client.remove_node(&id, force, accept_loss).await?;
                 print_result(&removed, format, "is removed")

@@ -1,4 +1,4 @@
-//! The output of commands: data on the standard output, everything else on the standard error.
+//! Command output. Data goes to standard output, and everything else to standard error.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -11,20 +11,20 @@ pub(super) use super::table::Table;
 use super::table::{terminal_width, wrap};
 use crate::client::StoredMessage;
 
-/// How listings are printed.
+/// Output format of listings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub(super) enum Format {
-    /// For people
+    /// Human-readable
     #[default]
     Table,
-    /// For programs: one JSON document
+    /// One JSON document
     Json,
 }
 
 /// `--format`.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct FormatArg {
-    /// The output format (`--json` is short for `--format json`)
+    /// Output format; `--json` is short for `--format json`
     #[arg(long, value_enum, default_value_t = Format::Table)]
     pub(super) format: Format,
 }
@@ -41,7 +41,7 @@ pub(super) fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
     data(format!("{text}\n").as_bytes())
 }
 
-/// Clears the screen, if there is one, so that repeated output stays in its place.
+/// Clears the terminal, so that repeated output stays in place. Prints an empty line if the output is not a terminal.
 pub(super) fn clear_screen() -> Result<(), Failure> {
     if io::stdout().is_terminal() {
         data(b"\x1b[H\x1b[2J")
@@ -52,12 +52,12 @@ pub(super) fn clear_screen() -> Result<(), Failure> {
 
 /// Writes a JSON document to the standard output.
 pub(super) fn json(value: &Value) -> Result<(), Failure> {
-    line(serde_json::to_string_pretty(value).expect("a value of JSON can be written"))
+    line(serde_json::to_string_pretty(value).expect("a JSON value always serializes"))
 }
 
 /// Prints a message for the user that is not data.
 pub(super) fn status(text: impl std::fmt::Display) {
-    // If the standard error is closed, nothing can be done.
+    // If standard error is closed, there is nowhere to report that.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
@@ -66,13 +66,13 @@ pub(super) fn warning(text: impl std::fmt::Display) {
     status(format_args!("warning: {text}"));
 }
 
-/// A table with these columns. A name may start with `>` to align the column to the right, and with `?` to mark it as
-/// minor: it is hidden if the terminal is too narrow, starting from the right. Columns with `??` are hidden first.
+/// Creates a table with these columns. A leading `>` aligns a column to the right. A leading `?` marks it as optional:
+/// optional columns are hidden, from right to left, if the terminal is too narrow. Columns with `??` are hidden first.
 pub(super) fn table(columns: &[&str]) -> Table {
     Table::new(columns)
 }
 
-/// Names and values, one pair per line, aligned.
+/// Formats names and values as two aligned columns.
 pub(super) fn pairs(pairs: &[(&str, String)]) -> String {
     super::table::pairs(pairs, terminal_width().unwrap_or(usize::MAX))
 }
@@ -100,13 +100,13 @@ pub(super) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8
     };
 }
 
-/// A message as JSON: in the form that `mainstem pub --jsonl` reads, with its place in the stream.
+/// Converts a message to the JSON form that `mainstem pub --jsonl` reads, plus its shard, sequence and time.
 pub(super) fn message_json(m: &StoredMessage) -> Value {
     let mut object = Map::new();
     object.insert("shard".into(), m.shard.into());
     object.insert("sequence".into(), m.sequence.into());
     object.insert("time_us".into(), m.append_time_us.into());
-    // The protocol's name for it.
+    // The same value under the protocol's field name.
     object.insert("append_time_us".into(), m.append_time_us.into());
     object.insert("subject".into(), m.subject.as_str().into());
     put_bytes(&mut object, "payload", &m.payload);
@@ -131,7 +131,7 @@ pub(super) fn message_json(m: &StoredMessage) -> Value {
     Value::Object(object)
 }
 
-/// Bytes for people: text as it is, control characters and other bytes escaped, cut at `max` characters.
+/// Formats bytes for display. Escapes control characters and invalid UTF-8, and truncates after `max` characters.
 pub(super) fn printable(bytes: &[u8], max: usize) -> String {
     let mut shown = String::new();
     let mut count = 0;

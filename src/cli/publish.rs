@@ -31,26 +31,26 @@ use super::units::{self, show_count};
 use super::{output, suggest};
 use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
 
-/// How long messages are retried by default.
+/// Default for `--retry-for`.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// Maximum size of unacknowledged messages: an import that is stopped has to wait for them.
+/// Base limit on unacknowledged bytes. It is kept small because an interrupted import must wait for them.
 const WAITING_BYTES: usize = 16 << 20;
-/// How often the position in the input is recorded, in bytes.
+/// Number of input bytes between two checkpoints of the input position.
 const MARK_BYTES: u64 = 64 << 10;
 
-/// With MESSAGE, publishes it and prints where it was stored. Without, publishes the records of --file or of the
-/// standard input; each is acknowledged when it is on disk, and the summary tells how many were. At a record that cannot be
-/// stored it stops, and names it: what is before it is stored, what is behind it is not.
+/// With MESSAGE, publishes that message and prints its shard and sequence. Otherwise, publishes each record of --file
+/// or standard input, and prints how many were acknowledged as durable. It stops at the first record that cannot be
+/// stored and prints its number: all earlier records are stored, and no later one is.
 #[derive(Debug, Args)]
 pub struct PubArgs {
-    /// The stream, or a subject with dots, which selects the stream that has it
+    /// Stream name, or a subject with dots, which selects the stream that accepts it
     stream: String,
 
-    /// The message; `-` or nothing: read the standard input
+    /// Message payload; if it is `-` or omitted, messages are read from standard input
     #[arg(allow_negative_numbers = true)]
     message: Option<String>,
 
-    #[arg(help = braces("Subject; `{n}` stands for the number of the message, from 1 [default: the stream's name]"), long)]
+    #[arg(help = braces("Subject; `{n}` is replaced by the message number, starting at 1 [default: the stream's name]"), long)]
     subject: Option<String>,
 
     #[arg(help = braces("Partition key; `{n}` as in --subject"), long)]
@@ -58,8 +58,8 @@ pub struct PubArgs {
 
     #[arg(
         help = braces(
-            "A header, as NAME:VALUE (without the blanks before the value) or NAME=VALUE (with them); can be \
-             repeated. `{n}` stays as it is"
+            "Header as NAME:VALUE (leading spaces are trimmed) or NAME=VALUE (kept as is); repeatable. `{n}` is not \
+             replaced"
         ),
         long, short = 'H', value_name = "NAME:VALUE", value_parser = header
     )]
@@ -67,9 +67,9 @@ pub struct PubArgs {
 
     #[arg(
         help = braces(
-            "Message id for de-duplication; `{n}` as in --subject. A message whose id the stream remembers (for \
-             two minutes, unless it was created otherwise) is not stored: let ids name the file or the run as \
-             well, as in `orders-2026-05.csv-{n}`"
+            "Message id for deduplication; `{n}` as in --subject. A message is dropped if its id was seen within the \
+             stream's duplicate window (default 2m), so include the file or run in the id, as in \
+             `orders-2026-05.csv-{n}`"
         ),
         long, value_name = "ID"
     )]
@@ -81,19 +81,20 @@ pub struct PubArgs {
     #[command(flatten)]
     rollup: rollup::RollupArg,
 
-    /// Store the message only if this is the last sequence of its shard (0: there was none yet)
+    /// Store the message only if this is the last sequence of its shard (0: the shard has never had a message)
     #[arg(long, value_name = "SEQ")]
     expect_last_sequence: Option<u64>,
 
-    /// Store the message only if this is the sequence of the last message with its subject (0: there is none)
+    /// Store the message only if this is the last sequence for its subject (0: the subject has no message)
     #[arg(long, value_name = "SEQ")]
     expect_last_subject_sequence: Option<u64>,
 
-    /// Store all messages together or none: at most 1,000, whose subjects may differ, but that go to one shard
+    /// Store all messages or none. At most 1,000 messages; their subjects may differ, but must map to one shard
     #[arg(long, conflicts_with_all = ["from_record", "codec", "batch_bytes", "linger", "retry_for", "acks"])]
     atomic: bool,
 
-    /// With --atomic: only if this is the sequence of the last message with that subject (0: there is none); can be repeated
+    /// With --atomic: store only if this is the last sequence for that subject (0: the subject has no message);
+    /// repeatable
     #[arg(long, value_name = "SUBJECT=SEQ", requires = "atomic", value_parser = atomic::expectation)]
     expect_subject: Vec<(String, u64)>,
 
@@ -101,57 +102,59 @@ pub struct PubArgs {
     #[arg(long, short = 'f', value_name = "FILE", conflicts_with = "message")]
     file: Option<PathBuf>,
 
-    /// Each line is a message as JSON: subject, payload or payload_base64, key, message_id, event_time_us, headers. Missing fields are
-    /// taken from --subject, --key, --msg-id and --header. Accepts the output of `sub`, `consume` and `consumer dlq ls`; if such a message
-    /// has a subject of another stream, it is stored under --subject, or else under STREAM.SUBJECT
+    /// Parse each line as a JSON message with subject, payload or payload_base64, key, message_id, event_time_us and
+    /// headers. Missing fields default to --subject, --key, --msg-id and --header. Accepts the output of `sub`,
+    /// `consume` and `consumer dlq ls`; an exported message whose subject belongs to another stream is stored under
+    /// --subject, or else under STREAM.SUBJECT
     #[arg(long, conflicts_with_all = ["record_separator", "delimiter"])]
     jsonl: bool,
 
-    /// What separates records
+    /// How the input is split into records
     #[arg(
         long,
         value_enum,
-        value_name = "WHAT",
+        value_name = "KIND",
         default_value = "newline",
         conflicts_with = "delimiter"
     )]
     record_separator: RecordSeparator,
 
-    /// Text that separates records, with the escapes \n \r \t \0 \\; empty: the whole input is one message
+    /// Split records at this text, which may contain the escapes \n \r \t \0 \\; if empty, the whole input is one
+    /// message
     #[arg(long, value_name = "TEXT", value_parser = units::separator, allow_hyphen_values = true)]
     delimiter: Option<Bytes>,
 
     #[arg(
         help = braces(
-            "Begin with this record of the input; `{n}` is what it would be otherwise"
+            "Start at this input record, to resume an import; `{n}` still counts from the start of the input"
         ),
         long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..)
     )]
     from_record: u64,
 
-    /// Compression of the batches: none, lz4 or zstd
+    /// Batch compression: none, lz4 or zstd
     #[arg(long, value_name = "CODEC", default_value = "none", value_parser = codec)]
     codec: Codec,
 
-    /// Size at which a batch is sent
+    /// Send a batch when it reaches this size
     #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = units::size)]
     batch_bytes: u64,
 
-    /// How long a batch waits for more messages while earlier ones are on their way
+    /// Maximum time that a batch waits for more messages while earlier batches are in flight
     #[arg(long, value_name = "DURATION", default_value = "1ms", value_parser = units::duration)]
     linger: Duration,
 
-    /// How long to try again when the server is away or busy; `0s`: try once. A single MESSAGE is always tried once, see
-    /// --connect-for [default: 60s, but where the stream remembers as many message ids as it may, until it forgets some]
+    /// How long to retry while the server is unavailable or busy; `0s` tries once. A single MESSAGE is never retried;
+    /// see --connect-for [default: 60s; if the stream's message id limit is reached, until ids expire]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     retry_for: Option<Duration>,
 
-    /// Write a line of JSON for each acknowledged batch to this file: shard, first and last sequence, and `inputs`, the
-    /// ranges of input records (counted from 0) that it holds
+    /// Write one JSON line per acknowledged batch to this file: shard, first and last sequence, and `inputs`, the
+    /// ranges of input records in the batch (counted from 0)
     #[arg(long, value_name = "FILE")]
     acks: Option<PathBuf>,
 
-    /// Print no progress and no summary; messages that were skipped as duplicates are still reported
+    /// Print no progress or summary; duplicates are still reported
     #[arg(long, short = 'q')]
     quiet: bool,
 
@@ -164,18 +167,18 @@ type Bytes = std::vec::Vec<u8>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum RecordSeparator {
-    /// The end of the line
+    /// One record per line
     Newline,
-    /// Empty lines, any number of them
+    /// Records are separated by one or more empty lines
     BlankLine,
 }
 
-/// The first `:` or `=` ends the name. Blanks after a colon are not part of the value, as in HTTP.
+/// Parses a header. The first `:` or `=` ends the name. As in HTTP, spaces after a colon are not part of the value.
 fn header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once([':', '='])
         .filter(|(name, _)| !name.trim().is_empty())
-        .ok_or_else(|| format!("`{text}` is neither NAME:VALUE nor NAME=VALUE"))?;
+        .ok_or_else(|| format!("expected NAME:VALUE or NAME=VALUE, got `{text}`"))?;
     let value = match text[name.len()..].starts_with(':') {
         true => value.trim_start(),
         false => value,
@@ -184,7 +187,7 @@ fn header(text: &str) -> Result<(String, String), String> {
 }
 
 pub(super) fn codec(text: &str) -> Result<Codec, String> {
-    Codec::parse(text).ok_or_else(|| format!("`{text}` is none of: none, lz4, zstd"))
+    Codec::parse(text).ok_or_else(|| format!("unknown codec `{text}`; use none, lz4 or zstd"))
 }
 
 /// Escapes `{n}` in help texts: clap would turn it into a line break.
@@ -192,7 +195,7 @@ fn braces(help: &str) -> String {
     help.replace("{n}", "{\u{1b}[0mn}")
 }
 
-/// A text in which `{n}` stands for the number of the message.
+/// A string in which `{n}` is replaced by the message number.
 #[derive(Debug)]
 struct Template {
     parts: Vec<String>,
@@ -312,7 +315,7 @@ impl PubArgs {
                 ack.shard
             )),
             (None, _) => output::status(format!(
-                "duplicate: not stored; there was a message with this id in shard {}",
+                "duplicate: not stored; shard {} has already seen this message id",
                 ack.shard
             )),
         }
@@ -322,7 +325,7 @@ impl PubArgs {
     async fn many(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         if self.expect().is_some() {
             return Err(Failure::usage(
-                "an expectation is about one message: give it as MESSAGE",
+                "--expect-… applies to a single message; pass that message as MESSAGE",
             ));
         }
         self.check_targets()?;
@@ -336,7 +339,8 @@ impl PubArgs {
             let input =
                 input.unwrap_or_else(|| humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into());
             return Err(Failure::usage(format!(
-                "all messages would have the same id, {id}, and only one would be stored; write for instance --msg-id '{input}-{{n}}'"
+                "all messages would have the id {id}, so only one would be stored; add a counter, as in --msg-id \
+                 '{input}-{{n}}'"
             )));
         }
         let (input, size) = self.input()?;
@@ -364,7 +368,7 @@ impl PubArgs {
         let begun = Instant::now();
         let records = Records::new(input, separator);
         let (args, to, outcomes) = (Arc::clone(&self), Arc::clone(&publisher), Arc::clone(&ledger));
-        // Reading blocks its thread, perhaps for ever: it must not keep this one from ending.
+        // Reading the input can block indefinitely, so it runs on its own thread, which cannot delay the exit.
         let feeding = spawn_blocking(move || Handle::current().block_on(args.feed(&to, records, &outcomes, checks)));
         let work = async {
             let fed = feeding.await;
@@ -381,7 +385,7 @@ impl PubArgs {
             }
         };
         if let Some(cause) = &ended {
-            // From now on no more messages are accepted.
+            // `finish` also stops the publisher from accepting more messages.
             done = tokio::select! {
                 biased;
                 done = &mut work => Some(done),
@@ -393,24 +397,24 @@ impl PubArgs {
         let is_typed = self.file.is_none() && io::stdin().is_terminal();
         let taken = publisher.taken();
         ledger.summary(begun.elapsed(), taken);
-        // A message that could not be stored explains more than the reason why no more were accepted.
+        // A rejected message is the root cause, so report it in preference to the error that stopped the input.
         if let Some(failure) = ledger.failure(taken) {
             return Err(failure);
         }
         let (fed, stored) = match (done, ended) {
-            // Everything was done before the stop took effect.
+            // All work finished before the stop took effect.
             (Some((Ok(Ok(records)), Ok(()))), _) => (Ok(records), Ok(())),
             (_, Some(cause)) => {
                 let mut failure = ledger.ended(cause.failure(), taken, self.from_record);
                 if is_typed {
-                    // Input typed by hand will not be typed again.
+                    // Interactive input cannot be replayed, so a hint to resume is useless.
                     failure.hint = None;
                 }
                 return Err(failure);
             }
             (Some((Ok(fed), stored)), None) => (fed, stored),
-            (Some((Err(e), _)), None) => return Err(Failure::new(Exit::Failed, format!("cannot read on: {e}"))),
-            (None, None) => return Err(Failure::new(Exit::Failed, "publishing has ended")),
+            (Some((Err(e), _)), None) => return Err(Failure::new(Exit::Failed, format!("cannot read the input: {e}"))),
+            (None, None) => return Err(Failure::new(Exit::Failed, "publishing stopped unexpectedly")),
         };
         let records = fed?;
         stored?;
@@ -420,7 +424,7 @@ impl PubArgs {
         }
         if records < self.from_record && self.from_record > 1 {
             output::status(format!(
-                "the input has only {} records: there is none from --from-record {} on",
+                "the input has only {} records, so --from-record {} skips all of them",
                 show_count(records),
                 self.from_record
             ));
@@ -428,7 +432,7 @@ impl PubArgs {
         Ok(())
     }
 
-    /// Publishes the records of an input; returns how many there are.
+    /// Publishes the records of the input and returns their number.
     async fn feed(
         &self,
         publisher: &Publisher,
@@ -487,7 +491,7 @@ impl PubArgs {
     }
 }
 
-/// The options that apply to every message.
+/// The flags that apply to every message.
 struct Templates<'a> {
     subject: Template,
     key: Option<Template>,
@@ -515,7 +519,7 @@ impl<'a> Templates<'a> {
     }
 }
 
-/// A script that checks only the exit code must not take unacknowledged messages for stored ones.
+/// Fails the command, so that a script that checks only the exit code does not assume that all messages were stored.
 fn not_all(acked: u64, taken: u64, again: &str) -> Failure {
     Failure::new(
         Exit::Failed,
@@ -526,7 +530,7 @@ fn not_all(acked: u64, taken: u64, again: &str) -> Failure {
         ),
     )
     .hint(format!(
-        "they may be stored or not: look with `mainstem sub`, then {again}"
+        "they may or may not be stored: check with `mainstem sub`, then {again}"
     ))
 }
 

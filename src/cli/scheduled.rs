@@ -29,7 +29,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// `None` if the message is not scheduled.
+    /// Parses the schedule headers. Returns `None` if the message is not scheduled.
     pub(super) fn of<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> Option<Self> {
         let (mut when, mut target) = (None, None);
         for (name, value) in headers {
@@ -63,14 +63,14 @@ impl Schedule {
 /// The scheduled messages of a stream.
 #[derive(Debug, Default)]
 pub(super) struct Scheduled {
-    /// Each with the subject under which it is stored.
+    /// The stored subject and the schedule of each message.
     pub(super) messages: Vec<(String, Schedule)>,
     /// False if only a part of the stream was read.
     is_complete: bool,
 }
 
 impl Scheduled {
-    /// `None` if the stream does not allow schedules.
+    /// Scans a stream for scheduled messages. Returns `None` if the stream does not allow schedules.
     pub(super) async fn of(client: &Client, stream: &Stream) -> Option<Self> {
         let spec = stream.spec.as_ref().filter(|spec| spec.allow_schedules)?;
         let mut found = Scheduled::default();
@@ -121,7 +121,7 @@ impl Scheduled {
         self.messages.iter().map(|(_, schedule)| schedule.next_us).min()
     }
 
-    /// "3, the next one for 2026-01-31T12:00:00Z".
+    /// Formats the count and the next delivery time.
     pub(super) fn summary(&self) -> String {
         let count = show_count(self.messages.len() as u64);
         match (self.next_us().map(show_time_s), self.is_complete) {

@@ -10,7 +10,7 @@ use super::output::{self, Format, FormatArg};
 use crate::client::proto::Node;
 use crate::client::{Client, Target};
 
-/// List shards, and move their leaders and replicas
+/// List shards, transfer leadership and move replicas
 #[derive(Debug, Args)]
 pub struct ShardArgs {
     #[command(subcommand)]
@@ -21,31 +21,31 @@ pub struct ShardArgs {
 
 #[derive(Debug, Subcommand)]
 enum ShardCommand {
-    /// List shards with their leaders and replicas: `n1*` leads, `n3!` is not current, `(n4)` does not vote yet
+    /// List shards and their replicas: `n1*` is the leader, `n3!` is not up to date, `(n4)` is a learner
     #[command(visible_alias = "list")]
     Ls {
-        /// Only those of this stream
+        /// List only the shards of this stream
         stream: Option<String>,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Replace a replica by one on another node; returns when it has begun
+    /// Move a replica to another node; returns when the move has started
     Move {
         #[command(flatten)]
         target: TargetArgs,
-        /// The node that gives its replica away: its name, or its id (2)
+        /// Node to move the replica from (name or id)
         #[arg(long, alias = "from-node", value_name = "NODE")]
         from: String,
-        /// The node that gets it
+        /// Node to move the replica to (name or id)
         #[arg(long, alias = "to-node", value_name = "NODE")]
         to: String,
-        /// Also if other shards share the group: all of them move
+        /// Move the replica even if other shards share its Raft group; they all move
         #[arg(long)]
         whole_group: bool,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Leaders
+    /// Manage shard leaders
     Leader {
         #[command(subcommand)]
         command: LeaderCommand,
@@ -54,12 +54,12 @@ enum ShardCommand {
 
 #[derive(Debug, Subcommand)]
 enum LeaderCommand {
-    /// Let the leader hand over to another voter
+    /// Transfer leadership to another voter
     #[command(visible_alias = "stepdown")]
     StepDown {
         #[command(flatten)]
         target: TargetArgs,
-        /// The node that shall lead: its name, or its id (2) [default: the one least behind]
+        /// Node to transfer leadership to (name or id) [default: the most up-to-date voter]
         #[arg(long, alias = "to-node", value_name = "NODE")]
         to: Option<String>,
         #[command(flatten)]
@@ -67,13 +67,13 @@ enum LeaderCommand {
     },
 }
 
-/// Which shard or group.
+/// Selects a shard or a Raft group.
 #[derive(Debug, Args)]
 struct TargetArgs {
-    /// The shard: STREAM/INDEX, or STREAM alone for its only one
+    /// Shard as STREAM/INDEX, or STREAM if the stream has only one shard
     #[arg(required_unless_present = "group", conflicts_with = "group", value_parser = shard)]
     shard: Option<(String, Option<u32>)>,
-    /// Or the group: 7 or g7; 1 is the meta group
+    /// Raft group instead of a shard, e.g. 7 or g7; group 1 is the catalog
     #[arg(long, alias = "group-id", value_name = "ID", value_parser = group)]
     group: Option<u64>,
 }
@@ -84,13 +84,15 @@ fn shard(text: &str) -> Result<(String, Option<u32>), String> {
         Some((stream, index)) => index
             .parse()
             .map(|index| (stream.to_owned(), Some(index)))
-            .map_err(|_| format!("`{text}` is not STREAM/INDEX, e.g. ORDERS/0")),
+            .map_err(|_| format!("expected STREAM/INDEX such as ORDERS/0, got `{text}`")),
     }
 }
 
 fn group(text: &str) -> Result<u64, String> {
     let digits = text.strip_prefix('g').unwrap_or(text);
-    digits.parse().map_err(|_| format!("`{text}` is no group, e.g. g7"))
+    digits
+        .parse()
+        .map_err(|_| format!("expected a group id such as g7, got `{text}`"))
 }
 
 impl TargetArgs {
@@ -98,7 +100,7 @@ impl TargetArgs {
         let (stream, index) = match (self.shard, self.group) {
             (Some(shard), None) => shard,
             (None, Some(group)) => return Ok(Target::Group(group)),
-            (None, None) | (Some(_), Some(_)) => return Err(Failure::usage("name a shard or a group")),
+            (None, None) | (Some(_), Some(_)) => return Err(Failure::usage("specify either a shard or --group")),
         };
         if let Some(index) = index {
             return Ok(Target::Shard { stream, index });
@@ -106,8 +108,8 @@ impl TargetArgs {
         let shards = client.get_stream(&stream).await?.shards.len();
         if shards > 1 {
             let last = shards - 1;
-            let text = format!("{stream} has {shards} shards: name one, {stream}/0 to {stream}/{last}");
-            let next = format!("`mainstem shard ls {stream}` shows who leads and holds them");
+            let text = format!("{stream} has {shards} shards; specify one of {stream}/0 to {stream}/{last}");
+            let next = format!("`mainstem shard ls {stream}` lists the shards and their replicas");
             return Err(Failure::usage(text).hint(next));
         }
         Ok(Target::Shard { stream, index: 0 })
@@ -130,7 +132,7 @@ impl ShardArgs {
                         "shards": shards_json(&report), "groups": groups_json(&report),
                     })),
                     Format::Table if report.shards.is_empty() => {
-                        output::status("no shards; `mainstem stream create NAME` makes a stream");
+                        output::status("no shards; create a stream with `mainstem stream create NAME`");
                         Ok(())
                     }
                     Format::Table => output::data(shard_page(&report).as_bytes()),
@@ -150,7 +152,8 @@ impl ShardArgs {
                     return output::json(&json!({ "group_id": moved.group_id }));
                 }
                 output::status(format!(
-                    "g{}: a replica goes from {from} to {to}; `mainstem cluster report --problems` shows how far it is",
+                    "g{}: moving a replica from {from} to {to}; `mainstem cluster report --problems` shows the \
+                     progress",
                     moved.group_id
                 ));
                 Ok(())
@@ -173,10 +176,10 @@ impl ShardArgs {
                 let nodes = client.nodes(true).await?;
                 let to = name(&nodes, done.to_node);
                 output::status(if done.from_node == done.to_node {
-                    format!("g{} is led by {to} already", done.group_id)
+                    format!("g{} is already led by {to}", done.group_id)
                 } else {
                     format!(
-                        "g{}: {} has handed over to {to} within {} ms (term {})",
+                        "g{}: transferred leadership from {} to {to} in {} ms (term {})",
                         done.group_id,
                         name(&nodes, done.from_node),
                         done.took_us.div_ceil(1_000),

@@ -1,4 +1,4 @@
-//! Signals that ask a command to end.
+//! Handling of SIGINT and SIGTERM.
 
 use std::future::pending;
 
@@ -10,7 +10,7 @@ pub(super) enum Ask {
     Terminate,
 }
 
-/// The signals that were not ignored when this process was started.
+/// Listens for SIGINT and SIGTERM, except for a signal that was ignored when the process started.
 #[derive(Debug)]
 pub(super) struct Signals {
     interrupts: Option<Signal>,
@@ -30,7 +30,7 @@ impl Signals {
         })
     }
 
-    /// Completes at the next signal.
+    /// Waits for the next signal.
     pub(super) async fn next(&mut self) -> Ask {
         tokio::select! {
             () = came(&mut self.interrupts) => Ask::Interrupt,
@@ -46,8 +46,8 @@ async fn came(signal: &mut Option<Signal>) {
     }
 }
 
-/// The signals that were ignored when this process was started, as a bit set: for example SIGINT in the background of a
-/// script. They stay ignored.
+/// Returns the bit mask of signals that the process inherited as ignored, such as SIGINT in a script's background job.
+/// These signals stay ignored.
 fn ignored() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -17,15 +17,16 @@ use super::units::{self, Begin, Position, Subjects, show_age_us, show_count, sho
 use crate::client::proto;
 use crate::client::{Client, MessageBatch, ReadEvent, Reader, RecordView, Start, StoredMessage};
 
-/// Prints the messages of a stream, in the order of each shard, and ends when everything stored was printed. With
-/// --follow, goes on with new ones. When the connection breaks, reading goes on where it ended.
+/// Prints the stored messages of a stream, in order within each shard, and exits. With --follow, waits for new
+/// messages. After a lost connection, reading resumes at the next message.
 #[derive(Debug, Args)]
 pub struct SubArgs {
-    /// The stream
+    /// Stream name
     stream: String,
 
-    /// Where to begin: beginning, new, a sequence, SHARD:SEQUENCE (only that shard), last-N (of each shard), a time
-    /// (2026-01-31T12:00:00Z), or a duration ago (10m). As in NATS, --all, --new, --last, --since and --start-sequence work too
+    /// Start position: beginning, new, a sequence, SHARD:SEQUENCE (reads only that shard), last-N (per shard), a time
+    /// (2026-01-31T12:00:00Z), or a duration ago (10m). The NATS flags --all, --new, --last, --since and
+    /// --start-sequence also work
     #[arg(
         long, aliases = ["since", "start-sequence"], value_name = "WHERE", default_value = "beginning", value_parser = from,
         default_value_ifs = [("new", "true", "new"), ("last", "true", "last")], group = "start"
@@ -41,12 +42,12 @@ pub struct SubArgs {
     #[arg(id = "last", long = "last", hide = true, group = "start")]
     _last: bool,
 
-    /// Go on with new messages
+    /// Wait for new messages
     #[arg(long, short = 'f')]
     follow: bool,
 
-    /// Only messages whose subject matches, e.g. `orders.*.eu` or `orders.>`; several with commas between them (`\,` is a
-    /// comma within one), or repeated
+    /// Read only messages whose subject matches, e.g. `orders.*.eu` or `orders.>`; comma-separated or repeated (`\,` is
+    /// a literal comma)
     #[arg(long, alias = "subject", value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
 
@@ -54,31 +55,31 @@ pub struct SubArgs {
     #[arg(long, short = 'n', value_name = "N", value_parser = units::count)]
     count: Option<u64>,
 
-    /// Only this shard; several with commas between them, or repeated
+    /// Read only these shards; comma-separated or repeated
     #[arg(long, value_name = "INDEX", value_delimiter = ',')]
     shard: Vec<u32>,
 
-    /// Print the payloads only, as they are, each followed by --delimiter
+    /// Print only the payloads, unescaped, each followed by --delimiter
     #[arg(long, conflicts_with = "jsonl")]
     raw: bool,
 
-    /// Print each message as a line of JSON, as `mainstem pub --jsonl` reads it
+    /// Print each message as a JSON line that `mainstem pub --jsonl` accepts
     #[arg(long, alias = "json")]
     jsonl: bool,
 
-    /// With --raw: what follows each payload, with the escapes \n \r \t \0 \\ [default: \n]
+    /// With --raw: text to print after each payload, which may contain the escapes \n \r \t \0 \\ [default: \n]
     #[arg(long, value_name = "TEXT", value_parser = units::separator, allow_hyphen_values = true)]
     delimiter: Option<Bytes>,
 
     #[command(flatten)]
     consistency: ConsistencyArg,
 
-    /// How long to try again when the server is away or cannot serve the stream now; `0s`: try once [default: 60s, but only
-    /// --connect-for when no server answers at the beginning]
+    /// How long to retry while the server or the stream is unavailable; `0s` tries once [default: 60s; the first
+    /// connection uses --connect-for]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     retry_for: Option<Duration>,
 
-    /// Print no status
+    /// Print no status messages
     #[arg(long, short = 'q')]
     quiet: bool,
 
@@ -99,17 +100,17 @@ fn from(text: &str) -> Result<(Option<u32>, Begin), String> {
 /// `--consistency`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct ConsistencyArg {
-    /// `local`: what a replica has applied, even without a leader or a quorum; its freshness is reported
-    #[arg(long, value_enum, value_name = "WHICH", default_value_t = Consistency::Linearizable)]
+    /// Read consistency. `local` reads from a replica, even without a leader or quorum, and reports how stale it is
+    #[arg(long, value_enum, value_name = "LEVEL", default_value_t = Consistency::Linearizable)]
     consistency: Consistency,
 }
 
-/// What a read may show.
+/// Read consistency level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Consistency {
-    /// Everything acknowledged before the read began; the leader is asked
+    /// Includes every message acknowledged before the read began; needs the leader
     Linearizable,
-    /// What a replica has applied: perhaps not the newest
+    /// Includes the messages that one replica has applied; may be stale
     Local,
 }
 
@@ -122,11 +123,11 @@ impl ConsistencyArg {
     }
 }
 
-/// "shard 0 as node #2 has it: up to sequence 41; it heard from the leader 12 ms ago".
+/// Describes how stale a local read is.
 pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
     let contact = match fresh.heard_ago_us {
-        Some(ago) => format!("in touch with the leader {} ago", show_age_us(ago)),
-        None => "not in touch with a leader since it started".to_owned(),
+        Some(ago) => format!("last contact with the leader {} ago", show_age_us(ago)),
+        None => "no contact with a leader since the node started".to_owned(),
     };
     let behind = match (fresh.missing_bytes, fresh.unapplied_entries) {
         (0, 0) => String::new(),
@@ -135,7 +136,7 @@ pub(super) fn freshness_note(fresh: &proto::Freshness) -> String {
         (bytes, _) => format!("; about {} of newer messages are missing", show_size(bytes)),
     };
     format!(
-        "shard {} as node #{} has it: up to sequence {}, {contact}{behind}",
+        "shard {} on node #{}: up to sequence {}, {contact}{behind}",
         fresh.shard,
         fresh.node_id,
         fresh.tail.saturating_sub(1)
@@ -159,14 +160,14 @@ pub(super) fn freshness_json(fresh: &proto::Freshness) -> serde_json::Value {
 struct Done {
     messages: u64,
     bytes: u64,
-    /// The shard and its next sequence, if the read ended within a batch.
+    /// The shard and its next sequence, if the read stopped in the middle of a batch.
     within: Option<(u32, u64)>,
-    /// Where the shards ended when everything was read: the last messages may have been of no interest.
+    /// The tail of each shard when the reader caught up. It may be past the last printed message because of filters.
     tails: BTreeMap<u32, u64>,
 }
 
 impl Done {
-    /// "shard 0: 17": where a later read continues.
+    /// Formats the sequences at which a later read would resume, as in `shard 0: 17`.
     fn next(&self, reader: &Reader) -> String {
         const NAMED_MAX: usize = 16;
         let positions = reader.positions();
@@ -184,7 +185,7 @@ impl Done {
 impl SubArgs {
     pub(super) async fn run(self, globals: &Globals) -> Result<(), Failure> {
         if self.delimiter.is_some() && !self.raw {
-            output::status("--delimiter is used with --raw only");
+            output::status("--delimiter has no effect without --raw");
         }
         let client = self.connect.client(globals)?.with_consistency(self.consistency.get());
         suggest::for_missing_stream(&client, self.read(client.clone()).await).await
@@ -239,7 +240,7 @@ impl SubArgs {
         result?;
         match self.count {
             Some(wanted) if done.messages < wanted && !self.follow && done.messages == 0 && wanted > 0 => {
-                Err(Failure::new(Exit::NotFound, "there is no such message"))
+                Err(Failure::new(Exit::NotFound, "no matching message was found"))
             }
             Some(_) | None => Ok(()),
         }
@@ -251,8 +252,8 @@ impl SubArgs {
         }
     }
 
-    /// Checks a start beyond the end of the stream. If no shard has reached the sequence, the next messages are read,
-    /// or (without --follow) there is nothing to read.
+    /// Handles a start sequence past the end of a shard. If no shard has reached it, `--follow` reads the next
+    /// messages, and a read without `--follow` fails.
     fn check_start(&self, start: &Start, reader: &Reader) -> Result<(), Failure> {
         let &Start::Sequence(sequence) = start else {
             return Ok(());
@@ -263,10 +264,10 @@ impl SubArgs {
             return Ok(());
         }
         let is_nowhere = before.len() == reader.positions().len();
-        let text = format!("there is no sequence {sequence} yet: {}", ends(&before));
+        let text = format!("sequence {sequence} does not exist yet: {}", ends(&before));
         match (is_nowhere, self.follow) {
             (true, false) => return Err(Failure::new(Exit::NotFound, text)),
-            (true, true) => output::status(format!("{text}; what comes next is shown")),
+            (true, true) => output::status(format!("{text}; showing new messages instead")),
             (false, _) if self.quiet => {}
             (false, _) => output::status(format!("sequence {sequence} is not in every shard: {}", ends(&before))),
         }
@@ -339,7 +340,7 @@ impl SubArgs {
     }
 }
 
-/// A message for people, in several lines.
+/// Formats a message's metadata as one field per line.
 pub(super) fn describe(m: &StoredMessage) -> String {
     let mut pairs = vec![
         ("sequence", format!("{} of shard {}", m.sequence, m.shard)),

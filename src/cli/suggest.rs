@@ -1,4 +1,4 @@
-//! Advice for a stream name that does not exist.
+//! Suggestions for a stream name that does not exist.
 
 use super::failure::Failure;
 use super::units::overlap;

@@ -213,7 +213,7 @@ fn shorten_times(cell: &str, now: SystemTime) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// The number of terminal cells that a text takes: two for East Asian characters and emoji, none for combining accents.
+/// Returns the display width of a text: two cells for East Asian characters and emoji, none for combining accents.
 fn width_of(text: &str) -> usize {
     let width = |c: char| match u32::from(c) {
         0x300..=0x36f | 0x200b..=0x200f | 0xfe00..=0xfe0f => 0,

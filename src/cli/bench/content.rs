@@ -1,27 +1,27 @@
-//! Messages with verifiable content: publisher, number, time, and bytes that follow from these.
+//! Verifiable payloads: publisher, message number, timestamp, and filler bytes derived from the first two.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 
-/// Bytes of publisher, number and time.
+/// Size of the header that holds the publisher, message number and timestamp.
 pub(super) const PAYLOAD_BYTES_MIN: usize = 16;
 
-/// Bits of a message's number; the publisher is in the bits above.
+/// Bits used for the message number. The publisher is in the remaining high bits.
 const NUMBER_BITS: u32 = 40;
 
-/// Size of the random data from which payloads are cut: too large for a codec to find repetitions.
+/// Size of the random pool that filler is taken from. It is large enough that compression finds no repetitions.
 const POOL_BYTES: usize = 8 << 20;
 
-/// Makes payloads of one size and checks them.
+/// Generates and verifies payloads of a fixed size.
 #[derive(Debug)]
 pub(super) struct Content {
     size: usize,
     pool: Vec<u8>,
 }
 
-/// The identity of a payload.
+/// The header of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) publisher: u32,
@@ -40,7 +40,7 @@ pub(super) fn now_us() -> u64 {
 impl Content {
     pub(super) fn new(size: usize) -> Self {
         let mut pool = vec![0; POOL_BYTES + size];
-        // Always the same bytes, so that a later run can verify the messages of an earlier one.
+        // Use a fixed seed, so that a later run can verify the messages of an earlier one.
         StdRng::seed_from_u64(0x6d61_696e_7374_656d).fill_bytes(&mut pool);
         Content { size, pool }
     }

@@ -22,8 +22,7 @@ use super::units;
 use crate::client::proto::StreamSpec;
 use crate::client::{Client, Codec};
 
-/// Measures publishing and reading, and verifies every message. Without --stream, a stream is made for the purpose and
-/// removed afterwards.
+/// Measures publishing and reading, and verifies every message. Without --stream, it uses a temporary stream.
 #[derive(Debug, Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
@@ -32,22 +31,22 @@ pub struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
-    /// Publish: rate, and latency from publish to ack
+    /// Measure the publish rate and the latency from publish to ack
     Pub(Load),
-    /// Read from the beginning: rate
+    /// Measure the read rate from the start of a stream
     Sub(Load),
-    /// Publish and read at the same time: rates, and latency from publish to delivery
+    /// Publish and read concurrently; measure both rates and the end-to-end latency
     Pubsub(Load),
 }
 
-/// The load, and where it goes.
+/// The workload and its target.
 #[derive(Debug, Clone, Args)]
 struct Load {
     /// Number of messages
     #[arg(long, short = 'n', value_name = "N", default_value = "1M", value_parser = units::count)]
     count: u64,
 
-    /// Size of a message's payload, at least 16
+    /// Payload size, at least 16 bytes
     #[arg(long, value_name = "SIZE", default_value = "128", value_parser = units::size)]
     size: u64,
 
@@ -55,35 +54,35 @@ struct Load {
     #[arg(long, value_name = "N", default_value = "1", value_parser = units::count)]
     subjects: u64,
 
-    /// Number of publishers, each with a connection of its own
+    /// Number of publishers, each with its own connection
     #[arg(long, value_name = "N", default_value_t = 1)]
     publishers: u32,
 
-    /// Shards of the stream that is made
+    /// Number of shards, if the stream is created
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
 
-    /// Replicas of each shard of the stream that is made [default: as the server has it]
+    /// Replicas per shard, if the stream is created [default: the server's default]
     #[arg(long, value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
 
-    /// Size at which a batch is sent
+    /// Send a batch when it reaches this size
     #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = units::size)]
     batch_bytes: u64,
 
-    /// Number of messages at which a batch is sent
+    /// Send a batch when it has this many messages
     #[arg(long, value_name = "N", default_value = "10000", value_parser = units::count)]
     batch_messages: u64,
 
-    /// How long a batch waits for more messages while earlier ones are on their way
+    /// Maximum time that a batch waits for more messages while earlier batches are in flight
     #[arg(long, value_name = "DURATION", default_value = "1ms", value_parser = units::duration)]
     linger: Duration,
 
-    /// How much may be unacknowledged, per publisher
+    /// Maximum unacknowledged bytes per publisher
     #[arg(long, value_name = "SIZE", default_value = "16MiB", value_parser = units::size)]
     in_flight: u64,
 
-    /// Wait for each ack before the next message
+    /// Wait for each ack before sending the next message
     #[arg(long)]
     sync: bool,
 
@@ -91,15 +90,15 @@ struct Load {
     #[arg(long)]
     msg_ids: bool,
 
-    /// Compression of the batches: none, lz4 or zstd
+    /// Batch compression: none, lz4 or zstd
     #[arg(long, value_name = "CODEC", default_value = "none", value_parser = codec)]
     codec: Codec,
 
-    /// Use this stream; it is made if it is not there, and stays. `bench sub` reads what it holds
+    /// Use this stream, create it if necessary, and keep it afterwards. `bench sub` reads its existing messages
     #[arg(long, value_name = "NAME")]
     stream: Option<String>,
 
-    /// Do not verify the content
+    /// Do not verify message contents
     #[arg(long)]
     no_verify: bool,
 
@@ -120,10 +119,11 @@ impl Load {
         let bar = match total {
             Some(total) => ProgressBar::new(total).with_style(
                 ProgressStyle::with_template("{prefix:4} {bar:30} {human_pos}/{human_len} {per_sec} {eta} left")
-                    .expect("a good template"),
+                    .expect("the template is valid"),
             ),
             None => ProgressBar::no_length().with_style(
-                ProgressStyle::with_template("{prefix:4} {spinner} {human_pos} {per_sec}").expect("a good template"),
+                ProgressStyle::with_template("{prefix:4} {spinner} {human_pos} {per_sec}")
+                    .expect("the template is valid"),
             ),
         };
         if !io::stderr().is_terminal() {
@@ -133,11 +133,11 @@ impl Load {
     }
 }
 
-/// The stream of the bench, removed at the end if the bench created it.
+/// The stream that a benchmark uses. A temporary stream is removed at the end.
 struct Stage {
     client: Client,
     name: String,
-    /// Subjects of the messages, used in turn.
+    /// Subjects of the messages, used round-robin.
     subjects: Vec<String>,
     temporary: bool,
 }
@@ -167,7 +167,7 @@ impl Stage {
         let taken = stream.spec.unwrap_or_default().subjects;
         let subjects = subjects(&taken, load.subjects).ok_or_else(|| {
             Failure::usage(format!(
-                "--subjects {}: stream {name} takes no so many: {}",
+                "--subjects {}: stream {name} does not accept that many subjects; its subjects are {}",
                 load.subjects,
                 taken.join(", ")
             ))
@@ -188,7 +188,7 @@ impl Stage {
     }
 }
 
-/// This many subjects that a stream with these filters accepts; `None` if it does not accept that many.
+/// Generates `count` subjects that match `filters`, or returns `None` if the filters do not allow that many.
 fn subjects(filters: &[String], count: u64) -> Option<Vec<String>> {
     let is_wild = |token: &str| token == "*" || token == ">";
     let wild = filters.iter().find(|filter| filter.split('.').any(is_wild));
@@ -218,7 +218,7 @@ impl BenchArgs {
         };
         if load.size < content::PAYLOAD_BYTES_MIN as u64 || load.size > 4 << 20 {
             return Err(Failure::usage(format!(
-                "--size {} is not within 16 bytes and 4 MiB",
+                "--size must be between 16 bytes and 4 MiB, got {}",
                 load.size
             )));
         }
@@ -232,8 +232,7 @@ impl BenchArgs {
             measured = measure(&self.command, load, &stage) => measured,
             _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Failed, "interrupted")),
         };
-        // The stream is removed even if the bench failed; the failure of the bench takes precedence over one of the
-        // removal.
+        // Remove the stream even if the benchmark failed. The benchmark's error takes precedence.
         let cleared = stage.clear().await;
         let report = measured?;
         if load.json {
@@ -252,11 +251,11 @@ async fn measure(command: &BenchCommand, load: &Load, stage: &Stage) -> Result<R
             let bar = load.bar(Some(load.count)).with_prefix("pub");
             let published = publish::run(load, &stage.client, &stage.name, &stage.subjects, &content, &bar).await?;
             bar.finish_and_clear();
-            // Acknowledged messages must be stored: verified after the time was taken.
+            // Verify that every acknowledged message was stored. This is not part of the measured time.
             let verified = if load.no_verify || !stage.temporary {
                 None
             } else {
-                let bar = load.bar(Some(load.count)).with_prefix("look");
+                let bar = load.bar(Some(load.count)).with_prefix("check");
                 let read =
                     subscribe::run(load, &stage.client, &stage.name, &content, &bar, subscribe::Until::Tail).await?;
                 bar.finish_and_clear();

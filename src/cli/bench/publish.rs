@@ -1,4 +1,4 @@
-//! The publishing half of the bench.
+//! The publishing side of the benchmark.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::cli::failure::Failure;
 use crate::cli::output;
 use crate::client::{Client, ClientError, Message, PendingAck, Publisher, RecordFields};
 
-/// The latency of one message out of this many is measured, unless each waits for its ack.
+/// One in this many messages has its latency measured. With `--sync`, all do.
 const SAMPLE_EVERY: u64 = 32;
 /// Maximum number of samples in flight.
 const SAMPLES: usize = 65_536;
@@ -61,7 +61,7 @@ pub(super) async fn run(
     })
 }
 
-/// The share of one publisher: every `publishers`-th message.
+/// Publishes one publisher's share of the messages.
 async fn one(
     load: &Load,
     index: u32,
@@ -122,7 +122,7 @@ async fn feed(
             let ack = publisher
                 .publish(&message(load, subject, index, number, &payload))
                 .await?;
-            // There is room: this is the only sender.
+            // Cannot fail: capacity was checked above, and this is the only sender.
             let _ = samples.try_send((begun, ack));
         } else {
             let message_id = load.msg_ids.then(|| {
@@ -142,7 +142,7 @@ async fn feed(
     Ok(())
 }
 
-/// Contains the start time, because ids of an earlier run may still be remembered, and its messages are different.
+/// Returns a message id. It includes the start time, because the stream may still remember the ids of an earlier run.
 fn id_of(publisher: u32, number: u64) -> String {
     static RUN: OnceLock<u64> = OnceLock::new();
     let run = RUN.get_or_init(now_us);

@@ -1,4 +1,4 @@
-//! The result of a bench.
+//! Benchmark results.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use super::publish::per_second;
 use crate::cli::output;
 use crate::cli::units::{show_count, show_latency_us, show_size};
 
-/// Latencies in microseconds, with three digits, up to ten minutes.
+/// Latency histogram in microseconds, with three significant digits and a maximum of ten minutes.
 #[derive(Debug)]
 pub(super) struct Latency(Histogram<u64>);
 
 impl Latency {
     pub(super) fn new() -> Self {
-        Latency(Histogram::new_with_bounds(1, 600_000_000, 3).expect("good bounds"))
+        Latency(Histogram::new_with_bounds(1, 600_000_000, 3).expect("the bounds are valid"))
     }
 
     pub(super) fn record(&mut self, took: Duration) {
@@ -114,7 +114,7 @@ impl Report {
             }
         }
         let verified = match self.verified {
-            Some(true) => "every message is there once, in order, with its content",
+            Some(true) => "verified: every message was read once, in order and intact",
             Some(false) | None => "not verified",
         };
         pairs.push(("content", verified.to_owned()));

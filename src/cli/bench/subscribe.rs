@@ -1,4 +1,4 @@
-//! The reading half of the bench: receives batches as they are stored and verifies each message.
+//! The reading side of the benchmark. Receives batches in their stored form and verifies each message.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use super::report::{Latency, Read};
 use crate::cli::failure::{Exit, Failure};
 use crate::client::{Client, ReadEvent, Reader, Start};
 
-/// When reading ends.
+/// The condition that ends a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
-    /// Once everything stored was read.
+    /// The reader reached the tail.
     Tail,
-    /// After this many messages, which are still being written.
+    /// This many messages were read, while they are being published.
     Count(u64),
 }
 
-/// A reader that is ready.
+/// An open reader.
 pub(super) struct Reading {
     reader: Reader,
     until: Until,
@@ -51,11 +51,11 @@ pub(super) async fn run(
     open(load, client, stream, until).await?.run(load, content, bar).await
 }
 
-/// What was received from one publisher so far.
+/// The messages received from one publisher.
 #[derive(Debug, Default)]
 struct Seen {
     messages: u64,
-    /// Numbers received, one bit each.
+    /// Bitmap of the received message numbers.
     numbers: Vec<u64>,
     twice: u64,
 }
@@ -82,9 +82,12 @@ impl Reading {
                 let mark = content.read(record.payload).ok_or_else(|| {
                     Failure::new(
                         Exit::Failed,
-                        format!("message {sequence} of shard {} is not what a bench wrote", batch.shard),
+                        format!(
+                            "message {sequence} of shard {} was not written by a benchmark, or is corrupt",
+                            batch.shard
+                        ),
                     )
-                    .hint("a stream with other messages needs --no-verify")
+                    .hint("pass --no-verify to read a stream that has other messages")
                 })?;
                 let before = last.insert((batch.shard, mark.publisher), mark.number);
                 // A second bench on the same stream starts at 0 again.
@@ -129,7 +132,7 @@ impl Read {
         Err(Failure::new(
             Exit::Failed,
             format!(
-                "{} messages were acknowledged, but {} different ones were read, {} of them more than once",
+                "{} messages were acknowledged, but {} distinct messages and {} duplicates were read",
                 load.count, self.distinct, self.repeated
             ),
         ))

@@ -11,22 +11,22 @@ use crate::cli::units::{self, show_age_us, show_time_ms};
 use crate::client::proto::ClusterEvent;
 use crate::client::{Client, ClientError, ClusterEvents};
 
-/// The pause before the next server is tried.
+/// Delay before each reconnection attempt.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// Follow what happens: leaders, nodes, changes, problems
+/// Follow cluster events: leader elections, node status, replica changes and problems
 #[derive(Debug, Args)]
 pub(super) struct EventsArgs {
-    /// How often to poll other nodes
+    /// Interval at which the server polls other nodes
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
     /// Exit after this many events
     #[arg(long, value_name = "N", value_parser = units::count)]
     count: Option<u64>,
-    /// As it does in any case
+    /// Accepted for symmetry with other commands; events are always followed
     #[arg(long, hide = true)]
     watch: bool,
-    /// How to print; json: one document a line
+    /// With `--format json`, each event is one line.
     #[command(flatten)]
     format: FormatArg,
 }
@@ -45,11 +45,11 @@ impl EventsArgs {
                     }
                     continue;
                 }
-                Ok(None) => "the server has ended them".to_owned(),
+                Ok(None) => "the server closed the event stream".to_owned(),
                 Err(e) if may_pass(&e) => e.message,
                 Err(e) => return Err(e.into()),
             };
-            output::status(format!("cut off, trying again: {end}"));
+            output::status(format!("disconnected, retrying: {end}"));
             events = self.begin_again(client).await?;
         }
     }
@@ -59,18 +59,18 @@ impl EventsArgs {
         client.watch_cluster(Some(interval)).await
     }
 
-    /// Continues at the first server that answers, however long that takes. Events are not stored: those in between are
-    /// lost, and a message says so.
+    /// Retries until a server responds. Events are not stored, so any that occur in the meantime are lost; the user is
+    /// warned.
     async fn begin_again(&self, client: &Client) -> Result<ClusterEvents, Failure> {
         let cut = Instant::now();
         loop {
-            // Also before the first attempt: a server may accept the call and end it immediately.
+            // Sleep before the first attempt too, because a server may accept the call and close it immediately.
             tokio::time::sleep(AGAIN_AFTER).await;
             match self.begin(client).await {
                 Ok(events) => {
                     output::status(format!(
-                        "watching again after {}: events in between may be missing; `mainstem cluster report` shows how \
-                         all stands",
+                        "watching again after {}; events in between may be missing, and `mainstem cluster report` \
+                         shows the current state",
                         show_age_us(u64::try_from(cut.elapsed().as_micros()).unwrap_or(u64::MAX))
                     ));
                     return Ok(events);

@@ -11,30 +11,31 @@ use crate::cli::units;
 use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
 
-/// Advice for an unhealthy cluster, and for one without a report.
-const LOOK_CLOSER: &str = "`mainstem cluster report --problems` shows the shards concerned";
-const SEE_MIRRORS: &str = "`mainstem mirror ls` shows the streams concerned; --ignore-mirrors checks only this cluster";
-const LOOK_ELSEWHERE: &str = "look whether the servers run; --server ADDRESS names others";
+/// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
+const LOOK_CLOSER: &str = "`mainstem cluster report --problems` shows the affected shards";
+const SEE_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
+const LOOK_ELSEWHERE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
-/// Check the cluster's health: exits with 0, or with 10 and a list of problems
+/// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
 #[derive(Debug, Args)]
 pub(super) struct HealthArgs {
-    /// Keep checking, and print changes
+    /// Keep checking and print each change
     #[arg(long)]
     watch: bool,
-    /// Keep checking, and exit when the cluster is healthy; may be started before any server
+    /// Keep checking until the cluster is healthy; the servers need not be running yet
     #[arg(long)]
     exit_when_healthy: bool,
     /// Also require at least this many live nodes
     #[arg(long, value_name = "N")]
     nodes: Option<u32>,
-    /// Ignore mirrors and sources that cannot advance, and streams that another cluster has taken over
+    /// Ignore stalled mirrors and sources, and streams that another cluster has taken over
     #[arg(long)]
     ignore_mirrors: bool,
-    /// How often to check
+    /// Interval between checks
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
-    /// Give up after this time, with exit code 10; without --watch it implies --exit-when-healthy [default: never]
+    /// Exit with 10 if the cluster is unhealthy after this time; without --watch, implies --exit-when-healthy [default:
+    /// no limit]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
     #[command(flatten)]
@@ -94,7 +95,7 @@ impl HealthArgs {
         (well, text)
     }
 
-    /// The text while there is no report.
+    /// Formats the status when the request for a report failed.
     fn silent(&self, e: &ClientError) -> String {
         match self.format.format {
             Format::Json => format!("{}\n", json::silence_json(e)),

@@ -1,4 +1,4 @@
-//! JSON output about the cluster.
+//! JSON output of the `cluster`, `node` and `shard` commands.
 
 use serde_json::{Value, json};
 
@@ -148,7 +148,7 @@ pub(super) fn health_json(report: &GetReportResponse, well: bool) -> Value {
     })
 }
 
-/// Replaces `health_json` while there is no report.
+/// The output of `cluster health` when the request for a report failed.
 pub(super) fn silence_json(e: &ClientError) -> Value {
     json!({ "healthy": false, "summary": null, "problems": [], "error": e.message })
 }

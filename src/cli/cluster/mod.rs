@@ -19,7 +19,7 @@ pub(super) use json::{groups_json, node_json, shards_json};
 pub(super) use nodes::NodesArgs;
 pub(super) use show::{last_quorum_ack, led_for, quorum, shard_page};
 
-/// Inspect the cluster: nodes, leaders, replicas, quorums, and changes in progress
+/// Inspect the cluster and change its settings
 #[derive(Debug, Args)]
 pub struct ClusterArgs {
     #[command(subcommand)]
@@ -30,35 +30,35 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the cluster's identity and the leader of its catalog
+    /// Show the cluster's id, version and catalog leader
     Info {
         #[command(flatten)]
         format: FormatArg,
     },
-    /// List the nodes and what they hold
+    /// List nodes with their replica and leader counts
     #[command(visible_alias = "ls")]
     Nodes(NodesArgs),
-    /// Check the cluster's health: exits with 0, or with 10 and a list of problems
+    /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
     Health(health::HealthArgs),
-    /// Show leaders, replicas and quorums of every shard, and changes in progress
+    /// Show the leader, replicas and quorum of every shard, and changes in progress
     Report(report::ReportArgs),
-    /// Follow what happens: leaders, nodes, changes, problems; after a break it begins with `watching` again
+    /// Follow cluster events: leader elections, node status, replica changes and problems
     Events(events::EventsArgs),
-    /// Show what the planner would do to heal, drain and balance, and why
+    /// Show the planned actions to heal, drain and balance the cluster
     Balance {
-        /// Only show the plan. Required, because the cluster balances itself
+        /// Only show the plan. Required, because the cluster balances itself automatically
         #[arg(long, required = true)]
         dry_run: bool,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the cluster-wide settings, with their defaults and meanings
+    /// Show the cluster-wide settings and their defaults
     Settings(settings::SettingsArgs),
     /// Change cluster-wide settings
     Set(settings::SetArgs),
 }
 
-/// Whether a failed call may succeed later, at this server or another. Commands that watch the cluster then continue.
+/// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry then.
 fn may_pass(e: &ClientError) -> bool {
     e.retry != RetryClass::CannotWork
 }
@@ -83,7 +83,7 @@ impl ClusterArgs {
                 match format.format {
                     Format::Json => output::json(&json::plan_json(&plan)),
                     Format::Table if plan.actions.is_empty() => {
-                        output::status("nothing to do: every replica is where it should be");
+                        output::status("nothing to do: all replicas are correctly placed");
                         Ok(())
                     }
                     Format::Table => output::line(show::plan(&plan)),

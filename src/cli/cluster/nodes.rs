@@ -1,4 +1,4 @@
-//! `mainstem cluster nodes`, which is `mainstem node ls` too.
+//! `mainstem cluster nodes` and its alias `mainstem node ls`.
 
 use clap::Args;
 use serde_json::json as value;
@@ -8,10 +8,10 @@ use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, FormatArg};
 use crate::client::Client;
 
-/// List the nodes and what they hold
+/// List nodes with their replica and leader counts
 #[derive(Debug, Args)]
 pub(in crate::cli) struct NodesArgs {
-    /// Also those that were removed
+    /// Include removed nodes
     #[arg(long)]
     removed: bool,
     #[command(flatten)]

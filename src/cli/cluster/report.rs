@@ -11,19 +11,19 @@ use crate::cli::units;
 use crate::client::proto::{GetReportResponse, PlanResponse};
 use crate::client::{Client, ClientError};
 
-/// Show leaders, replicas and quorums of every shard, and changes in progress
+/// Show the leader, replicas and quorum of every shard, and changes in progress
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// Only shards with a problem, or with a change in progress
+    /// Show only shards that have a problem or a change in progress
     #[arg(long)]
     problems: bool,
-    /// Also groups without shards
+    /// Also show Raft groups that have no shards
     #[arg(long)]
     groups: bool,
-    /// Refresh until interrupted; while no server answers, the last report stays
+    /// Refresh until interrupted; the last report stays on screen while no server responds
     #[arg(long)]
     watch: bool,
-    /// With --watch: how often
+    /// Refresh interval for --watch
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = units::duration)]
     interval: Duration,
     #[command(flatten)]
@@ -44,7 +44,7 @@ impl ReportArgs {
                 // Prints each error once.
                 Err(e) if shown && may_pass(&e) => {
                     if e.message != last_error {
-                        output::status(format!("no new report, trying again: {}", e.message));
+                        output::status(format!("cannot refresh the report, retrying: {}", e.message));
                         last_error = e.message;
                     }
                 }
@@ -70,7 +70,7 @@ impl ReportArgs {
     }
 }
 
-/// The state of the cluster, and what the planner would do next.
+/// Fetches the cluster report and the planner's next actions.
 async fn look(client: &Client) -> Result<(GetReportResponse, PlanResponse), ClientError> {
     let report = client.cluster_report(None, Vec::new()).await?;
     Ok((report, client.plan().await?))

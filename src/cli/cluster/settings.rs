@@ -16,7 +16,7 @@ const REPLACE_AFTER: &str = "replace-after";
 const MOVES_PER_NODE: &str = "moves-per-node";
 const META_VOTERS: &str = "meta-voters";
 
-/// Show the cluster-wide settings, with their defaults and meanings
+/// Show the cluster-wide settings and their defaults
 #[derive(Debug, Args)]
 pub(super) struct SettingsArgs {
     #[command(flatten)]
@@ -26,7 +26,7 @@ pub(super) struct SettingsArgs {
 /// Change cluster-wide settings
 #[derive(Debug, Args)]
 pub(super) struct SetArgs {
-    /// Such as `replace-after=10m`; several are changed atomically. `mainstem cluster settings` lists them
+    /// Settings to change atomically, e.g. `replace-after=10m`; `mainstem cluster settings` lists them
     #[arg(value_name = "KEY=VALUE", required = true, value_parser = change)]
     changes: Vec<Change>,
     #[command(flatten)]
@@ -43,25 +43,23 @@ enum Change {
 
 fn change(text: &str) -> Result<Change, String> {
     let Some((key, value)) = text.split_once('=') else {
-        return Err(format!(
-            "`{text}` is not KEY=VALUE; write for instance {REPLACE_AFTER}=10m"
-        ));
+        return Err(format!("expected KEY=VALUE such as {REPLACE_AFTER}=10m, got `{text}`"));
     };
     let number = || {
         let number = value.parse::<u32>();
-        number.map_err(|_| format!("`{value}` is not a whole number; write for instance {key}=3"))
+        number.map_err(|_| format!("expected a whole number as in {key}=3, got `{value}`"))
     };
     match key {
         REPLACE_AFTER if value == "never" => Err(
-            "a node that is gone is replaced at some time, after 30days at the latest; to keep the replicas of one while \
-             you work on it: `mainstem node drain NODE --leaders-only`"
+            "replacement cannot be disabled, and the maximum is 30days; to keep a node's replicas during \
+             maintenance, run `mainstem node drain NODE --leaders-only`"
                 .to_owned(),
         ),
         REPLACE_AFTER => units::duration(value).map(Change::ReplaceAfter),
         MOVES_PER_NODE => number().map(Change::MovesPerNode),
         META_VOTERS => number().map(Change::MetaVoters),
         _ => Err(format!(
-            "there is no setting `{key}`; there are {REPLACE_AFTER}, {MOVES_PER_NODE} and {META_VOTERS}"
+            "unknown setting `{key}`; the settings are {REPLACE_AFTER}, {MOVES_PER_NODE} and {META_VOTERS}"
         )),
     }
 }
@@ -78,29 +76,29 @@ fn request(changes: &[Change]) -> Result<UpdateSettingsRequest, Failure> {
             Change::MetaVoters(n) => (META_VOTERS, request.meta_voters_max.replace(n).is_some()),
         };
         if is_twice {
-            return Err(Failure::usage(format!("{key} is given twice: name it once")));
+            return Err(Failure::usage(format!("{key} is given twice")));
         }
     }
     Ok(request)
 }
 
-/// Key, value, and meaning.
+/// Returns the key, value and description of each setting.
 fn rows(s: &ClusterSettings) -> [(&'static str, String, &'static str); 3] {
     [
         (
             REPLACE_AFTER,
             show_duration_us(s.replace_after_us),
-            "how long a node may be gone before its replicas are rebuilt on others; 1s to 30days",
+            "time a node may be offline before its replicas are rebuilt elsewhere; 1s to 30days",
         ),
         (
             MOVES_PER_NODE,
             s.moves_per_node_max.to_string(),
-            "how many replicas may come to a node or leave it at a time; 1 to 64",
+            "maximum concurrent replica moves to or from one node; 1 to 64",
         ),
         (
             META_VOTERS,
             s.meta_voters_max.to_string(),
-            "how many nodes vote on the catalog, at most; 1, 3 or 5, which bear 0, 1 or 2 failures",
+            "maximum voters of the catalog; 1, 3 or 5, which tolerate 0, 1 or 2 failures",
         ),
     ]
 }
@@ -113,7 +111,7 @@ impl SettingsArgs {
         if self.format.format == Format::Json {
             return output::json(&json!({ "settings": settings_json(&now), "defaults": settings_json(&defaults) }));
         }
-        let mut table = output::table(&["setting", "value", "default", "what"]);
+        let mut table = output::table(&["setting", "value", "default", "description"]);
         for ((key, value, what), (_, default, _)) in rows(&now).into_iter().zip(rows(&defaults)) {
             table.add_row([key.to_owned(), value, default, what.to_owned()]);
         }
@@ -154,7 +152,7 @@ mod tests {
             ("replace-after=never", "--leaders-only"),
             ("moves-per-node=-1", "moves-per-node=3"),
             ("meta-voters=three", "meta-voters=3"),
-            ("voters=3", "there are replace-after, moves-per-node and meta-voters"),
+            ("voters=3", "are replace-after, moves-per-node and meta-voters"),
         ] {
             let error = change(bad).err().unwrap_or_default();
             assert!(error.contains(word), "{bad}: {error}");

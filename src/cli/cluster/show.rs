@@ -1,4 +1,4 @@
-//! Output about the cluster for people.
+//! Human-readable output of the `cluster`, `node` and `shard` commands.
 
 use std::collections::HashMap;
 
@@ -31,7 +31,8 @@ pub(super) fn replica_state(replica: &ReplicaReport) -> &'static str {
     }
 }
 
-/// "n1*, n2, n3!": `*` marks the leader, `!` a replica that is not current; learners are in brackets.
+/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a replica that is not current, and parentheses a
+/// learner.
 fn replicas(group: &GroupReport) -> String {
     let names = group.replicas.iter().map(|replica| {
         let mark = match replica.state() {
@@ -57,7 +58,7 @@ fn replicas(group: &GroupReport) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-/// Notes about replicas that are behind, and about changes in progress.
+/// Describes lagging replicas and changes in progress.
 fn notes(group: &GroupReport, now_us: u64) -> String {
     // A replica that counts as current may still be slightly behind. The leader is the reference.
     let lacks = |r: &&ReplicaReport| !r.leader && r.lag_entries.is_some_and(|entries| entries > 0);
@@ -73,7 +74,7 @@ fn notes(group: &GroupReport, now_us: u64) -> String {
     notes.join("; ")
 }
 
-/// "n3 offline for 2m 5s, 1,200 entries, 3.1 MiB, 2.4 s behind".
+/// Formats a replica's state, as in `n3 offline for 2m 5s, 1,200 entries, 3.1 MiB, 2.4 s behind`.
 fn replica_note(r: &ReplicaReport, now_us: u64) -> String {
     let mut text = format!("{} {}", r.node_name, replica_state(r));
     if let Some(since) = r.offline_since_us {
@@ -112,7 +113,7 @@ pub(super) fn reason(change: &ReplicaChangeReport) -> &'static str {
     }
 }
 
-/// " +n4 -n3", with the names from the group's replicas.
+/// Formats the nodes that a change adds and removes, as in ` +n4 -n3`.
 fn signs(group: &GroupReport, change: &ReplicaChangeReport) -> String {
     let name = |id: &u64| {
         let known = group.replicas.iter().find(|r| r.node_id == *id);
@@ -126,7 +127,7 @@ fn signs(group: &GroupReport, change: &ReplicaChangeReport) -> String {
     nodes(&change.add_nodes, "+") + &nodes(&change.remove_nodes, "-")
 }
 
-/// Changes of replicas and moves of shards in progress: what, why, since when, what is left, what delays them.
+/// Returns a table of the replica changes and shard moves in progress, if there are any.
 fn on_its_way(report: &GetReportResponse) -> Option<Table> {
     let changing: Vec<_> = report
         .meta
@@ -137,7 +138,7 @@ fn on_its_way(report: &GetReportResponse) -> Option<Table> {
     if changing.is_empty() && report.moves.is_empty() {
         return None;
     }
-    let mut table = output::table(&["on its way", "why", ">for", ">left", ">?rate", "waits for"]);
+    let mut table = output::table(&["in progress", "reason", ">for", ">left", ">?rate", "waits for"]);
     for group in changing {
         let Some(change) = &group.change else { continue };
         let shards: Vec<_> = report.shards.iter().filter(|s| s.group_id == group.group_id).collect();
@@ -147,7 +148,7 @@ fn on_its_way(report: &GetReportResponse) -> Option<Table> {
             [first, ..] => format!(" ({}/{} and {} more)", first.stream, first.index, shards.len() - 1),
         };
         let waits = match (change.waiting_for.as_str(), change.ready) {
-            ("", true) => "the voters are being changed",
+            ("", true) => "the change of voters",
             ("", false) => "",
             (text, _) => text,
         };
@@ -166,15 +167,15 @@ fn on_its_way(report: &GetReportResponse) -> Option<Table> {
     for m in &report.moves {
         table.add_row([
             format!("{}/{}: g{} to g{}", m.stream, m.index, m.from_group, m.to_group),
-            "its stream gets groups of its own, or others".to_owned(),
+            "the shard moves to another Raft group".to_owned(),
             ago(m.started_us, report.time_us),
             String::new(),
             String::new(),
             match m.step.as_str() {
-                "planned" => "to be sealed in the one group",
-                "sealed" => "to be adopted by the other group",
-                "adopted" => "to be forgotten by the former group",
-                "given up" => "stays where it is",
+                "planned" => "sealing in the old group",
+                "sealed" => "adoption by the new group",
+                "adopted" => "removal from the old group",
+                "given up" => "nothing; the move was aborted",
                 _ => "",
             }
             .to_owned(),
@@ -183,7 +184,7 @@ fn on_its_way(report: &GetReportResponse) -> Option<Table> {
     Some(table)
 }
 
-/// "2 of 3".
+/// Formats the quorum as `2 of 3`.
 pub(in crate::cli) fn quorum(group: &GroupReport) -> String {
     let missing = if group.quorum_have < group.quorum_need {
         format!(", {} needed", group.quorum_need)
@@ -193,18 +194,18 @@ pub(in crate::cli) fn quorum(group: &GroupReport) -> String {
     format!("{} of {}{missing}", group.quorum_have, group.voters)
 }
 
-/// For how long the leader has led; empty if there is none.
+/// Formats how long the leader has been in office; empty if there is no leader.
 pub(in crate::cli) fn led_for(group: &GroupReport, now_us: u64) -> String {
     group.leader_since_us.map(|at| ago(at, now_us)).unwrap_or_default()
 }
 
-/// "3 ms ago"; empty if not known.
+/// Formats the time of the last quorum ack as `3 ms ago`; empty if it is unknown.
 pub(in crate::cli) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> String {
     let at = group.last_quorum_ack_us;
     at.map(|at| format!("{} ago", ago(at, now_us))).unwrap_or_default()
 }
 
-/// Groups by id.
+/// Indexes the report's groups by id.
 fn group_names(report: &GetReportResponse) -> HashMap<u64, &GroupReport> {
     report.groups.iter().map(|g| (g.group_id, g)).collect()
 }
@@ -250,7 +251,7 @@ fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetRe
     table
 }
 
-/// Shards, and changes in progress.
+/// Formats the shard table and the changes in progress.
 pub(in crate::cli) fn shard_page(report: &GetReportResponse) -> String {
     let mut page = format!("{}\n", shard_table(report.shards.iter(), report));
     if let Some(table) = on_its_way(report) {
@@ -268,8 +269,8 @@ fn summary_line(report: &GetReportResponse) -> String {
     let maintained = so_many(s.maintenance_nodes, "in maintenance");
     let drained = so_many(s.draining_nodes, "being drained");
     format!(
-        "{} of {} nodes answer{maintained}{drained} · {} shards in {} groups: {} leaderless, {} under-replicated · {} \
-         changes and {} moves on their way",
+        "{} of {} nodes online{maintained}{drained} · {} shards in {} groups: {} leaderless, {} under-replicated · \
+         {} changes and {} moves in progress",
         s.live_nodes,
         s.nodes,
         show_count(s.shards),
@@ -281,7 +282,7 @@ fn summary_line(report: &GetReportResponse) -> String {
     )
 }
 
-/// `planned`: what the planner would do next.
+/// Formats the output of `cluster report`. `planned` holds the planner's next actions.
 pub(super) fn report(
     report: &GetReportResponse,
     planned: &PlanResponse,
@@ -292,7 +293,7 @@ pub(super) fn report(
     let mut page = format!("{}\n", output::wrapped(&summary_line(report)));
     if let Some(meta) = &report.meta {
         page.push_str(&format!(
-            "meta group: {}, quorum {}, term {}\n",
+            "catalog: {}, quorum {}, term {}\n",
             replicas(meta),
             quorum(meta),
             meta.term
@@ -347,7 +348,7 @@ fn problems(problems: &[Problem]) -> String {
 }
 
 pub(super) fn health(report: &GetReportResponse, well: bool) -> String {
-    // Continuously changing figures do not count as a change.
+    // Leave out numbers that change continuously, because `--watch` prints this text whenever it changes.
     let line = summary_line(report);
     let verdict = if well { "healthy" } else { "unhealthy" };
     let line = output::wrapped(&format!("{verdict}: {line}"));
@@ -373,13 +374,13 @@ pub(super) fn nodes(nodes: &[Node]) -> Table {
     for node in nodes {
         let mut notes = Vec::new();
         if !node.live && node.state() != NodeState::Removed {
-            notes.push(format!("does not answer: {}", node.silence));
+            notes.push(format!("not responding: {}", node.silence));
         }
         if let Some(at) = node.last_heard_us {
-            notes.push(format!("last heard {}", show_time_us(at)));
+            notes.push(format!("last seen {}", show_time_us(at)));
         }
         if node.replicas_coming > 0 {
-            notes.push(format!("{} replicas coming", node.replicas_coming));
+            notes.push(format!("{} replicas joining", node.replicas_coming));
         }
         if node.replicas_leaving > 0 {
             notes.push(format!("{} replicas leaving", node.replicas_leaving));
@@ -413,23 +414,23 @@ pub(super) fn nodes(nodes: &[Node]) -> Table {
     table
 }
 
-/// The name of a node, from its replica of the meta group.
+/// Looks up a node's name among the catalog's replicas.
 fn name(c: &GetClusterResponse, node_id: u64) -> String {
     let mut replicas = c.meta.iter().flat_map(|meta| &meta.replicas);
     let known = replicas.find(|r| r.node_id == node_id && !r.node_name.is_empty());
     known.map_or_else(|| format!("#{node_id}"), |r| r.node_name.clone())
 }
 
-/// Which nodes keep the next cluster version from taking effect.
+/// Describes the nodes that block the next cluster version.
 fn held_back(c: &GetClusterResponse) -> String {
     if c.cluster_version_known <= c.cluster_version {
         return String::new();
     }
     let nodes: Vec<_> = c.held_back_by.iter().map(|id| name(c, *id)).collect();
     match nodes.as_slice() {
-        [] => format!("; {} comes into force now", c.cluster_version_known),
+        [] => format!("; {} is being activated", c.cluster_version_known),
         nodes => format!(
-            "; {} is held back by {}: upgrade or remove",
+            "; {} is held back by {}: upgrade or remove them",
             c.cluster_version_known,
             nodes.join(", ")
         ),
@@ -455,24 +456,24 @@ pub(super) fn cluster(c: &GetClusterResponse) -> String {
             "version",
             format!("{} (cluster version {}{})", c.version, c.cluster_version, held_back(c)),
         ),
-        ("nodes", format!("{} of {} answer", c.live_nodes, c.nodes)),
-        ("meta leader", leader),
-        ("meta replicas", replicas(&meta)),
-        ("meta quorum", quorum(&meta)),
+        ("nodes", format!("{} of {} online", c.live_nodes, c.nodes)),
+        ("catalog leader", leader),
+        ("catalog replicas", replicas(&meta)),
+        ("catalog quorum", quorum(&meta)),
         ("streams", show_count(c.streams)),
         ("shards", show_count(c.shards)),
         ("groups", show_count(c.groups)),
         ("catalog", format!("revision {}", c.revision)),
         (
-            "a lost node is replaced after",
+            "replace offline nodes after",
             show_duration_us(settings.replace_after_us),
         ),
-        ("answered by", name(c, c.answered_by)),
+        ("reported by", name(c, c.answered_by)),
     ])
 }
 
 pub(super) fn plan(plan: &PlanResponse) -> Table {
-    let mut table = output::table(&["planned", "why", "waits for"]);
+    let mut table = output::table(&["planned", "reason", "waits for"]);
     for action in &plan.actions {
         table.add_row([action.action.clone(), action.why.clone(), action.blocked_by.clone()]);
     }

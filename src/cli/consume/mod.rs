@@ -23,7 +23,7 @@ use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
 use source::{Fate, Source, Taken};
 
-/// Messages that a single call brings.
+/// Maximum number of messages per fetch.
 const PAGE: u32 = 100;
 /// The delay before a failed message is redelivered, if neither --retry-after nor the consumer's back-off sets one.
 const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
@@ -31,22 +31,23 @@ const RETRY_AFTER_DEFAULT: Duration = Duration::from_secs(1);
 /// that always fails would keep `consume` from exiting.
 const RUNS_PER_MESSAGE_MAX: u32 = 3;
 
-/// Prints the messages of a consumer, and ends when there are none left. With --follow, waits for more
+/// Prints the messages of a consumer, and exits when none are left. With --follow, waits for more
 ///
-/// With --ack a message is acknowledged once it is printed, with --exec once the command has succeeded. Otherwise it is returned,
-/// and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal kills it.
+/// --ack acknowledges a message after it is printed, and --exec after the command succeeds. Without either, messages
+/// are returned to the consumer and redelivered. Ctrl-C and SIGTERM let the running command finish; a second signal
+/// kills it.
 #[derive(Debug, Args)]
 pub struct ConsumeArgs {
-    /// The stream
+    /// Stream name
     stream: String,
-    /// The consumer; `mainstem consumer create` makes one
+    /// Consumer name; create one with `mainstem consumer create`
     name: String,
-    /// Acknowledge each message once it is printed
+    /// Acknowledge each message after it is printed
     #[arg(long)]
     ack: bool,
-    /// Run this command of the shell for each message, one after the other, with the payload on its standard input, and
-    /// acknowledge the message if it succeeds. It finds MAINSTEM_SUBJECT, MAINSTEM_SHARD, MAINSTEM_SEQUENCE and MAINSTEM_ATTEMPT
-    /// in its environment
+    /// Run this shell command for each message in turn, and acknowledge the message if it succeeds. The command gets
+    /// the payload on standard input, and MAINSTEM_SUBJECT, MAINSTEM_SHARD, MAINSTEM_SEQUENCE and MAINSTEM_ATTEMPT in
+    /// its environment
     #[arg(long, value_name = "COMMAND", conflicts_with = "ack", value_parser = command)]
     exec: Option<String>,
     /// With --exec: redeliver a failed message after this time. Without --follow and without a delivery limit, a message is tried at most
@@ -56,14 +57,15 @@ pub struct ConsumeArgs {
     /// Wait for more messages
     #[arg(long, short = 'f')]
     follow: bool,
-    /// With --follow: clients with a lower number come first. This one gets messages only while none of those takes any [default: 0]
+    /// With --follow: priority of this client. It gets messages only while no client with a lower number is ready for
+    /// them [default: 0]
     #[arg(long, value_name = "N", requires = "follow")]
     priority: Option<u32>,
-    /// With --follow: act as overflow. Get messages of a shard only while at least this many are undelivered
+    /// With --follow: act as an overflow worker, which gets a shard's messages only while at least N are undelivered
     #[arg(long, alias = "min-pending", value_name = "N", value_parser = units::count, requires = "follow")]
     min_behind: Option<u64>,
-    /// With --follow: act as overflow. Get messages of a shard only while at least this many are unacknowledged. With --min-behind, one
-    /// of the two is enough
+    /// With --follow: act as an overflow worker, which gets a shard's messages only while at least N are
+    /// unacknowledged. With --min-behind, either condition is enough
     #[arg(long, value_name = "N", value_parser = units::count, requires = "follow")]
     min_ack_pending: Option<u64>,
     /// Exit after this many messages
@@ -72,10 +74,10 @@ pub struct ConsumeArgs {
     /// Print each message as a line of JSON
     #[arg(long, alias = "json")]
     jsonl: bool,
-    /// Print the payloads only, each on a line
+    /// Print only the payloads, one per line
     #[arg(long, conflicts_with = "jsonl")]
     raw: bool,
-    /// Print no status
+    /// Print no status messages
     #[arg(long, short = 'q')]
     quiet: bool,
     #[command(flatten)]
@@ -84,17 +86,17 @@ pub struct ConsumeArgs {
 
 fn command(text: &str) -> Result<String, String> {
     match text.trim() {
-        "" => Err("it is empty, and would acknowledge every message".into()),
+        "" => Err("the command is empty, so it would acknowledge every message".into()),
         _ => Ok(text.to_owned()),
     }
 }
 
-/// What was done.
+/// Counters for the summary.
 #[derive(Debug, Default)]
 struct Done {
     messages: u64,
     failed: u64,
-    /// Of those that failed: delivered as often as allowed.
+    /// Failed messages that reached the delivery limit.
     dead: u64,
     /// The consumer had nothing more to deliver.
     is_drained: bool,
@@ -118,7 +120,8 @@ impl ConsumeArgs {
         let mut source = match self.follow {
             true => {
                 let consumer = client.consumer(&self.stream, &self.name);
-                // While a command runs, nobody else could work on further messages. Without acks, those beyond the count would be lost.
+                // Prefetch one message at a time if a command runs, because other workers cannot process prefetched
+                // messages. Do the same without acks, where messages beyond `--count` would be lost.
                 let one_by_one = self.exec.is_some() || (spec.ack() == AckPolicy::None && self.count.is_some());
                 let prefetch = if one_by_one {
                     1
@@ -136,7 +139,7 @@ impl ConsumeArgs {
         };
         let mut done = Done::default();
         let consumed = self.consume(&mut source, &spec, &mut done).await;
-        // Must be asked before the messages that were only printed are returned.
+        // Check this before the unacknowledged messages are returned to the consumer.
         let blocked = if done.is_drained {
             self.blocked_by_limit(&client).await
         } else {
@@ -159,7 +162,7 @@ impl ConsumeArgs {
             output::warning(blocked);
         }
         match done.failed {
-            // Those that failed have come again since.
+            // With `--follow`, the failed messages have been redelivered since.
             _ if self.follow => Ok(()),
             0 => Ok(()),
             _ => Err(Failure::new(Exit::Failed, "the command failed for some messages")),
@@ -210,35 +213,32 @@ impl ConsumeArgs {
         self.retry_after.or(backoff).unwrap_or(RETRY_AFTER_DEFAULT)
     }
 
-    /// Refuses what would lose messages, or cannot work.
+    /// Rejects flags that would lose messages or cannot work with this consumer.
     fn check(&self, spec: &ConsumerSpec) -> Result<(), Failure> {
         let name = &self.name;
         let hint = "create a consumer with `--ack explicit`, which is the default";
         match spec.ack() {
             AckPolicy::None if self.exec.is_some() => {
-                let what = format!(
-                    "messages of {name} are done when they are delivered: one whose command fails would be lost"
-                );
+                let what = format!("{name} does not use acks, so a message would be lost if its command failed");
                 return Err(Failure::usage(what).hint(hint));
             }
             AckPolicy::All if self.exec.is_some() => {
-                let what = format!(
-                    "an ack of {name} is for all messages before it, too: one whose command fails would be lost"
-                );
+                let what = format!("{name} uses cumulative acks, so a message would be lost if its command failed");
                 return Err(Failure::usage(what).hint(hint));
             }
             AckPolicy::None | AckPolicy::All | AckPolicy::Explicit | AckPolicy::Unspecified => {}
         }
         if self.only_prints(spec) && self.follow && spec.max_deliver > 0 {
             let what = format!(
-                "{name} limits the deliveries of a message: what --follow only shows would become dead letters"
+                "{name} has a delivery limit, so messages that --follow prints without acknowledging would become \
+                 dead letters"
             );
-            let hint = format!("add --ack, or look at the stream: mainstem sub {}", self.stream);
+            let hint = format!("add --ack, or read the stream with `mainstem sub {}`", self.stream);
             return Err(Failure::usage(what).hint(hint));
         }
         let is_for_sessions = matches!(spec.sharing(), ConsumerSharing::Exclusive | ConsumerSharing::Keyed);
         if is_for_sessions && !self.follow {
-            let what = format!("{name} delivers messages in order, to clients that stay connected");
+            let what = format!("{name} delivers messages in order, which requires a client that stays connected");
             return Err(Failure::usage(what).hint("add --follow"));
         }
         Ok(())
@@ -248,16 +248,15 @@ impl ConsumeArgs {
         let what = match (spec.ack(), self.ack || self.exec.is_some()) {
             _ if done.failed > 0 => {
                 let again = done.failed - done.dead;
-                let again = (again > 0).then(|| format!("{} failed and come again", show_count(again)));
-                let dead =
-                    (done.dead > 0).then(|| format!("{} failed and are dead letters now", show_count(done.dead)));
+                let again = (again > 0).then(|| format!("{} failed and will be redelivered", show_count(again)));
+                let dead = (done.dead > 0).then(|| format!("{} failed and became dead letters", show_count(done.dead)));
                 let parts: Vec<_> = again.into_iter().chain(dead).collect();
                 format!("of which {}", parts.join(", and "))
             }
             _ if done.messages == 0 => return "0 messages".to_owned(),
-            (AckPolicy::None, _) => "done, as this consumer wants no acks".to_owned(),
+            (AckPolicy::None, _) => "no acks required".to_owned(),
             (_, true) => "acknowledged".to_owned(),
-            (_, false) => "which come again: --ack acknowledges them".to_owned(),
+            (_, false) => "not acknowledged; they will be redelivered unless you pass --ack".to_owned(),
         };
         format!("{} messages, {what}", show_count(done.messages))
     }
@@ -307,7 +306,7 @@ impl ConsumeArgs {
                 }
                 None => {
                     self.print(&mut out, &taken.message, taken.attempt)?;
-                    // Only what was seen may be acknowledged.
+                    // Flush first, so that a message is never acknowledged before it is written.
                     out.flush()?;
                     if self.ack { Fate::Done } else { Fate::Unused }
                 }
@@ -333,7 +332,7 @@ impl ConsumeArgs {
         Ok(())
     }
 
-    /// Runs the command, and keeps the message meanwhile.
+    /// Runs the command, and extends the message's ack deadline until the command exits.
     async fn execute(
         &self,
         command: &str,
@@ -359,7 +358,7 @@ impl ConsumeArgs {
         let status = job::run(command, message, attempt).await?;
         if !status.success() && !self.quiet {
             output::status(format!(
-                "{}:{}: the command ended with {status}",
+                "{}:{}: the command failed with {status}",
                 message.shard, message.sequence
             ));
         }
@@ -387,17 +386,17 @@ impl ConsumeArgs {
     }
 }
 
-/// Why there is nothing to consume now.
+/// Explains why the consumer delivered no messages.
 async fn why_none(client: &Client, consumer: &Consumer) -> String {
     let spec = consumer.spec.clone().unwrap_or_default();
     let now = client.server_info().await.map_or(0, |info| info.time_us);
     let pending: u64 = consumer.shards.iter().map(|shard| shard.pending).sum();
     match spec.paused_until_us {
-        Some(until) if until > now => "the consumer is paused: `mainstem consumer resume` lets it deliver".into(),
+        Some(until) if until > now => "the consumer is paused; resume it with `mainstem consumer resume`".into(),
         Some(_) | None if pending > 0 => format!(
-            "{} messages are with other clients, or wait to come again: `mainstem consumer info` shows them",
+            "{} messages are held by other clients or await redelivery; see `mainstem consumer info`",
             show_count(pending)
         ),
-        Some(_) | None => "there is nothing new; --follow waits for more".into(),
+        Some(_) | None => "no new messages; --follow waits for more".into(),
     }
 }

@@ -1,4 +1,4 @@
-//! Where the messages of `mainstem consume` come from, and where its acks go.
+//! Fetches and acknowledges the messages of `mainstem consume`, through either unary calls or a streaming session.
 
 use std::time::Duration;
 
@@ -6,11 +6,11 @@ use crate::cli::failure::Failure;
 use crate::client::proto::{Ack, AckKind, Delivery};
 use crate::client::{Client, Consumer, Delivered, StoredMessage};
 
-/// What becomes of a message.
+/// The outcome of processing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Done,
-    /// Was only looked at.
+    /// The message was not processed, so it is returned without counting as a delivery.
     Unused,
     Failed,
 }
@@ -20,16 +20,16 @@ pub(super) enum Source<'a> {
     Session(Box<Consumer>),
 }
 
-/// One call after the other, until one brings nothing.
+/// Fetches pages with unary calls until a call returns no messages.
 pub(super) struct Calls<'a> {
     client: &'a Client,
     stream: &'a str,
     name: &'a str,
-    /// Messages that one call brings.
+    /// Maximum number of messages per call.
     page_max: u32,
     page: std::vec::IntoIter<Delivery>,
     acks: Vec<Ack>,
-    /// Messages that were only looked at. They are returned in the end, or they would come again and again.
+    /// Unprocessed messages. They are returned only at the end; otherwise the next call would fetch them again.
     unused: Vec<Ack>,
 }
 
@@ -69,7 +69,7 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// The next message. At most `left` are wanted.
+    /// Returns the next message. Fetches at most `left` messages ahead.
     pub(super) async fn next(&mut self, left: u64) -> Result<Option<Taken>, Failure> {
         match self {
             Source::Session(consumer) => Ok(consumer.next().await?.map(|delivered| Taken {
@@ -93,26 +93,26 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The message is still worked on.
+    /// Extends the ack deadline of a message that is still being processed.
     pub(super) async fn extend(&self, taken: &Taken) {
         match (self, &taken.handle) {
             (_, Handle::Session(delivered)) => delivered.in_progress(),
             (Source::Calls(calls), Handle::Call) => {
                 let ack = ack(&taken.message, taken.attempt, AckKind::InProgress, Duration::ZERO);
-                // If this fails, the next one may not.
+                // Ignore a failure: the next extension may succeed.
                 let _ = calls.call(vec![ack], 0).await;
             }
             (Source::Session(_), Handle::Call) => {}
         }
     }
 
-    /// Says what has become of a message. One that failed comes again after `retry_after`.
+    /// Records the outcome of a message. A failed message is redelivered after `retry_after`.
     pub(super) fn settle(&mut self, taken: Taken, fate: Fate, retry_after: Duration) {
         match (self, taken.handle) {
             (_, Handle::Session(delivered)) => match fate {
                 Fate::Done => delivered.ack(),
                 Fate::Failed => delivered.nak(retry_after),
-                // It comes again when the session ends.
+                // The message is redelivered after the session ends.
                 Fate::Unused => {}
             },
             (Source::Calls(calls), Handle::Call) => {
@@ -127,7 +127,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Returns what was not worked on, and waits until all acks are durable.
+    /// Returns the unprocessed messages to the consumer, and waits until all acks are durable.
     pub(super) async fn end(self) -> Result<(), Failure> {
         match self {
             Source::Session(consumer) => Ok(consumer.close().await?),

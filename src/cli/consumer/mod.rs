@@ -22,7 +22,7 @@ use super::units::{self, Begin, Position, show_count};
 use crate::client::proto::{ConsumerSpec, MessagePosition};
 use crate::client::{Client, StoredMessage};
 
-/// Create, list, change and remove consumers: the cluster remembers what they have got and acknowledged
+/// Create, inspect, edit and remove consumers
 #[derive(Debug, Args)]
 pub struct ConsumerArgs {
     #[command(subcommand)]
@@ -33,106 +33,106 @@ pub struct ConsumerArgs {
 
 #[derive(Debug, Args)]
 struct Which {
-    /// The stream
+    /// Stream name
     stream: String,
-    /// The consumer
+    /// Consumer name
     name: String,
 }
 
 #[derive(Debug, Subcommand)]
 enum ConsumerCommand {
-    /// Create a consumer; creating the identical one again succeeds
+    /// Create a consumer; succeeds if it exists with the same settings
     #[command(visible_alias = "add")]
     Create(Box<CreateArgs>),
-    /// List the consumers of a stream, and how far they are; also `consumer report`
+    /// List the consumers of a stream and their progress
     #[command(visible_aliases = ["list", "report"])]
     Ls {
-        /// The stream
+        /// Stream name
         stream: String,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show a consumer, its settings, and how far it is in each shard
+    /// Show a consumer's settings and its position in each shard
     Info {
         #[command(flatten)]
         which: Which,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Change a consumer; only what is named is changed
+    /// Change a consumer's settings; omitted settings stay unchanged
     Edit(Box<EditArgs>),
-    /// Remove a consumer, with all that it remembers
+    /// Remove a consumer, including its position and dead letters
     #[command(visible_alias = "delete")]
     Rm {
         #[command(flatten)]
         which: Which,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
-    /// Deliver nothing for a while
+    /// Pause delivery
     Pause {
         #[command(flatten)]
         which: Which,
-        /// How long [default: until `resume`]
+        /// Duration of the pause [default: until `resume`]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         r#for: Option<Duration>,
     },
-    /// Deliver again
+    /// Resume delivery
     Resume {
         #[command(flatten)]
         which: Which,
     },
-    /// Take an exclusive consumer from the client that has it; the one that has waited longest gets it
+    /// Release an exclusive consumer from its current client; the client that has waited longest takes over
     #[command(visible_alias = "unpin")]
     Release {
         #[command(flatten)]
         which: Which,
     },
-    /// Forget what was delivered and acknowledged, and begin again
+    /// Discard a consumer's delivery and ack state, and restart it
     Reset {
         #[command(flatten)]
         which: Which,
-        /// Where: beginning, new, a sequence, last-N, a time, or a duration ago; not for a consumer that was created with last-per-subject
-        /// [default: where the consumer began]
+        /// Start position: beginning, new, a sequence, last-N, a time, or a duration ago; not allowed for a
+        /// last-per-subject consumer [default: the consumer's original start]
         #[arg(long, value_name = "WHERE", value_parser = units::begin)]
         from: Option<Begin>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
-    /// Manage dead letters: messages that reached the delivery limit, or that a client gave up
+    /// Manage dead letters: messages that reached the delivery limit or that a client terminated
     #[command(subcommand)]
     Dlq(DlqCommand),
 }
 
 #[derive(Debug, Subcommand)]
 enum DlqCommand {
-    /// List the dead letters
+    /// List dead letters
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
         which: Which,
-        /// Print each as a line of JSON
+        /// Print each dead letter as a line of JSON
         #[arg(long, alias = "json")]
         jsonl: bool,
     },
-    /// Deliver dead letters again, as if for the first time
+    /// Redeliver dead letters, with their delivery count reset
     Replay {
         #[command(flatten)]
         which: Which,
-        /// Only these: SHARD:SEQUENCE, as `ls` shows them [default: all]
+        /// Dead letters to replay, as SHARD:SEQUENCE [default: all]
         #[arg(value_parser = units::position)]
         letters: Vec<Position>,
     },
-    /// Drop dead letters: they are done
+    /// Discard dead letters
     Rm {
         #[command(flatten)]
         which: Which,
-        /// Only these: SHARD:SEQUENCE, as `ls` shows them [default: all]
+        /// Dead letters to discard, as SHARD:SEQUENCE [default: all]
         #[arg(value_parser = units::position)]
         letters: Vec<Position>,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
@@ -142,7 +142,7 @@ enum DlqCommand {
 async fn positions(client: &Client, stream: &str, given: &[Position]) -> Result<Vec<MessagePosition>, Failure> {
     if given.iter().any(|position| position.shard.is_none()) && client.get_stream(stream).await?.shards.len() > 1 {
         let message =
-            format!("stream {stream} has several shards, so a message is named as SHARD:SEQUENCE, such as 0:17");
+            format!("stream {stream} has several shards, so give each message as SHARD:SEQUENCE, such as 0:17");
         return Err(Failure::usage(message));
     }
     let positions = given.iter().map(|position| MessagePosition {
@@ -152,7 +152,7 @@ async fn positions(client: &Client, stream: &str, given: &[Position]) -> Result<
     Ok(positions.collect())
 }
 
-/// Fails if fewer dead letters were there than were named.
+/// Fails if some of the requested messages were not dead letters.
 fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
     if settled >= named {
         return Ok(());
@@ -185,7 +185,7 @@ async fn letters(client: &Client, which: &Which, jsonl: bool) -> Result<(), Fail
             let at = format!("{}:{}", message.shard, message.sequence);
             let reason = match letter.reason.as_str() {
                 "" => String::new(),
-                reason => format!(" (given up: {})", output::printable(reason.as_bytes(), 256)),
+                reason => format!(" (terminated: {})", output::printable(reason.as_bytes(), 256)),
             };
             output::line(format!(
                 "{at} {} deliveries{reason} {} {payload}",
@@ -244,10 +244,10 @@ impl ConsumerArgs {
                     .await
                     .map_err(flag_names::failure)?;
                 if existed {
-                    output::status("it existed already");
+                    output::status("the consumer already exists");
                 }
                 if let Some(why) = unmatched(&client, &args.which.stream, &filters).await {
-                    output::status(format!("the consumer will get nothing: {why}"));
+                    output::status(format!("the consumer will receive no messages: {why}"));
                 }
                 show(&consumer, args.format.format, now)
             }
@@ -268,7 +268,7 @@ impl ConsumerArgs {
                 args.fixed.read(&client, &mut spec, &mut paths).await?;
                 if paths.is_empty() {
                     return Err(Failure::usage(
-                        "say what to change: `mainstem consumer edit --help` lists it",
+                        "no setting to change was given; see `mainstem consumer edit --help`",
                     ));
                 }
                 let has_wait = spec.ack_wait_us.is_some();
@@ -278,14 +278,17 @@ impl ConsumerArgs {
                     .map_err(flag_names::failure)?;
                 let has_backoff = consumer.spec.as_ref().is_some_and(|spec| !spec.backoff_us.is_empty());
                 if has_wait && has_backoff {
-                    output::status("its backoff goes before the ack wait: `--backoff none` removes it");
+                    output::status("the consumer's backoff overrides --ack-wait; remove it with `--backoff none`");
                 }
                 show(&consumer, args.format.format, now)
             }
             ConsumerCommand::Rm { which, yes } => {
                 confirm(
                     yes,
-                    &format!("Remove consumer {}, with all that it remembers?", which.name),
+                    &format!(
+                        "Remove consumer {}, including its position and dead letters?",
+                        which.name
+                    ),
                 )?;
                 client.delete_consumer(&which.stream, &which.name).await?;
                 output::line(format!("{} is removed", which.name))
@@ -302,19 +305,19 @@ impl ConsumerArgs {
             ConsumerCommand::Resume { which } => {
                 let name = which.name.clone();
                 pause(which, None).await?;
-                output::line(format!("{name} delivers again"))
+                output::line(format!("{name} is resumed"))
             }
             ConsumerCommand::Release { which } => {
                 let holder = client.release_consumer(&which.stream, &which.name).await?;
                 output::line(match holder {
-                    Some(holder) => format!("{holder}, does not have {} any more", which.name),
-                    None => format!("no client has {}", which.name),
+                    Some(holder) => format!("released {} from {holder}", which.name),
+                    None => format!("no client holds {}", which.name),
                 })
             }
             ConsumerCommand::Reset { which, from, yes } => {
                 confirm(
                     yes,
-                    &format!("Let {} forget what it has delivered, and begin again?", which.name),
+                    &format!("Reset {} and discard its delivery and ack state?", which.name),
                 )?;
                 let start = match from {
                     Some(from) => Some(from.start(&client).await?),
@@ -331,7 +334,7 @@ impl ConsumerArgs {
                     .settle_dead_letters(&which.stream, &which.name, letters, false)
                     .await?;
                 all_found(named, settled)?;
-                output::line(format!("{} messages are delivered again", show_count(settled)))
+                output::line(format!("{} messages will be redelivered", show_count(settled)))
             }
             ConsumerCommand::Dlq(DlqCommand::Rm { which, letters, yes }) => {
                 let named = letters.len() as u64;
@@ -346,7 +349,7 @@ impl ConsumerArgs {
                     .settle_dead_letters(&which.stream, &which.name, letters, true)
                     .await?;
                 all_found(named, settled)?;
-                output::line(format!("{} dead letters are dropped", show_count(settled)))
+                output::line(format!("dropped {} dead letters", show_count(settled)))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! How `mainstem consumer` shows consumers.
+//! Output of `mainstem consumer`.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::cli::output::{self, Format};
 use crate::cli::units::{show_age_us, show_count, show_duration_us, show_size, show_time_us};
 use crate::client::proto::{AckPolicy, Consumer, ConsumerShard, ConsumerSharing, ConsumerSpec, ReplayPolicy};
 
-/// Sums over all shards: not looked at yet, pending, dead letters, delivered, acknowledged.
+/// Sums these counters over all shards: sequences behind the tail, pending, dead letters, delivered, acknowledged.
 fn totals(consumer: &Consumer) -> [u64; 5] {
     let shards = &consumer.shards;
     [
@@ -90,7 +90,7 @@ fn json_of(consumer: &Consumer) -> Value {
     })
 }
 
-/// After which time so many percent of the acks had come, at most: "half within 4 ms, 99% within 128 ms".
+/// Formats upper bounds for the median and 99th percentile of the ack latency: `half within 4 ms, 99% within 128 ms`.
 fn ack_times(consumer: &Consumer) -> Option<String> {
     let mut counts: Vec<u64> = Vec::new();
     for shard in &consumer.shards {
@@ -113,7 +113,7 @@ fn ack_times(consumer: &Consumer) -> Option<String> {
     (all > 0).then(|| format!("half within {}, 99% within {}", within(50), within(99)))
 }
 
-/// A pause that is over is none.
+/// Returns the end of the pause, unless it has passed.
 fn paused_until(spec: &ConsumerSpec, now_us: u64) -> Option<u64> {
     spec.paused_until_us.filter(|until| *until > now_us)
 }
@@ -142,7 +142,7 @@ pub(super) fn list(consumers: &[Consumer], format: Format, now_us: u64) -> Resul
         let [behind, pending, dead, _, acknowledged] = totals(consumer);
         let silent = consumer.shards.iter().filter(|shard| shard.silent).count();
         let state = match (silent, paused_until(&spec, now_us)) {
-            (1.., _) => format!("no answer from {silent} of {} shards", consumer.shards.len()),
+            (1.., _) => format!("no response from {silent} of {} shards", consumer.shards.len()),
             (0, Some(until)) => format!("paused until {}", until_text(until)),
             (0, None) => "active".to_owned(),
         };
@@ -187,13 +187,13 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         (
             "acks",
             match spec.ack() {
-                AckPolicy::None => "none: a message is done when it is delivered".to_owned(),
-                AckPolicy::All => "for a message and all before it".to_owned(),
-                AckPolicy::Explicit | AckPolicy::Unspecified => "for each message".to_owned(),
+                AckPolicy::None => "none: delivery counts as the ack".to_owned(),
+                AckPolicy::All => "all: an ack also covers all earlier messages".to_owned(),
+                AckPolicy::Explicit | AckPolicy::Unspecified => "explicit: one ack per message".to_owned(),
             },
         ),
         (
-            "delivered again after",
+            "redeliver after",
             match spec.backoff_us.is_empty() {
                 true => show_duration_us(spec.ack_wait_us.unwrap_or(30_000_000)),
                 false => spec
@@ -208,19 +208,19 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         (
             "deliveries",
             match spec.max_deliver {
-                0 => "as many as it takes".to_owned(),
-                max => format!("{max} at most"),
+                0 => "unlimited".to_owned(),
+                max => format!("at most {max}"),
             },
         ),
         (
-            "clients",
+            "sharing",
             match spec.sharing() {
                 ConsumerSharing::Exclusive => match consumer.shards.first().filter(|shard| !shard.holder.is_empty()) {
-                    Some(shard) => format!("one at a time; now {}", shard.holder),
-                    None => "one at a time".to_owned(),
+                    Some(shard) => format!("exclusive; held by {}", shard.holder),
+                    None => "exclusive".to_owned(),
                 },
-                ConsumerSharing::Keyed => "share the messages, each key with one at a time".to_owned(),
-                ConsumerSharing::Shared | ConsumerSharing::Unspecified => "share the messages".to_owned(),
+                ConsumerSharing::Keyed => "keyed: each key goes to one client at a time".to_owned(),
+                ConsumerSharing::Shared | ConsumerSharing::Unspecified => "shared".to_owned(),
             },
         ),
     ];
@@ -230,19 +230,19 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
     pairs.push(("behind", format!("{} sequences, of any subject", show_count(behind))));
     pairs.extend(skipped_note(consumer).map(|note| ("skipped", note)));
     if let Some(times) = ack_times(consumer) {
-        pairs.push(("acknowledged lately", times));
+        pairs.push(("recent ack latency", times));
     }
     if let Some(until) = paused_until(&spec, now_us) {
         pairs.push(("paused until", until_text(until)));
     }
     if spec.bytes_per_second > 0 {
-        pairs.push(("rate limit", format!("{} a second", show_size(spec.bytes_per_second))));
+        pairs.push(("rate limit", format!("{}/s", show_size(spec.bytes_per_second))));
     }
     if spec.replay() == ReplayPolicy::Original {
         pairs.push(("replay", "at the original pace".to_owned()));
     }
     if let Some(inactive) = spec.inactive_us {
-        pairs.push(("removed when unused for", show_duration_us(inactive)));
+        pairs.push(("remove if inactive for", show_duration_us(inactive)));
     }
     if !spec.description.is_empty() {
         pairs.insert(2, ("description", spec.description));

@@ -15,21 +15,21 @@ use crate::client::proto::{AckPolicy, ConsumerSharing, ConsumerSpec, ReplayPolic
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Ack {
-    /// Each message is acknowledged
+    /// Acknowledge each message individually
     Explicit,
-    /// An ack is for the message and all before it in its shard
+    /// An ack also covers all earlier messages of the shard
     All,
-    /// A message is done when it is delivered
+    /// No acks; delivery counts as the ack
     None,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Sharing {
-    /// Its clients share the messages
+    /// Messages are distributed among the clients
     Shared,
-    /// One client gets all messages in order; another one takes over when it ends
+    /// One client gets all messages in order; another takes over when it disconnects
     Exclusive,
-    /// Its clients share the messages; those of one subject, or key, are with one client at a time, in order
+    /// Messages are distributed by key (or subject); each key goes to one client at a time, in order
     Keyed,
 }
 
@@ -57,13 +57,13 @@ impl Sharing {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Replay {
-    /// As fast as the clients take them
+    /// As fast as the clients accept them
     Instant,
-    /// With the pauses that were between them when they were stored
+    /// With the intervals at which they were stored
     Original,
 }
 
-/// Where a consumer begins.
+/// The start position of a consumer.
 #[derive(Debug, Clone)]
 pub(super) enum From {
     LastPerSubject,
@@ -86,38 +86,38 @@ fn from(text: &str) -> Result<From, String> {
     }
 }
 
-/// What can be changed later.
+/// Settings that can be edited after creation.
 #[derive(Debug, Args)]
 pub(super) struct Settings {
-    /// Free text
+    /// Free-form description
     #[arg(long)]
     description: Option<String>,
-    /// A message that is not acknowledged for this time is delivered again [default: 30s]
+    /// Redeliver a message that is not acknowledged within this time [default: 30s]
     #[arg(long, alias = "wait", value_name = "DURATION", value_parser = units::duration)]
     ack_wait: Option<Duration>,
     /// The ack wait and the default nak delay of each attempt, e.g. `1s,10s,1m`; the last value repeats. `none`: use --ack-wait
     #[arg(long, value_name = "DURATIONS", value_delimiter = ',', value_parser = duration_or_none)]
     backoff: Vec<OrNone>,
-    /// Maximum deliveries of a message; then it is a dead letter. 0 or -1: no limit [default: 0]
+    /// Maximum deliveries of a message before it becomes a dead letter; 0 or -1 for no limit [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true, value_parser = |text: &str| limit(text, 0))]
     max_deliver: Option<u32>,
-    /// Deliver no new messages of a shard while this many are unacknowledged. -1: the highest limit, 1000000 [default: 10000]
+    /// Maximum unacknowledged messages per shard; -1 for the highest limit, 1000000 [default: 10000]
     #[arg(
         long, alias = "max-pending", value_name = "N", allow_negative_numbers = true,
         value_parser = |text: &str| limit(text, ACK_PENDING_MAX)
     )]
     max_ack_pending: Option<u32>,
-    /// Deliver this many bytes a second at most, to all its clients together, e.g. `10MB`; each shard has an equal part. 0: without a limit
+    /// Maximum bytes per second to all clients together, e.g. `10MB`, divided equally among the shards; 0 for no limit
     /// [default: 0]
     #[arg(long, value_name = "SIZE", value_parser = units::size)]
     rate_limit: Option<u64>,
-    /// How fast messages are delivered [default: instant]
+    /// Delivery pace [default: instant]
     #[arg(long, value_enum)]
     replay: Option<Replay>,
-    /// Remove the consumer when nobody has used it for this time; `none`: it stays [default: none]
+    /// Remove the consumer after it has been unused for this time; `none` keeps it [default: none]
     #[arg(long, value_name = "DURATION", value_parser = duration_or_none)]
     inactive: Option<OrNone>,
-    /// A pair of free text; can be repeated
+    /// Free-form metadata; repeatable
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
 }
@@ -128,30 +128,30 @@ pub(super) struct CreateArgs {
     pub(super) which: Which,
     #[command(flatten)]
     pub(super) settings: Settings,
-    /// Where it begins: beginning, new, last-per-subject, a sequence, last-N (of each shard), a time (2026-01-31T12:00:00Z), or a
-    /// duration ago (10m)
+    /// Start position: beginning, new, last-per-subject, a sequence, last-N (per shard), a time (2026-01-31T12:00:00Z),
+    /// or a duration ago (10m)
     #[arg(long, alias = "deliver", value_name = "WHERE", default_value = "beginning", value_parser = from)]
     pub(super) from: From,
-    /// Only messages whose subject matches, e.g. `orders.*.eu`; several with commas between them, or repeated
+    /// Deliver only messages whose subject matches, e.g. `orders.*.eu`; comma-separated or repeated
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     pub(super) filter: Vec<Subjects>,
-    /// What clients acknowledge
+    /// Ack policy
     #[arg(long, value_enum, default_value_t = Ack::Explicit)]
     pub(super) ack: Ack,
-    /// Who gets the messages
+    /// How messages are distributed among clients
     #[arg(long, value_enum, default_value_t = Sharing::Shared)]
     pub(super) sharing: Sharing,
-    /// Deliver no payloads
+    /// Deliver messages without their payloads
     #[arg(long)]
     pub(super) headers_only: bool,
-    /// Accepted for users of NATS: every consumer is a pull consumer
+    /// Accepted for compatibility with NATS; every consumer is a pull consumer
     #[arg(id = "pull", long = "pull", hide = true)]
     _pull: bool,
     #[command(flatten)]
     pub(super) format: FormatArg,
 }
 
-/// What cannot be changed. Whoever tries is told so.
+/// Settings that cannot be edited. They are accepted as hidden flags, so that the server can explain the rejection.
 #[derive(Debug, Args)]
 pub(super) struct Fixed {
     #[arg(long, alias = "deliver", hide = true, value_parser = from)]
@@ -217,7 +217,7 @@ fn duration_or_none(text: &str) -> Result<OrNone, String> {
 fn pair(text: &str) -> Result<(String, String), String> {
     let pair = text
         .split_once('=')
-        .ok_or_else(|| format!("`{text}` is not KEY=VALUE"))?;
+        .ok_or_else(|| format!("expected KEY=VALUE, got `{text}`"))?;
     Ok((pair.0.to_owned(), pair.1.to_owned()))
 }
 
@@ -236,7 +236,7 @@ pub(super) fn micros(time: Duration) -> u64 {
 }
 
 impl Settings {
-    /// The settings that were given, and their paths.
+    /// Returns a spec with the given settings, and the field mask that names them.
     pub(super) fn read(self, name: String) -> (ConsumerSpec, Vec<String>) {
         let mut paths = Vec::new();
         let mut named = |path: &str, is_given: bool| paths.extend(is_given.then(|| path.to_owned()));

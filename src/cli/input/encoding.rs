@@ -1,17 +1,17 @@
-//! Text that is not UTF-8, as saved by Windows and spreadsheets.
+//! Detects and decodes UTF-16 and byte order marks, as written by Windows tools and spreadsheets.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 pub(in crate::cli) type Input = Box<dyn BufRead + Send>;
 
-/// The encoding of a text, as far as its first bytes show it.
+/// The encoding of an input, as detected from its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli) enum Encoding {
-    /// With this many bytes of a byte order mark.
+    /// UTF-8, with the length of its byte order mark.
     Utf8(usize),
     Utf16 {
         is_big: bool,
-        /// Bytes of its byte order mark.
+        /// Length of the byte order mark.
         mark: usize,
     },
 }
@@ -30,7 +30,7 @@ impl Encoding {
     }
 }
 
-/// Detects the encoding from the first bytes of an input, and returns the whole input.
+/// Detects the encoding of JSON from its first bytes. Returns the encoding and the complete input.
 pub(in crate::cli) fn look(mut input: Input) -> io::Result<(Encoding, Input)> {
     let mut begin = Vec::new();
     (&mut input).take(2).read_to_end(&mut begin)?;
@@ -40,10 +40,10 @@ pub(in crate::cli) fn look(mut input: Input) -> io::Result<(Encoding, Input)> {
     Ok((Encoding::of(&begin), Box::new(Cursor::new(begin).chain(input))))
 }
 
-/// How many bytes of a text are examined.
+/// Number of bytes that [`detect_text`] examines.
 const TEXT_LOOKED_AT: usize = 4_096;
 
-/// As [`look`], for any text: there, two bytes are not enough.
+/// Like [`detect`], but examines more bytes, as arbitrary text requires.
 pub(in crate::cli) fn look_at_text(mut input: Input) -> io::Result<(Encoding, Input)> {
     let begin = input.fill_buf()?;
     let wide = [false, true]
@@ -58,8 +58,8 @@ pub(in crate::cli) fn look_at_text(mut input: Input) -> io::Result<(Encoding, In
     Ok((encoding, input))
 }
 
-/// Whether this is very probably UTF-16: most characters are ASCII, or lines end as on Windows, and there are no other
-/// zeros.
+/// Returns whether the bytes are very likely UTF-16: most characters are ASCII or the lines end with CRLF, and no code
+/// unit has a zero low byte.
 fn is_wide(begin: &[u8], is_big: bool) -> bool {
     let (mut all, mut ascii, mut ends, mut before) = (0, 0, 0, 0);
     for pair in begin.chunks_exact(2) {
@@ -109,7 +109,7 @@ impl Decoder {
         }
     }
 
-    /// Decodes what can be read without waiting. Returns false at the end.
+    /// Decodes the bytes that are available. Returns `false` at the end of the input.
     fn fill(&mut self) -> io::Result<bool> {
         let read = self.input.fill_buf()?;
         let is_end = read.is_empty();
@@ -130,7 +130,7 @@ impl Decoder {
         let Some(text) = text.filter(|_| !is_end || units.len() * 2 == self.pending.len()) else {
             let begin = self.position;
             let end = begin + self.pending.len() as u64;
-            let message = format!("the input begins as UTF-16, and is none between its bytes {begin} and {end}");
+            let message = format!("the input starts as UTF-16, but has invalid UTF-16 between bytes {begin} and {end}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         };
         self.pending.drain(..units.len() * 2);

@@ -1,4 +1,4 @@
-//! Lines of `--jsonl`.
+//! Parses the lines of `pub --jsonl`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -15,7 +15,7 @@ pub(in crate::cli) struct Defaults<'a> {
     pub(in crate::cli) subject: &'a str,
     pub(in crate::cli) key: Option<&'a str>,
     pub(in crate::cli) message_id: Option<&'a str>,
-    /// Only headers whose names the message does not have.
+    /// Added only if the message has no header with the same name.
     pub(in crate::cli) headers: &'a [(String, String)],
 }
 
@@ -61,12 +61,12 @@ struct Line<'a> {
     _reason: IgnoredAny,
 }
 
-/// `null` is a document, too.
+/// Deserializes a raw value, and keeps an explicit `null` as a payload instead of treating it as absent.
 fn as_given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
-/// In their order, also if given as an object; names may repeat.
+/// Headers in input order, whether given as an object or an array. Names may repeat.
 #[derive(Debug, Default)]
 struct Headers(Vec<Header>);
 
@@ -170,21 +170,21 @@ fn event_time_us(value: Option<&RawValue>) -> Result<Option<u64>, String> {
     }
 }
 
-/// Why a line is not a message, and what may help.
+/// Formats a parse error, with a hint if one applies.
 fn explain(e: &serde_json::Error) -> String {
     // There is only one line, so its number is useless.
     let why = e.to_string().replace("at line 1 column", "at column");
     let advice = if e.is_eof() {
-        "; each message must be on one line: `jq -c . FILE` makes lines of them"
+        "; each message must be on one line, as printed by `jq -c . FILE`"
     } else if why.contains("unknown field") {
-        "; without --jsonl each line is stored as it is"
+        "; without --jsonl, each line is stored unchanged"
     } else {
         ""
     };
-    format!("not a message as JSON: {why}{advice}")
+    format!("invalid JSON message: {why}{advice}")
 }
 
-/// Reads a line of `--jsonl`.
+/// Parses one line of `--jsonl` input.
 pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result<Parsed, String> {
     let line = std::str::from_utf8(line).map_err(|e| {
         let at = e.valid_up_to();
@@ -195,15 +195,17 @@ pub(in crate::cli) fn parse_json(line: &[u8], defaults: &Defaults<'_>) -> Result
         )
     })?;
     if line.trim_start().starts_with('[') {
-        // An array would be accepted as the fields of the struct, one after the other.
-        return Err("a JSON array; each line must be a message: `jq -c '.[]' FILE` makes lines of it".to_owned());
+        // serde would otherwise accept an array as the struct's fields in order.
+        return Err(
+            "got a JSON array, but each line must be one message; convert it with `jq -c '.[]' FILE`".to_owned(),
+        );
     }
     let parsed: Line<'_> = serde_json::from_str(line).map_err(|e| explain(&e))?;
     let payload = parsed
         .payload
         .map(payload)
         .transpose()
-        .map_err(|e| format!("the payload is no text: {e}"))?;
+        .map_err(|e| format!("the payload is not valid text: {e}"))?;
     let payload = bytes("payload", payload, parsed.payload_base64)?;
     let mut headers = Vec::new();
     for header in parsed.headers.unwrap_or_default().0 {
@@ -277,7 +279,7 @@ mod tests {
         assert_eq!(message.headers, stored.headers);
     }
 
-    /// Numbers, order, repeated keys and blanks stay as the sender wrote them.
+    /// Number formats, key order, repeated keys and whitespace are preserved.
     #[test]
     fn documents_are_stored_as_they_were_written() {
         for document in [
@@ -340,7 +342,7 @@ mod tests {
             (r#"[{"payload": 1},"#, "jq -c '.[]'"),
             (r#"[{"payload": 1}]"#, "jq -c '.[]'"),
             (r#"{"payload": {"#, "jq -c ."),
-            (r#"{"payload": "\ud800"}"#, "the payload is no text"),
+            (r#"{"payload": "\ud800"}"#, "the payload is not valid text"),
         ] {
             let e = parse(bad).unwrap_err();
             assert!(e.contains(why), "{bad}: {e}");

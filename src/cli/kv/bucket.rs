@@ -42,42 +42,42 @@ fn value_size(text: &str) -> Result<u32, String> {
 
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
-    /// The bucket's name
+    /// Bucket name
     bucket: String,
-    /// Revisions to keep of each key, 1 to 64; cannot be changed later
+    /// Revisions to keep per key, 1 to 64; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
     history: u32,
-    /// Replicas of each value
+    /// Number of replicas
     #[arg(long, value_name = "N", default_value_t = 1)]
     replicas: u32,
-    /// Shards over which the keys are distributed; cannot be changed later
+    /// Number of shards; cannot be changed later
     #[arg(long, value_name = "N", default_value_t = 1)]
     shards: u32,
-    /// Values expire this long after they were written [default: never]
+    /// Expire values this long after they were written [default: never]
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = max_age)]
     max_age: Option<Duration>,
-    /// How long the marker of a removed or expired key is kept; the key's history expires with it [default: 1h]
+    /// How long to keep the delete marker of a removed or expired key; the key's history expires with it [default: 1h]
     #[arg(long, value_name = "DURATION", value_parser = marker_ttl)]
     marker_ttl: Option<Duration>,
-    /// The maximum size of a value together with its key
+    /// Maximum size of a value, including its key
     #[arg(long, value_name = "SIZE", value_parser = value_size)]
     max_value_size: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct EditArgs {
-    /// The bucket
+    /// Bucket name
     bucket: String,
-    /// Replicas of each value
+    /// Number of replicas
     #[arg(long, value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
-    /// Values expire this long after they were written, including existing values; 0: never
+    /// Expire values this long after they were written, including existing values; 0 for never
     #[arg(long, visible_alias = "ttl", value_name = "DURATION", value_parser = max_age)]
     max_age: Option<Duration>,
-    /// How long new markers of removed or expired keys are kept; the key's history expires with its marker
+    /// How long to keep new delete markers; a key's history expires with its marker
     #[arg(long, value_name = "DURATION", value_parser = marker_ttl)]
     marker_ttl: Option<Duration>,
-    /// The maximum size of a value together with its key; 0: the server's limit
+    /// Maximum size of a value, including its key; 0 for the server's limit
     #[arg(long, value_name = "SIZE", value_parser = value_size)]
     max_value_size: Option<u32>,
     /// Accepted only to explain that it cannot be changed
@@ -88,7 +88,7 @@ pub(super) struct EditArgs {
     shards: Option<u32>,
 }
 
-/// How to get a bucket with another `--history` or `--shards`.
+/// Returns a hint on how to copy a bucket into one with a different `--history` or `--shards`.
 fn copy_hint(bucket: &str) -> String {
     format!(
         "--history and --shards cannot be changed. Create another bucket and copy the values: mainstem kv keys {bucket} | while read \
@@ -96,7 +96,7 @@ fn copy_hint(bucket: &str) -> String {
     )
 }
 
-/// The settings of a bucket by their flags. The first two cannot be changed.
+/// Returns a bucket's settings as flag names and values. The first two are immutable.
 fn flags(spec: &StreamSpec) -> [(&'static str, String); 6] {
     let limits = spec.limits.unwrap_or_default();
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
@@ -128,7 +128,7 @@ impl CreateArgs {
             max_value_bytes: self.max_value_size.filter(|size| *size > 0),
         };
         let error = match client.create_bucket(bucket, settings.clone()).await {
-            Ok(()) => return output::line(format!("bucket {bucket} is there")),
+            Ok(()) => return output::line(format!("bucket {bucket} is ready")),
             Err(error) if error.reason == "STREAM_DIFFERS" => error,
             Err(error) => return Err(failure(bucket, error)),
         };
@@ -140,7 +140,7 @@ impl CreateArgs {
             .collect();
         let mut failure = Failure::from(error);
         if differences.is_empty() {
-            // Its stream was edited directly.
+            // The bucket's stream was edited directly, so no bucket flag explains the difference.
             return Err(failure);
         }
         let differences = differences.join("; ");
@@ -187,7 +187,7 @@ impl EditArgs {
             }
         }
         if config == unchanged {
-            let message = "name a setting to change: --replicas, --max-age, --marker-ttl or --max-value-size";
+            let message = "no setting to change was given; use --replicas, --max-age, --marker-ttl or --max-value-size";
             return Err(Failure::usage(message));
         }
         let edited = client.edit_stream(config).await;

@@ -1,4 +1,4 @@
-//! `mainstem node drain`: shows the progress until it is done, or until only the operator can help.
+//! `mainstem node drain`: starts a drain, and shows its progress until it finishes or needs operator intervention.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -13,29 +13,31 @@ use crate::cli::units::{self, show_age_us, show_count, show_size};
 use crate::client::proto::{GetReportResponse, GroupReport, Node, PlanResponse, ReplicaReport, ReplicaState};
 use crate::client::{Client, ClientError};
 
-/// How often the progress is checked. Leaders move faster than replicas.
+/// Interval between progress checks. Leadership transfers are faster than replica moves, so they are checked more
+/// often.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const LOOK_AT_LEADERS_EVERY: Duration = Duration::from_millis(100);
-/// After this time without progress, no automatic progress is expected: a restarting node is back sooner.
+/// Time after which a blocked drain is reported as stuck. A restarting node comes back sooner.
 const STUCK_FOR: Duration = Duration::from_secs(5);
-/// How long all servers may be unavailable.
+/// Time for which all servers may be unavailable before the command fails.
 const SILENT_FOR: Duration = Duration::from_secs(30);
 /// Maximum number of shards listed by name.
 const NAMED_MAX: usize = 3;
 
-/// Let a node hand over what it leads and give its replicas away; shows how far it is
+/// Move all leaders and replicas off a node, and show the progress
 #[derive(Debug, Args)]
 pub(super) struct DrainArgs {
-    /// Its name, or its id (2)
+    /// Node name or id
     node: String,
-    /// For a restart: hand over what it leads, and keep the replicas, which are not rebuilt elsewhere while it is away.
-    /// Ends when it may be restarted; `mainstem node undrain` lets it lead again
+    /// Prepare for a restart: transfer leadership but keep the replicas, which are not rebuilt elsewhere while the node
+    /// is offline. Returns when the node is safe to restart; `mainstem node undrain` ends the maintenance
     #[arg(long)]
     leaders_only: bool,
-    /// Do not wait until it is done
+    /// Start the drain and return immediately
     #[arg(long, conflicts_with = "within")]
     no_wait: bool,
-    /// Wait this long, even while the drain is blocked (which otherwise exits with 10); the drain continues afterwards
+    /// Wait at most this long, even while the drain is blocked (which otherwise exits with 10); the drain continues
+    /// afterwards
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
     #[command(flatten)]
@@ -52,7 +54,7 @@ impl DrainArgs {
         };
         let node = node.map_err(refused)?;
         let what = match self.leaders_only {
-            true => "is in maintenance: it hands over what it leads",
+            true => "is in maintenance and is transferring leadership",
             false => "is being drained",
         };
         print_result(&node, self.format, what)?;
@@ -66,27 +68,27 @@ impl DrainArgs {
         }
         if !self.leaders_only {
             output::status(format!(
-                "it is empty: `mainstem node remove {name}` takes it out, `mainstem node undrain {name}` uses it again"
+                "the node is empty: remove it with `mainstem node remove {name}`, or use it again with `mainstem \
+                 node undrain {name}`"
             ));
             return Ok(());
         }
         let took = show_age_us(u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX));
         if !last.stands_still.is_empty() {
             output::status(format!(
-                "{} will stand still while it is down: too few other replicas; `mainstem stream edit NAME --replicas 3` \
-                 makes more",
+                "{} will be unavailable while the node is down, because there are too few other replicas; add \
+                 replicas with `mainstem stream edit NAME --replicas 3`",
                 last.stands_still
             ));
         }
         output::status(format!(
-            "it leads nothing any more, after {took}: it may be restarted now; `mainstem node undrain {name}` lets it lead \
-             again"
+            "leadership was transferred in {took}, and the node is safe to restart; afterwards, run `mainstem node \
+             undrain {name}`"
         ));
         Ok(())
     }
 
-    /// Checks until nothing is left, until only the operator can help, or until the time is over. Each change is
-    /// printed once.
+    /// Polls until the drain is done, is stuck, or exceeds `--within`. Prints each change once.
     async fn wait(&self, client: &Client, node: &Node, begun: Instant) -> Result<Progress, Failure> {
         let pause = match self.leaders_only {
             true => LOOK_AT_LEADERS_EVERY,
@@ -101,7 +103,7 @@ impl DrainArgs {
                     last_answer = Instant::now();
                     progress
                 }
-                // Between two leaders no server can answer, but the drain continues.
+                // No server can respond during a leader election, but the drain continues.
                 Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(SILENT_FOR) => Progress {
                     left: format!("waiting for the cluster: {}", e.message),
                     ..Progress::default()
@@ -120,7 +122,7 @@ impl DrainArgs {
             if progress.left.is_empty() || is_over {
                 return Ok(progress);
             }
-            // Less often if a check takes long.
+            // Poll less often if a check is slow.
             tokio::time::sleep(pause.max(started.elapsed())).await;
         }
     }
@@ -128,31 +130,34 @@ impl DrainArgs {
     fn not_done(&self, name: &str, last: &Progress) -> Failure {
         let left = &last.left;
         match (self.leaders_only, last.is_stuck) {
-            (true, true) => Failure::new(Exit::Unhealthy, format!("node {name} cannot be spared now: {left}")).hint(format!(
-                "`mainstem cluster health` shows what is missing; `mainstem node undrain {name}` lets it lead again"
-            )),
+            (true, true) => {
+                Failure::new(Exit::Unhealthy, format!("node {name} is not safe to restart: {left}")).hint(format!(
+                    "`mainstem cluster health` shows the problem; `mainstem node undrain {name}` ends the maintenance"
+                ))
+            }
             (false, true) => Failure::new(
                 Exit::Unhealthy,
-                format!("no other node can take what node {name} still holds: {left}"),
+                format!("no other node can take the remaining replicas of node {name}: {left}"),
             )
             .hint(format!(
-                "for a restart `mainstem node drain {name} --leaders-only` is enough; to empty it, add a node: the drain goes \
-                 on until `mainstem node undrain {name}`"
+                "for a restart, `mainstem node drain {name} --leaders-only` is enough; to empty the node, add \
+                 another node. The drain continues until you run `mainstem node undrain {name}`"
             )),
             (_, false) => Failure::new(Exit::Failed, format!("node {name} is not drained yet: {left}"))
-                .hint("the drain goes on; `mainstem cluster balance --dry-run` shows what it waits for"),
+                .hint("the drain continues; `mainstem cluster balance --dry-run` shows what blocks it"),
         }
     }
 }
 
-/// A drain loses no data, so the error is not about accepting a loss: another node is being drained.
+/// Converts a rejected drain into a failure. Here `WOULD_BREAK_QUORUM` means that another node is in maintenance, so
+/// the usual hint about `--accept-loss` does not apply.
 fn refused(e: ClientError) -> Failure {
     let others_rest = e.reason == "WOULD_BREAK_QUORUM";
     let failure = Failure::from(e);
     match others_rest {
         true => failure.hint(
-            "`mainstem node undrain NODE` takes the other node back into use, `mainstem cluster nodes` shows which are in \
-             maintenance; drain this one after that",
+            "another node is in maintenance (see `mainstem cluster nodes`); run `mainstem node undrain NODE` for it \
+             first",
         ),
         false => failure,
     }
@@ -161,15 +166,15 @@ fn refused(e: ClientError) -> Failure {
 /// The progress of a drain.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Progress {
-    /// What is left, as text; empty if nothing is.
+    /// Description of the remaining work; empty when the drain is done.
     left: String,
-    /// What the rest is waiting for.
+    /// Description of what blocks the remaining work.
     waits: String,
-    /// What is being copied from the node; its figures change continuously.
+    /// Bytes left to copy. Kept separate because it changes continuously.
     copying: String,
-    /// Nothing continues automatically.
+    /// The drain cannot proceed without operator intervention.
     is_stuck: bool,
-    /// Shards that no node can serve while this one is down, whichever leads.
+    /// Shards that have too few replicas to stay available while this node is down.
     stands_still: String,
 }
 
@@ -185,7 +190,7 @@ async fn look(client: &Client, node_id: u64, leaders_only: bool) -> Result<Progr
 }
 
 impl Progress {
-    /// Progress until the node has no replicas.
+    /// Returns the progress of a full drain, which is done when the node has no replicas.
     fn of_emptying(node: &Node, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         if node.replicas == 0 && node.leaders == 0 {
             return Self::default();
@@ -199,12 +204,12 @@ impl Progress {
         let waits = planned.iter().find(|a| !a.blocked_by.is_empty());
         Self {
             left: format!(
-                "{} leaders, {} replicas, {} are still on it",
+                "{} leaders and {} replicas ({}) remain",
                 node.leaders,
                 node.replicas,
                 show_size(node.bytes.unwrap_or(0)),
             ),
-            waits: waits.map_or_else(String::new, |a| format!("; {} waits: {}", a.action, a.blocked_by)),
+            waits: waits.map_or_else(String::new, |a| format!("; {} is blocked: {}", a.action, a.blocked_by)),
             copying,
             is_stuck: node.replicas_leaving == 0
                 && named == held
@@ -214,8 +219,8 @@ impl Progress {
         }
     }
 
-    /// Progress until the node leads nothing that another one could lead, and every group that can lose one of its
-    /// voters can lose this one.
+    /// Returns the progress of a leaders-only drain. It is done when the node leads no group that has another voter,
+    /// and every fault-tolerant group would keep its quorum without the node.
     fn of_hand_over(node_id: u64, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         let on_it = || {
             let all = report.meta.iter().chain(&report.groups);
@@ -233,10 +238,13 @@ impl Progress {
         let needing: Vec<_> = on_it().filter(|g| needs(g, node_id)).collect();
         let mut left = Vec::new();
         if !led.is_empty() {
-            left.push(format!("{} groups are led by it", show_count(led.len() as u64)));
+            left.push(format!("the node still leads {} groups", show_count(led.len() as u64)));
         }
         if !needing.is_empty() {
-            left.push(format!("without it {} would have no quorum", names(&needing, report)));
+            left.push(format!(
+                "{} would have no quorum without the node",
+                names(&needing, report)
+            ));
         }
         let held_up = |g: &&GroupReport| others(g, node_id).all(|r| is_settled(r.state()));
         let alone: Vec<_> = on_it()
@@ -268,17 +276,18 @@ fn others(group: &GroupReport, node_id: u64) -> impl Iterator<Item = &ReplicaRep
     group.replicas.iter().filter(move |r| r.voter && r.node_id != node_id)
 }
 
-/// Whether a group that can lose one of its voters cannot lose this one now, because others are away or behind.
+/// Returns whether a normally fault-tolerant group needs this node for its quorum, because other voters are offline or
+/// lagging.
 fn needs(group: &GroupReport, node_id: u64) -> bool {
     let current = others(group, node_id).filter(|r| r.state() == ReplicaState::Current);
     let matters = group.shards > 0 || group.group_id == META_GROUP;
     matters && votes(group, node_id) && group.voters > group.quorum_need && current.count() < group.quorum_need as usize
 }
 
-/// The group of the catalog.
+/// Id of the catalog's Raft group.
 const META_GROUP: u64 = 1;
 
-/// Whether a replica stays in this state without intervention.
+/// Returns whether a replica stays in this state without intervention.
 fn is_settled(state: ReplicaState) -> bool {
     matches!(
         state,
@@ -286,10 +295,10 @@ fn is_settled(state: ReplicaState) -> bool {
     )
 }
 
-/// The shards of these groups, the first ones by name.
+/// Lists the first few shards of these groups by name, and counts the rest.
 fn names(groups: &[&GroupReport], report: &GetReportResponse) -> String {
     let ids: HashSet<u64> = groups.iter().map(|g| g.group_id).collect();
-    let meta = ids.contains(&META_GROUP).then(|| "the meta group".to_owned());
+    let meta = ids.contains(&META_GROUP).then(|| "the catalog".to_owned());
     let shards = report.shards.iter().filter(|s| ids.contains(&s.group_id));
     let mut all = meta
         .into_iter()
@@ -307,7 +316,7 @@ mod tests {
     use super::*;
     use crate::client::proto::{PlannedAction, ShardReport};
 
-    /// Voters on n1 to n3, or fewer, led by the first; those in `away` have the given state.
+    /// Builds a group with voters on nodes 1 to `voters`, led by node 1. Nodes in `away` have the given state.
     fn group(voters: u64, away: &[(u64, ReplicaState)]) -> GroupReport {
         let replica = |node_id: u64| {
             let state = away.iter().find(|(id, _)| *id == node_id);
@@ -357,7 +366,10 @@ mod tests {
     fn a_leader_is_waited_for_unless_nobody_can_take_its_place() {
         let none = PlanResponse::default();
         let led = Progress::of_hand_over(1, &report(group(3, &[])), &none);
-        assert_eq!((led.left.as_str(), led.is_stuck), ("1 groups are led by it", false));
+        assert_eq!(
+            (led.left.as_str(), led.is_stuck),
+            ("the node still leads 1 groups", false)
+        );
         assert!(!Progress::of_hand_over(1, &report(group(3, &[])), &plan("", false)).is_stuck);
         assert!(Progress::of_hand_over(1, &report(group(3, &[])), &plan("nobody", false)).is_stuck);
         assert_eq!(
@@ -373,7 +385,7 @@ mod tests {
         let progress = Progress::of_hand_over(2, &behind, &none);
         assert_eq!(
             (progress.left.as_str(), progress.is_stuck),
-            ("without it s/0 would have no quorum", false)
+            ("s/0 would have no quorum without the node", false)
         );
         let away = report(group(3, &[(3, ReplicaState::Offline)]));
         assert!(Progress::of_hand_over(2, &away, &none).is_stuck);
@@ -403,7 +415,7 @@ mod tests {
         let held = report(group(3, &[]));
         let is_stuck = |leaving, plan| Progress::of_emptying(&node(leaving), &held, &plan).is_stuck;
         assert!(is_stuck(0, plan("no node can take it", true)));
-        assert!(!is_stuck(1, plan("no node can take it", true)), "one is on its way");
+        assert!(!is_stuck(1, plan("no node can take it", true)), "a replica is leaving");
         assert!(!is_stuck(0, plan("its slots are taken", false)));
         assert!(!is_stuck(0, PlanResponse::default()));
         let empty = Node {

@@ -1,4 +1,4 @@
-//! `mainstem pub --atomic`: the whole input is stored, or nothing of it.
+//! `mainstem pub --atomic`: stores either the whole input or none of it.
 
 use std::io::Cursor;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::cli::output;
 use crate::cli::units::show_count;
 use crate::client::{Client, Expectations, Message};
 
-/// As many as the server takes at a time.
+/// The server's limit on the size of an atomic batch.
 const MESSAGES_MAX: usize = 1_000;
 
-/// SUBJECT=SEQUENCE.
+/// Parses `SUBJECT=SEQ`.
 pub(super) fn expectation(text: &str) -> Result<(String, u64), String> {
     let parts = text.rsplit_once('=').filter(|(subject, _)| !subject.is_empty());
     parts
         .and_then(|(subject, sequence)| Some((subject.to_owned(), sequence.parse().ok()?)))
-        .ok_or_else(|| format!("`{text}` is not SUBJECT=SEQ"))
+        .ok_or_else(|| format!("expected SUBJECT=SEQ, got `{text}`"))
 }
 
 impl PubArgs {
@@ -54,19 +54,19 @@ impl PubArgs {
         output::status(match (first.duplicate, first.sequence, last.sequence) {
             (false, Some(from), Some(to)) => {
                 format!(
-                    "{count} messages are stored: shard {}, sequences {from} to {to}",
+                    "stored {count} messages: shard {}, sequences {from} to {to}",
                     first.shard
                 )
             }
             _ => format!(
-                "duplicates: the {count} messages were stored before, in shard {}",
+                "duplicates: the {count} messages were already stored in shard {}",
                 first.shard
             ),
         });
         Ok(())
     }
 
-    /// The messages of the input.
+    /// Reads all messages of the input.
     fn all(&self, mut checks: Checks) -> Result<Vec<Message>, Failure> {
         let (input, separator) = match &self.message {
             Some(message) if message != "-" => {
@@ -88,9 +88,7 @@ impl PubArgs {
                 continue;
             }
             if messages.len() == MESSAGES_MAX {
-                let what = format!(
-                    "the input has more than {MESSAGES_MAX} messages, which is the most that can be stored together"
-                );
+                let what = format!("the input has more than {MESSAGES_MAX} messages, which is the limit for --atomic");
                 return Err(Failure::usage(what));
             }
             let n = messages.len() as u64 + 1;

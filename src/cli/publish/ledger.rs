@@ -1,5 +1,4 @@
-//! Records the outcome of each record of an input: shown during the import, written to a file, and summarised at the
-//! end.
+//! Tracks the outcome of each input record, for the progress bar, the `--acks` file and the final summary.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -35,22 +34,23 @@ pub(super) struct Ledger {
     lost: Mutex<Lost>,
     /// At least one message has no id.
     has_nameless: AtomicBool,
-    /// Set if the last reported reason to wait was that the stream remembers the maximum number of message ids.
+    /// The last reason for waiting, if it was that the stream's message id limit is reached.
     ids_full: Mutex<Option<ClientError>>,
     /// The value of `--retry-for`.
     retry_for: Option<Duration>,
 }
 
-/// Up to where everything is stored.
+/// Tracks the prefix of the input that is completely stored.
 #[derive(Debug, Default)]
 struct Stored {
     /// All messages before this one are stored.
     before: u64,
-    /// Stored ranges behind it.
+    /// Stored ranges after the first gap.
     later: BinaryHeap<Reverse<(u64, u64)>>,
-    /// Ascending: once all messages before the first number are stored, this many bytes of the input are done.
+    /// Checkpoints in ascending order: a message number, and the input offset that is complete once all earlier
+    /// messages are stored.
     marks: VecDeque<(u64, u64)>,
-    /// Bytes of the input that are done.
+    /// Number of input bytes that are completely stored.
     position: u64,
 }
 
@@ -69,25 +69,25 @@ impl Stored {
     }
 }
 
-/// Maps messages to records. The publisher counts messages, from 0; people count records, from 1, and not every record
-/// is a message.
+/// Maps message numbers to record numbers. The publisher counts messages from 0. Users count records from 1, and
+/// skipped records are not messages.
 #[derive(Debug, Default)]
 struct Numbers {
-    /// Ascending: a message, and how many records before it were not messages.
+    /// Ascending pairs of a message number and the number of records skipped before it.
     skipped: Vec<(u64, u64)>,
 }
 
 /// Messages that were not acknowledged.
 #[derive(Debug, Default)]
 struct Lost {
-    /// The first one that was reported, with the reason.
+    /// The first range that failed, and its error.
     first: Option<((u64, u64), ClientError)>,
-    /// Messages, as inclusive ranges, and whether they may be stored.
+    /// Inclusive ranges of messages, each with whether it may have been stored.
     messages: Vec<(u64, u64, bool)>,
 }
 
 impl Numbers {
-    /// Notes that this record, from 1, is not a message.
+    /// Marks a record (counted from 1) as skipped.
     fn skip(&mut self, record: u64) {
         let before = self.skipped.last().map_or(0, |(_, count)| *count);
         let next = record - 1 - before;
@@ -97,7 +97,7 @@ impl Numbers {
         }
     }
 
-    /// The ranges of records, from 0, for these ranges of messages.
+    /// Converts ranges of messages to ranges of records, counted from 0.
     fn records(&self, messages: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let mut records = Vec::with_capacity(messages.len());
         for &(mut first, last) in messages {
@@ -115,7 +115,7 @@ impl Numbers {
         records
     }
 
-    /// The record, from 1, of a message.
+    /// Returns the record number (counted from 1) of a message.
     fn record(&self, message: u64) -> u64 {
         self.records(&[(message, message)])[0].0 + 1
     }
@@ -141,7 +141,7 @@ impl Numbers {
 }
 
 impl Lost {
-    /// The messages that are certainly not stored, or those that may be; ascending, with adjacent ones joined.
+    /// Returns the sorted, merged ranges of messages that may have been stored, or of those that certainly were not.
     fn ranges(&self, may_be_stored: bool) -> Vec<(u64, u64)> {
         let of_kind = self.messages.iter().filter(|(_, _, may)| *may == may_be_stored);
         let mut all: Vec<_> = of_kind.map(|&(first, last, _)| (first, last)).collect();
@@ -156,8 +156,8 @@ impl Lost {
         ranges
     }
 
-    /// Why the import stopped early, which part of the input is stored, and how to continue. `taken`: messages that
-    /// were given to the publisher. `again`: the effect of publishing everything again.
+    /// Builds the failure of an import that stopped early: the cause, which records are stored, and how to continue.
+    /// `taken` is the number of messages that the publisher accepted, and `again` is the advice on publishing again.
     fn failure(&self, numbers: &Numbers, taken: u64, again: &str) -> Option<Failure> {
         let (at, why) = self.first.as_ref()?;
         let failure = Failure::from(why.clone());
@@ -171,10 +171,11 @@ impl Lost {
         {
             let mut failure = stopped(failure, numbers.record(*first), *first > 0);
             if at.0 != *first && *first > 0 {
-                // With several shards, the record that was refused need not be the first one that is missing.
+                // With several shards, the rejected record is not necessarily the first missing one.
                 let record = numbers.record(*first);
                 failure.outcome =
-                    format!("the records before record {record} are stored, it and those behind it are not").into();
+                    format!("the records before record {record} are stored; that record and all later ones are not")
+                        .into();
             }
             return Some(failure);
         }
@@ -183,10 +184,10 @@ impl Lost {
             outcome.push(format!("records {} are not stored", numbers.names(&gone)));
         }
         if !unknown.is_empty() {
-            outcome.push(format!("of records {} it is not known", numbers.names(&unknown)));
+            outcome.push(format!("records {} may or may not be stored", numbers.names(&unknown)));
         }
         let last = numbers.record(taken.saturating_sub(1));
-        outcome.push(format!("all others up to {last} are stored, and none behind it"));
+        outcome.push(format!("all others up to {last} are stored, and no later ones"));
         failure.outcome = outcome.join("; ").into();
         let hint = match failure.hint.take() {
             Some(hint) => format!("{hint}; then {again}"),
@@ -196,16 +197,16 @@ impl Lost {
     }
 }
 
-/// The import stopped at this record: all records before it are stored, if there were any.
+/// Adds the outcome and a hint to the failure of an import that stopped at `record`, with all earlier records stored.
 fn stopped(mut failure: Failure, record: u64, has_stored: bool) -> Failure {
     failure.outcome = match has_stored {
-        true => "the records before it are stored, it and those behind it are not".into(),
+        true => "the earlier records are stored; this record and all later ones are not".into(),
         false => "nothing was stored".into(),
     };
-    let advice = format!("go on with --from-record {record}");
+    let advice = format!("resume with --from-record {record}");
     let hint = match failure.hint.take() {
         Some(hint) => format!("{hint}; then {advice}"),
-        None => format!("when that is put right, {advice}"),
+        None => format!("fix the cause, then {advice}"),
     };
     failure.hint(hint)
 }
@@ -216,10 +217,10 @@ impl Ledger {
             _ if args.quiet => ProgressBar::hidden(),
             Some(size) => ProgressBar::new(size).with_style(
                 ProgressStyle::with_template("{bar:30} {bytes}/{total_bytes} {msg} {eta} left")
-                    .expect("a good template"),
+                    .expect("the template is valid"),
             ),
             None => ProgressBar::no_length()
-                .with_style(ProgressStyle::with_template("{spinner} {bytes} {msg}").expect("a good template")),
+                .with_style(ProgressStyle::with_template("{spinner} {bytes} {msg}").expect("the template is valid")),
         };
         let acks = args
             .acks
@@ -242,40 +243,43 @@ impl Ledger {
         })
     }
 
-    /// Notes that this many bytes of the input are done once all messages before this one are stored.
+    /// Records that the input up to `position` is complete once all messages before `message` are stored.
     pub(super) fn mark(&self, message: u64, position: u64) {
         self.stored.lock().marks.push_back((message, position));
     }
 
-    /// Notes that there are messages without an id, which would be stored twice if they were published again.
+    /// Records that a message has no id, so publishing it again would store a duplicate.
     pub(super) fn note_nameless(&self) {
         self.has_nameless.store(true, Ordering::Relaxed);
     }
 
-    /// Advice for the case that some messages are not stored, and no single record separates them from the stored ones.
+    /// Returns the advice for an import whose stored messages are not a prefix of the input.
     pub(super) fn again(&self) -> String {
         if !self.has_nameless.load(Ordering::Relaxed) {
-            return "publish all of it again with the same message ids: what is stored is not stored twice for as long as the stream \
-                    remembers them (two minutes, unless it was created otherwise)"
+            return "publish the whole input again with the same message ids: stored messages are dropped as \
+                duplicates within the stream's duplicate window (default 2m)"
                 .to_owned();
         }
         let missing = match &self.acks {
-            Some((path, _)) => format!("publish only what is missing, {} lists what is stored", path.display()),
-            None => "publish only what is missing".to_owned(),
+            Some((path, _)) => format!(
+                "publish only the missing records ({} lists the stored ones)",
+                path.display()
+            ),
+            None => "publish only the missing records".to_owned(),
         };
         format!(
-            "{missing}: publishing all of it again would store the rest twice, as there are messages without an id. Or purge the \
-             stream, if it holds nothing else, and publish all again"
+            "{missing}. Some messages have no id, so publishing the whole input again would store them twice. If the \
+             stream holds nothing else, you can instead purge it and publish everything again"
         )
     }
 
-    /// The reason why messages wait, if it is that the stream remembers the maximum number of ids.
+    /// Returns the error that blocks publishing, if the stream's message id limit is reached.
     pub(super) fn ids_full(&self) -> Option<ClientError> {
         self.ids_full.lock().clone()
     }
 
-    /// How to continue after publishing was stopped. `taken`: messages that were given to the publisher; `from`: the
-    /// first record that was to be published.
+    /// Adds the outcome and a hint to the failure of an interrupted import. `taken` is the number of messages that the
+    /// publisher accepted, and `from` is the value of `--from-record`.
     pub(super) fn ended(&self, mut failure: Failure, taken: u64, from: u64) -> Failure {
         let numbers = self.numbers.lock();
         let behind = |message: u64| message.checked_sub(1).map_or(from, |last| numbers.record(last) + 1);
@@ -285,12 +289,12 @@ impl Ledger {
         let advice = if before >= taken {
             failure.outcome = match taken {
                 0 => "nothing was stored".into(),
-                _ => format!("{known}, those from there on are not").into(),
+                _ => format!("{known}; the others are not").into(),
             };
-            format!("go on with --from-record {next}")
+            format!("resume with --from-record {next}")
         } else {
             let rest = format!(
-                "of records {next} to {} it is not known, none behind them is stored",
+                "records {next} to {} may or may not be stored, and no later ones are",
                 end - 1
             );
             failure.outcome = match before {
@@ -299,11 +303,13 @@ impl Ledger {
             };
             match self.has_nameless.load(Ordering::Relaxed) {
                 false => {
-                    format!("go on with --from-record {next} and the same message ids: nothing is stored twice then")
+                    format!(
+                        "resume with --from-record {next} and the same message ids, so that nothing is stored twice"
+                    )
                 }
                 true => format!(
-                    "look with `mainstem sub` which of them are stored, and go on behind those: with --from-record {next} they would \
-                     be stored twice, as they have no message ids"
+                    "check with `mainstem sub` which of them are stored, and resume after those; they have no \
+                     message ids, so --from-record {next} could store them twice"
                 ),
             }
         };
@@ -314,18 +320,18 @@ impl Ledger {
         failure.hint(hint)
     }
 
-    /// Notes that this record, from 1, is not a message.
+    /// Marks a record (counted from 1) as skipped.
     pub(super) fn skip(&self, record: u64) {
         self.numbers.lock().skip(record);
     }
 
-    /// The import stopped at this record, from 1, which was not given to the publisher.
+    /// Builds the failure for a record (counted from 1) that could not be passed to the publisher.
     pub(super) fn stopped_at(&self, record: u64, failure: Failure) -> Failure {
         let before = self.numbers.lock().skipped.last().map_or(0, |(_, count)| *count);
         stopped(failure.context(format!("record {record}")), record, record - 1 > before)
     }
 
-    /// Why the import stopped early, if the reason was a message that the publisher had accepted.
+    /// Returns the failure of the import if a message that the publisher accepted was not acknowledged.
     pub(super) fn failure(&self, taken: u64) -> Option<Failure> {
         self.lost.lock().failure(&self.numbers.lock(), taken, &self.again())
     }
@@ -358,7 +364,7 @@ impl Ledger {
             });
             // One unbuffered write for the whole line, so that the file has every ack after a crash.
             if let Err(e) = file.lock().write_all(format!("{line}\n").as_bytes()) {
-                output::status(format!("cannot write the acks: {e}"));
+                output::status(format!("cannot write the --acks file: {e}"));
             }
         }
         self.duplicates
@@ -374,7 +380,7 @@ impl Ledger {
         self.bar.set_message(format!("{} stored", show_count(acked)));
     }
 
-    /// Reports why there is no progress.
+    /// Prints the reason why the publisher is waiting.
     pub(super) fn waits(&self, report: &WaitReport<'_>) {
         let is_full = report.reason.reason == "MESSAGE_IDS_FULL";
         *self.ids_full.lock() = is_full.then(|| report.reason.clone());
@@ -384,8 +390,8 @@ impl Ledger {
         let bound = self.retry_for.filter(|_| is_full).unwrap_or(report.timeout);
         let timeout = show_duration_us(report.timeout.min(bound).as_millis() as u64 * 1_000);
         self.bar.suspend(|| {
-            output::status(format!("waiting, for {timeout} at most: {}", report.reason.message));
-            // Advice about an unknown outcome is given only at the end, if that is the result.
+            output::status(format!("waiting up to {timeout}: {}", report.reason.message));
+            // Hints about an unknown outcome are given only at the end, if the outcome is still unknown.
             let hint = Failure::from(report.reason.clone()).hint;
             if let Some(hint) = hint.filter(|_| report.reason.retry == RetryClass::DidNotHappen) {
                 output::status(format!("  next: {hint}"));
@@ -399,7 +405,7 @@ impl Ledger {
         let duplicates = match self.duplicates.load(Ordering::Relaxed) {
             0 => String::new(),
             n => format!(
-                ", {} of them duplicates: not stored, as messages with their ids had been published before",
+                ", {} of them duplicates (not stored, because their message ids were already used)",
                 show_count(n)
             ),
         };
@@ -430,7 +436,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    /// Records 1 to 4 were left out, 7 and 8 are empty lines.
+    /// Records 1 to 4 are skipped by `--from-record`; 7 and 8 are empty lines.
     #[test]
     fn messages_are_reported_by_their_records() {
         let mut numbers = Numbers::default();
@@ -449,7 +455,7 @@ mod tests {
             stored.add(ranges);
             (stored.before, stored.position)
         };
-        assert_eq!(after(&[(2, 2), (5, 6)]), (0, 5), "the first one is missing");
+        assert_eq!(after(&[(2, 2), (5, 6)]), (0, 5), "the first message is missing");
         assert_eq!(after(&[(0, 1)]), (3, 100));
         assert_eq!(after(&[(3, 4), (7, 9)]), (10, 200));
     }
@@ -486,18 +492,18 @@ mod tests {
         let rest = failure_text(&[(1_000, 1_000, false), (1_001, 2_999, false)], 3_000);
         assert!(rest.starts_with("record 1001: the stream is full"), "{rest}");
         assert!(
-            rest.contains("the records before it are stored, it and those behind it are not"),
+            rest.contains("the earlier records are stored; this record and all later ones are not"),
             "{rest}"
         );
         assert!(rest.contains("--from-record 1001"), "{rest}");
         assert!(failure_text(&[(0, 9, false)], 10).contains("nothing was stored"));
         let some = failure_text(&[(5, 9, false), (12, 12, false), (20, 29, true)], 40);
         assert!(
-            some.contains("records 6 to 10, 13 are not stored; of records 21 to 30 it is not known"),
+            some.contains("records 6 to 10, 13 are not stored; records 21 to 30 may or may not be stored"),
             "{some}"
         );
         assert!(
-            some.contains("all others up to 40 are stored, and none behind it"),
+            some.contains("all others up to 40 are stored, and no later ones"),
             "{some}"
         );
     }

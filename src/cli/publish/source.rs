@@ -27,7 +27,7 @@ fn is_multiline_json(sample: &[u8]) -> bool {
 }
 
 impl PubArgs {
-    /// The input, and its size if known.
+    /// Opens the input. Also returns its size, if known.
     pub(super) fn input(&self) -> Result<(Input, Option<u64>), Failure> {
         match self.file.as_deref() {
             Some(path) if path != Path::new("-") => {
@@ -38,14 +38,14 @@ impl PubArgs {
             }
             Some(_) | None => {
                 if io::stdin().is_terminal() && !self.quiet {
-                    output::status("each line is a message; end with ctrl-D");
+                    output::status("each line is a message; press Ctrl-D to finish");
                 }
                 Ok((Box::new(BufReader::with_capacity(1 << 16, io::stdin())), None))
             }
         }
     }
 
-    /// The input in a form that can be split, and its separator.
+    /// Checks that the input can be split, and returns it with its record separator.
     pub(super) fn separated(&self, mut input: Input) -> Result<(Input, Separator), Failure> {
         if self.jsonl {
             return Ok((encoding::json(input)?, Separator::AnyLine));
@@ -63,9 +63,10 @@ impl PubArgs {
                 (0, true) => "UTF-16BE",
                 _ => "UTF-16",
             };
-            let why = "the input is UTF-16, which has no lines that could be split by their bytes";
+            let why = "the input is UTF-16, which cannot be split into lines by bytes";
             return Err(Failure::usage(why).hint(format!(
-                "convert it, as with `iconv -f {name} -t UTF-8`; --delimiter '' publishes it as one message, as it is"
+                "convert it with `iconv -f {name} -t UTF-8`, or pass --delimiter '' to publish it unchanged as one \
+                 message"
             )));
         }
         if is_binary {

@@ -1,4 +1,4 @@
-//! Reasons to end an import before its input does, other than a message that is not stored.
+//! Conditions that stop an import early: signals, and a timeout on the stream's message id limit.
 
 use std::future::pending;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use crate::cli::signals::{Ask, Signals};
 use crate::cli::units::show_duration_us;
 use crate::client::{ClientError, Publisher};
 
-/// How long outstanding acks may take after the last message was sent.
+/// Time to wait for outstanding acks after a signal.
 pub(super) const LAST_ACKS: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -35,19 +35,19 @@ impl Cause {
             Cause::Interrupted => Failure::new(Exit::Interrupted, "stopped by SIGINT"),
             Cause::Terminated => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
             Cause::Stuck(reason, bound) => Failure::from(reason).context(format!(
-                "gave up after {} without progress, as --retry-for says",
+                "no progress within --retry-for {}",
                 show_duration_us(u64::try_from(bound.as_micros()).unwrap_or(u64::MAX))
             )),
         }
     }
 }
 
-/// The events that stop an import.
+/// Watches for the conditions that stop an import.
 #[derive(Debug)]
 pub(super) struct Stops {
     signals: Signals,
-    /// How long there may be no progress because the stream remembers the maximum number of ids. The publisher itself
-    /// would wait for as long as necessary.
+    /// Maximum time without progress while the stream's message id limit is reached. The publisher itself would wait
+    /// indefinitely.
     ids_bound: Option<Duration>,
 }
 
@@ -59,7 +59,7 @@ impl Stops {
         })
     }
 
-    /// Completes when the import must end.
+    /// Waits until the import must stop.
     pub(super) async fn next(&mut self, ledger: &Ledger, publisher: &Publisher) -> Cause {
         tokio::select! {
             ask = self.signals.next() => match ask {
@@ -70,7 +70,7 @@ impl Stops {
         }
     }
 
-    /// Completes at the next signal.
+    /// Waits for the next signal.
     pub(super) async fn signal(&mut self) {
         self.signals.next().await;
     }

@@ -1,4 +1,4 @@
-//! Options for messages with a time of their own: they become headers.
+//! Flags for TTLs and scheduled messages. They are translated into message headers.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,16 +17,16 @@ const DELAY_MAX: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 
 #[derive(Debug, Default, Args)]
 pub(super) struct Timed {
-    /// Remove the messages after this time; the stream must allow it (`mainstem stream create --allow-ttl`)
+    /// Expire the messages after this time; requires a stream with --allow-ttl
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     ttl: Option<Duration>,
 
-    /// Delay the messages by this time: until then, consumers do not get them. The stream must allow it (`mainstem stream create
-    /// --allow-schedules`)
+    /// Deliver the messages to consumers only after this delay; requires a stream with --allow-schedules
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     delay: Option<Duration>,
 
-    /// Like --delay, but deliver the messages at this time, e.g. 2026-12-24T18:00:00Z, or 09:00+01:00 for the next such time of day
+    /// Like --delay, but deliver at this time, e.g. 2026-12-24T18:00:00Z, or 09:00+01:00 for the next occurrence of
+    /// that time of day
     #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
     at: Option<u64>,
 
@@ -35,25 +35,25 @@ pub(super) struct Timed {
     #[arg(long, value_name = "DURATION", value_parser = units::duration, requires = "target")]
     every: Option<Duration>,
 
-    /// Deliver them under this subject, which must go to the same shard. Requires --subject, which names the schedule: a later schedule with the same
-    /// name replaces it
+    /// Deliver scheduled messages under this subject, which must map to the same shard. Requires --subject, which names
+    /// the schedule; a later schedule with the same name replaces it
     #[arg(long, value_name = "SUBJECT")]
     target: Option<String>,
 }
 
-/// A time in microseconds since the Unix epoch. Without a zone, it could be meant to be another hour.
+/// Parses a time into microseconds since the Unix epoch. The time zone is required, to avoid ambiguity.
 fn time(text: &str) -> Result<u64, String> {
     let next_time_of_day = || {
         let time = schedule::time_us(&format!("1970-01-02T{}", text.trim()))?;
         Some(time + now_us().saturating_sub(time).div_ceil(DAY_US) * DAY_US)
     };
     schedule::time_us(text.trim()).or_else(next_time_of_day).ok_or_else(|| {
-        let now = "write a time with its zone, such as 2026-12-24T18:00:00Z, 2026-12-24T18:00:00+01:00 or 09:00Z";
-        format!("{now}; --delay takes how much later a message is delivered")
+        let now = "expected a time with a zone, such as 2026-12-24T18:00:00Z, 2026-12-24T18:00:00+01:00 or 09:00Z";
+        format!("{now}; for a relative time, use --delay")
     })
 }
 
-/// Headers that work in NATS, and what has their effect here.
+/// NATS headers that have no effect here, and the equivalent flags.
 const OF_NATS: [(&str, &str); 6] = [
     ("Nats-Msg-Id", "--msg-id"),
     ("Nats-TTL", "--ttl"),
@@ -89,7 +89,7 @@ impl Timed {
 }
 
 impl PubArgs {
-    /// Adds the headers that the options stand for.
+    /// Translates the TTL, schedule and rollup flags into headers.
     pub(super) fn add_asked(&mut self) -> Result<(), Failure> {
         for (name, option) in OF_NATS {
             if self.header.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
@@ -102,7 +102,7 @@ impl PubArgs {
         }
         for (name, value) in message.headers {
             if self.header.iter().any(|(given, _)| given.eq_ignore_ascii_case(&name)) {
-                let what = format!("the header {name} and an option say the same: give one of them");
+                let what = format!("the header {name} is set by both --header and another flag; use only one");
                 return Err(Failure::usage(what));
             }
             self.header.push((name, String::from_utf8_lossy(&value).into_owned()));
@@ -138,7 +138,8 @@ impl PubArgs {
         }
     }
 
-    /// During a rolling upgrade, the intervals would be counted from the time of the publish.
+    /// Rejects a start time before cluster version 3, where older nodes would count the intervals from the publish
+    /// time.
     pub(super) async fn check_start_time(&self, client: &Client) -> Result<(), Failure> {
         let has_start = self.timed.every.is_some() && (self.timed.at.is_some() || self.timed.delay.is_some());
         if has_start && client.server_info().await?.cluster_version < 3 {
@@ -148,12 +149,12 @@ impl PubArgs {
         Ok(())
     }
 
-    /// Fails if each message of the input would take the place of the one before.
+    /// Fails if all messages of the input would name the same schedule and so replace each other.
     pub(super) fn check_targets(&self) -> Result<(), Failure> {
         match &self.timed.target {
             Some(target) if !self.jsonl && !self.subject().contains("{n}") => Err(Failure::usage(format!(
-                "all messages would have the subject {subject}, and only the last one would be delivered to {target}; write for instance \
-                 --subject '{subject}.{{n}}', or leave --target out",
+                "all messages would have the subject {subject}, so only the last one would be delivered to {target}; \
+                 use distinct subjects, as in --subject '{subject}.{{n}}', or omit --target",
                 subject = self.subject()
             ))),
             Some(_) | None => Ok(()),

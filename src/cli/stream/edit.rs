@@ -1,4 +1,4 @@
-//! Carries out a change of a stream.
+//! Applies `mainstem stream edit`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,14 +7,14 @@ use crate::cli::output::Format;
 use crate::client::proto::{Limits, Stream, StreamSpec};
 use crate::client::{Client, ClientError};
 
-/// The pause before the stream is read again.
+/// Delay before retrying after a revision conflict.
 const AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// A change of a stream.
+/// A requested change to a stream.
 #[derive(Debug)]
 pub(super) struct Edit {
     pub(super) spec: StreamSpec,
-    /// The fields to change.
+    /// Field mask: the fields of `spec` to change.
     pub(super) paths: Vec<String>,
     pub(super) metadata: Metadata,
     pub(super) expected_revision: Option<u64>,
@@ -25,7 +25,7 @@ pub(super) struct Edit {
     pub(super) format: Format,
 }
 
-/// Changes of the metadata. The protocol can only replace all of it.
+/// Changes to individual metadata keys. The protocol can only replace the whole map, so the client merges them.
 #[derive(Debug, Default)]
 pub(super) struct Metadata {
     pub(super) set: BTreeMap<String, String>,
@@ -41,7 +41,7 @@ impl Metadata {
 }
 
 impl Edit {
-    /// The limits after the change, for a stream with these limits now.
+    /// Returns the limits that result from applying the edit to the current limits.
     pub(super) fn limits(&self, now: Limits) -> Limits {
         let mut limits = now;
         let new = self.spec.limits.unwrap_or_default();
@@ -61,7 +61,7 @@ impl Edit {
         self.paths.iter().any(|path| path.starts_with("limits."))
     }
 
-    /// The stream as it is now, and what the change will forbid permanently; `None` if that needs no confirmation.
+    /// If the edit newly denies purges or deletes, returns the current stream and a description for the prompt.
     pub(super) async fn new_denial(&self, client: &Client) -> Result<Option<(Stream, String)>, ClientError> {
         if self.yes || !(self.spec.deny_purge || self.spec.deny_delete) {
             return Ok(None);
@@ -83,7 +83,7 @@ impl Edit {
         )))
     }
 
-    /// Whether the change adds or removes replicas.
+    /// Returns whether the edit adds, removes or moves replicas.
     pub(super) fn moves_replicas(&self) -> bool {
         self.paths.iter().any(|path| path == "replicas" || path == "placement")
     }
@@ -100,7 +100,7 @@ impl Edit {
             };
             let revision = self.expected_revision.unwrap_or(now.revision);
             match self.update(client, spec, Some(revision)).await {
-                // Another client has changed it since.
+                // Another client changed the stream after it was read.
                 Err(e) if e.reason == "REVISION_MISMATCH" && self.expected_revision.is_none() => {
                     tokio::time::sleep(AGAIN_AFTER).await;
                 }

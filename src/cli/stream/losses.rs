@@ -1,4 +1,4 @@
-//! Determines which stored messages new limits of a stream would remove.
+//! Estimates how many stored messages a stream's new limits would remove.
 
 use super::edit::Edit;
 use crate::cli::units::show_count;
@@ -6,11 +6,11 @@ use crate::client::proto::get_request::By;
 use crate::client::proto::{DiscardPolicy, GetFirstAtTime, Limits, Shard, Stream};
 use crate::client::{Client, ClientError};
 
-/// Messages that are beyond the new limits.
+/// The messages that exceed the new limits.
 #[derive(Debug, PartialEq)]
 pub(super) struct Losses {
     stream: String,
-    /// As it was when they were counted.
+    /// The stream at the time of the estimate.
     pub(super) counted: Stream,
     gone: u64,
     /// The total number of messages.
@@ -18,7 +18,7 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    /// `None` if nothing would be removed, or if that cannot be determined: then the change itself returns the error.
+    /// Returns `None` if nothing would be removed or the estimate fails. In the latter case the edit reports the error.
     pub(super) async fn of(client: &Client, edit: &Edit) -> Option<Self> {
         if !edit.changes_limits() {
             return None;
@@ -59,23 +59,19 @@ impl Losses {
 
     pub(super) fn question(&self) -> String {
         format!(
-            "The new limits remove {} that stream {} holds. This cannot be undone. Change them?",
+            "The new limits remove {} from stream {}. This cannot be undone. Continue?",
             self.count(),
             self.stream
         )
     }
 
-    /// The text for a user who could not be asked.
+    /// Returns the notice that replaces the prompt when there is no terminal.
     pub(super) fn note(&self) -> String {
-        format!(
-            "stored messages beyond the new limits are removed now: {} of stream {}",
-            self.count(),
-            self.stream
-        )
+        format!("the new limits remove {} from stream {}", self.count(), self.stream)
     }
 }
 
-/// How many messages of a shard exceed the limits. For a size limit, all messages are assumed to have the average size.
+/// Returns how many messages of a shard exceed the limits. For a size limit, assumes that all have the average size.
 fn over(shard: &Shard, limits: &Limits) -> u64 {
     if limits.discard() == DiscardPolicy::New {
         return 0;
@@ -86,7 +82,7 @@ fn over(shard: &Shard, limits: &Limits) -> u64 {
     too_many.max(u64::try_from(too_large).unwrap_or(u64::MAX))
 }
 
-/// How many messages of a shard were stored before this time.
+/// Returns how many messages of a shard were stored before `time_us`.
 async fn expired(client: &Client, stream: &str, shard: &Shard, time_us: u64) -> Result<u64, ClientError> {
     if shard.first_time_us.is_none_or(|first| first >= time_us) {
         return Ok(0);
@@ -125,6 +121,10 @@ mod tests {
         assert_eq!(over(None, None, DiscardPolicy::Old), 0);
         assert_eq!(over(Some(5), None, DiscardPolicy::Old), 995);
         assert_eq!(over(Some(900), Some(25_000), DiscardPolicy::Old), 500);
-        assert_eq!(over(Some(5), Some(1), DiscardPolicy::New), 0, "what is there stays");
+        assert_eq!(
+            over(Some(5), Some(1), DiscardPolicy::New),
+            0,
+            "discard-new keeps stored messages"
+        );
     }
 }

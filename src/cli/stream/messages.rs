@@ -14,22 +14,22 @@ use crate::client::proto::get_request::By;
 use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySubject, GetNextBySubject, Truncated};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 
-/// Maximum size of payloads in memory: larger results come in several pages.
+/// Maximum payload bytes held in memory. A page ends early when it reaches this size.
 pub(super) const HELD_MAX: usize = 64 << 20;
 
 /// Show a page of messages
 #[derive(Debug, Args)]
 pub(super) struct ViewArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// Where to begin: beginning, a sequence, last-N (of each shard), a time, a duration ago, or the position that the previous page
-    /// printed [default: the newest messages, of all shards together]
+    /// Start position: beginning, a sequence, last-N (per shard), a time, a duration ago, or the cursor printed by the
+    /// previous page [default: the newest messages across all shards]
     #[arg(long, value_name = "WHERE", value_parser = units::begin)]
     from: Option<Begin>,
-    /// How many messages, at most 1,000
+    /// Number of messages, at most 1,000
     #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     count: u32,
-    /// Only messages whose subject matches; several with commas between them (`\,` is a comma within one), or repeated
+    /// Show only messages whose subject matches; comma-separated or repeated (`\,` is a literal comma)
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub(super) struct ViewArgs {
     format: FormatArg,
 }
 
-/// The requested messages, from one or several answers of the server.
+/// The requested messages, collected from one or more responses.
 #[derive(Debug)]
 pub(super) struct Page {
     pub(super) messages: Vec<StoredMessage>,
@@ -98,7 +98,7 @@ impl ViewArgs {
                 let (page, looked_at) = Page::newest(&client, &self.name, &filters, self.count).await?;
                 if let Some(last) = looked_at {
                     output::status(format!(
-                        "of each shard the last {} messages were looked at; --from beginning looks at all",
+                        "searched only the last {} messages of each shard; --from beginning searches all",
                         show_count(last)
                     ));
                 }
@@ -130,12 +130,12 @@ impl ViewArgs {
                     unmatched(&client, &self.name, &filters).await
                 }
             };
-            output::status(why.unwrap_or_else(|| "no messages there".to_owned()));
+            output::status(why.unwrap_or_else(|| "no messages found".to_owned()));
         } else {
             output::line(table(&page.messages))?;
         }
         if let Some(next) = next {
-            output::status(format!("there is more: --from {next}"));
+            output::status(format!("next page: --from {next}"));
         }
         Ok(())
     }
@@ -156,7 +156,7 @@ fn table(messages: &[StoredMessage]) -> output::Table {
     table
 }
 
-/// Why nothing matches, if the filters are for subjects that the stream does not have.
+/// Returns an explanation if none of the filters can match any subject of the stream.
 pub(in crate::cli) async fn unmatched(client: &Client, name: &str, filters: &[String]) -> Option<String> {
     if filters.is_empty() {
         return None;
@@ -165,55 +165,56 @@ pub(in crate::cli) async fn unmatched(client: &Client, name: &str, filters: &[St
     let can_be = |filter: &String| subjects.iter().any(|subject| units::overlap(filter, subject));
     (!filters.iter().any(can_be)).then(|| {
         format!(
-            "stream {name} has no subjects that match {}: they are {}",
+            "no subject of stream {name} can match {}; its subjects are {}",
             filters.join(", "),
             subjects.join(", ")
         )
     })
 }
 
-/// The ends of the shards, if none of them has reached this sequence.
+/// Returns an explanation if no shard has reached `sequence`.
 async fn beyond(client: &Client, name: &str, sequence: u64) -> Option<String> {
     let stream = client.get_stream(name).await.ok()?;
     let tails: Vec<_> = stream.shards.iter().map(|s| (s.index, s.tail)).collect();
     let is_beyond = !tails.is_empty() && tails.iter().all(|(_, tail)| *tail < sequence);
-    is_beyond.then(|| format!("there is no sequence {sequence} yet: {}", ends(&tails)))
+    is_beyond.then(|| format!("sequence {sequence} does not exist yet: {}", ends(&tails)))
 }
 
-/// "shard 0 ends with sequence 3"; `tails` are the next sequences of shards.
+/// Describes where shards end, as in `shard 0 ends with sequence 3`. `tails` holds each shard's next sequence.
 pub(in crate::cli) fn ends(tails: &[(u32, u64)]) -> String {
     const NAMED_MAX: usize = 8;
     let ends = tails.iter().take(NAMED_MAX).map(|(shard, tail)| match tail {
-        0 | 1 => format!("shard {shard} has had no message"),
+        0 | 1 => format!("shard {shard} has never had a message"),
         _ => format!("shard {shard} ends with sequence {}", tail - 1),
     });
     let more = tails.len().saturating_sub(NAMED_MAX);
-    let more = (more > 0).then(|| format!("{more} more end before it, too"));
+    let more = (more > 0).then(|| format!("and {more} more shards end earlier"));
     ends.chain(more).collect::<Vec<_>>().join(", ")
 }
 
-/// Get one message: its payload on the standard output, the rest on the standard error. Several are printed as lines of JSON, in every format
+/// Get a message; prints its payload to standard output and its metadata to standard error. Several messages are always
+/// printed as JSON lines
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// The message as SEQUENCE or SHARD:SEQUENCE; several can be given
+    /// One or more messages, each as SEQUENCE or SHARD:SEQUENCE
     #[arg(
         required_unless_present_any = ["last_by_subject", "next_by_subject", "at"],
         conflicts_with_all = ["last_by_subject", "at"],
         value_parser = units::position
     )]
     sequence: Vec<Position>,
-    /// The last message with this subject; can be repeated
+    /// Get the last message with this subject; repeatable
     #[arg(long, alias = "last-for", value_name = "SUBJECT", conflicts_with_all = ["at", "shard", "next_by_subject"])]
     last_by_subject: Vec<String>,
-    /// The first message that matches this filter, from SEQUENCE on or from the beginning
+    /// Get the first message that matches this filter, starting at SEQUENCE or at the beginning
     #[arg(long, alias = "next-for", value_name = "FILTER", conflicts_with = "at")]
     next_by_subject: Option<String>,
-    /// The first message at or after this time, in whichever shard
+    /// Get the first message stored at or after this time
     #[arg(long, alias = "first-at-time", value_name = "TIME", value_parser = units::moment)]
     at: Option<Moment>,
-    /// Index of the shard [default: 0, with --at all]
+    /// Shard index [default: 0, or all shards with --at]
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
     #[command(flatten)]
@@ -254,7 +255,7 @@ impl GetArgs {
         Ok(())
     }
 
-    /// The message with this sequence, or the next one from there on that matches.
+    /// Selects the message at `position` or, with `--next-by-subject`, the first match at or after it.
     fn by(&self, position: Position) -> By {
         let (shard, sequence) = (position.shard.unwrap_or(0), position.sequence);
         match self.next_by_subject.clone() {
@@ -267,7 +268,7 @@ impl GetArgs {
         }
     }
 
-    /// Prints those that are there, and fails if any is not.
+    /// Prints the messages that exist, and fails if any is missing.
     async fn print_several(&self, client: &Client) -> Result<(), Failure> {
         let lasts = self.last_by_subject.iter().cloned();
         let lasts = lasts.map(|subject| By::LastBySubject(GetLastBySubject { subject }));
@@ -299,7 +300,7 @@ impl GetArgs {
             }
             (None, None, at) => {
                 let time_us = at
-                    .ok_or_else(|| Failure::usage("say which message"))?
+                    .ok_or_else(|| Failure::usage("specify a sequence, --last-by-subject, --next-by-subject or --at"))?
                     .time_us(client)
                     .await?;
                 let got = match self.shard {
@@ -310,7 +311,7 @@ impl GetArgs {
                     None => self.first_of_all(client, time_us).await,
                 };
                 got.map_err(|mut failure| {
-                    // The server's text has the time in microseconds, as in the request.
+                    // The server's message gives the time in microseconds, which is hard to read.
                     if failure.exit == Exit::NotFound && failure.message.contains("NO_MESSAGE") {
                         let time = show_time_us(time_us);
                         failure.message = format!("there is no message at or after {time} [NO_MESSAGE]");
@@ -336,7 +337,8 @@ impl GetArgs {
         let empty = shards.iter().find(|s| s.index == shard && s.floor == s.tail);
         if let Some(empty) = empty.filter(|_| is_gone) {
             failure.message = format!(
-                "sequence {sequence} is not there: shard {shard} holds no message, the next one will be sequence {} [NOT_RETAINED]",
+                "sequence {sequence} is no longer stored: shard {shard} is empty, and its next sequence is {} \
+                 [NOT_RETAINED]",
                 empty.tail
             );
         }
@@ -345,13 +347,14 @@ impl GetArgs {
             _ if position.shard.is_some() => failure,
             0 | 1 => failure,
             count => failure.hint(format!(
-                "this was shard 0 of {count}: --shard INDEX names another; `mainstem stream info {}` shows what each has",
+                "searched shard 0 of {count}; select another with --shard INDEX. `mainstem stream info {}` shows \
+                 each shard's sequences",
                 self.name
             )),
         })
     }
 
-    /// The earliest one of all shards.
+    /// Returns the earliest message at or after `time_us` across all shards.
     async fn first_of_all(&self, client: &Client, time_us: u64) -> Result<Got, Failure> {
         let shards = client.get_stream(&self.name).await?.shards;
         let (mut first, mut none): (Option<Got>, _) = (None, None);

@@ -35,7 +35,7 @@ use super::units::{self, show_duration_us, show_time_us};
 use crate::client::Client;
 use crate::client::proto::{Stream, StreamState};
 
-/// Create, list, change and remove streams, and look into them
+/// Create, inspect, edit and remove streams
 #[derive(Debug, Args)]
 pub struct StreamArgs {
     #[command(subcommand)]
@@ -46,85 +46,86 @@ pub struct StreamArgs {
 
 #[derive(Debug, Subcommand)]
 enum StreamCommand {
-    /// Create a stream; creating the identical one again succeeds
+    /// Create a stream; succeeds if it exists with the same settings
     #[command(visible_alias = "add")]
     Create(Box<CreateArgs>),
-    /// List the streams
+    /// List streams
     #[command(visible_alias = "list")]
     Ls {
-        /// Only streams whose name has this prefix
+        /// List only streams whose name has this prefix
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
-        /// Also removed ones that `undelete` can bring back
+        /// Include removed streams that `undelete` can still restore
         #[arg(long)]
         removed: bool,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show a stream, its limits and its shards
+    /// Show a stream's settings and shards
     #[command(alias = "describe")]
     Info {
-        /// The stream
+        /// Stream name
         name: String,
         #[command(flatten)]
         format: FormatArg,
     },
-    /// Show the leaders, replicas and quorums of a stream's shards; without a name, a line for each stream
+    /// Show the leader, replicas and quorum of a stream's shards, or a summary of all streams
     Report(report::ReportArgs),
-    /// Change a stream; only what is named is changed
+    /// Change a stream's settings; omitted settings stay unchanged
     ///
-    /// Tighter limits remove the stored messages that are beyond them. --deny-purge and --deny-delete cannot be undone. In both cases,
-    /// the command asks first on a terminal. Otherwise it proceeds, and reports the effect on the standard error.
+    /// Lower limits remove the stored messages that exceed them, and --deny-purge and --deny-delete cannot be undone.
+    /// In a terminal, both cases ask for confirmation. Otherwise the command proceeds and reports the effect on
+    /// standard error.
     #[command(alias = "update")]
     Edit(Box<EditArgs>),
-    /// Remove a stream; for a while, `undelete` brings it back
+    /// Remove a stream; `undelete` can restore it during a grace period
     #[command(visible_alias = "delete")]
     Rm {
-        /// The stream
+        /// Stream name
         name: String,
-        /// How long it can be brought back [default: 1h]
+        /// Grace period during which the stream can be restored [default: 1h]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         grace: Option<Duration>,
-        /// Remove it irreversibly
+        /// Remove the stream permanently, without a grace period
         #[arg(long, conflicts_with = "grace")]
         now: bool,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
     },
-    /// Bring back a removed stream
+    /// Restore a removed stream
     Undelete {
-        /// The stream
+        /// Stream name
         name: String,
-        /// Which, where several removed streams had that name [default: the one removed last]
+        /// Stream id, if several removed streams had this name [default: the one removed last]
         #[arg(long, value_name = "STREAM_ID")]
         id: Option<String>,
     },
-    /// Remove messages of a stream
+    /// Remove all or some of a stream's messages
     Purge(purge::PurgeArgs),
     /// Remove a single message
     #[command(visible_alias = "rmm")]
     DeleteMessage(removal::DeleteMessageArgs),
-    /// Keep the messages of a stream as they are, permanently: none is added or removed any more
+    /// Make a stream permanently read-only: no message is added or removed
     Seal(removal::SealArgs),
-    /// List the subjects of a stream, and how many messages each has
+    /// List a stream's subjects and their message counts
     Subjects(subjects::SubjectsArgs),
     /// Show a page of messages
     View(messages::ViewArgs),
-    /// Get one message: its payload on the standard output, the rest on the standard error
+    /// Get a message; prints its payload to standard output and its metadata to standard error
     Get(messages::GetArgs),
 }
 
-/// The question before a stream is removed, with the consequences.
+/// Returns the confirmation prompt for removing a stream.
 fn question(name: &str, grace_us: Option<u64>) -> String {
     match grace_us {
         Some(0) => format!("Remove stream {name} and all its messages? This cannot be undone."),
         Some(us) => format!(
-            "Remove stream {name}? Its messages are kept for {}: until then `undelete` brings it back.",
+            "Remove stream {name}? `undelete` can restore it for {}.",
             show_duration_us(us)
         ),
         None => {
-            format!("Remove stream {name}? Its messages are kept for an hour: until then `undelete` brings it back.")
+            format!("Remove stream {name}? `undelete` can restore it for an hour.")
         }
     }
 }
@@ -137,8 +138,8 @@ async fn mention_removed(client: &Client, name: &str) {
         |s: &&Stream| s.state() == StreamState::Removed && s.spec.as_ref().is_some_and(|spec| spec.name == name);
     for former in all.iter().filter(is_former) {
         output::status(format!(
-            "a removed stream of this name is kept until {}; to have it back, remove this one, then `mainstem stream undelete {name} \
-             --id {}`",
+            "a removed stream with this name is kept until {}; to restore it, remove the new stream and run \
+             `mainstem stream undelete {name} --id {}`",
             show_time_us(former.removed_until_us.unwrap_or_default()),
             former.stream_id
         ));
@@ -167,7 +168,7 @@ impl StreamArgs {
                 }
                 let name = stream.spec.as_ref().map(|s| s.name.clone()).unwrap_or_default();
                 output::status(if existed {
-                    format!("stream {name} was there before, just like that")
+                    format!("stream {name} already exists with these settings")
                 } else {
                     format!("stream {name} is created")
                 });
@@ -195,9 +196,11 @@ impl StreamArgs {
                         let namespace = self.connect.namespace(globals)?;
                         output::status(match prefix.as_str() {
                             "" => {
-                                format!("no streams in namespace {namespace}; `mainstem stream create NAME` makes one")
+                                format!(
+                                    "no streams in namespace {namespace}; create one with `mainstem stream create NAME`"
+                                )
                             }
-                            _ => format!("no stream in namespace {namespace} has a name that begins with {prefix}"),
+                            _ => format!("no stream in namespace {namespace} has the prefix {prefix}"),
                         });
                         Ok(())
                     }
@@ -220,9 +223,9 @@ impl StreamArgs {
                 }
                 let stream = stream?;
                 if let Err(e) = &report {
-                    output::status(format!("quorums are not known: {}", e.message));
+                    output::status(format!("cannot get the quorum state: {}", e.message));
                 }
-                // Without the report the rest is still shown.
+                // Show the other fields even if the report is unavailable.
                 let report = report.unwrap_or_default();
                 let roles = Roles::of(&client, std::slice::from_ref(&stream)).await;
                 let scheduled = Scheduled::of(&client, &stream).await;
@@ -286,13 +289,13 @@ impl StreamArgs {
             }
             StreamCommand::Rm { name, grace, now, yes } => {
                 let grace_us = if now { Some(0) } else { grace.map(micros) };
-                // Another stream may get the name while the question is open.
+                // Pin the stream's id, because another stream may take the name while the prompt is open.
                 let meant = client.get_stream(&name).await?;
                 confirm(yes, &question(&name, grace_us))?;
                 let stream = client.meaning(&meant).delete_stream(&name, grace_us).await?;
                 output::status(match stream.removed_until_us.filter(|_| grace_us != Some(0)) {
                     Some(until) => format!(
-                        "stream {name} is removed; until {} `mainstem stream undelete {name}` brings it back",
+                        "stream {name} is removed; `mainstem stream undelete {name}` can restore it until {}",
                         show_time_us(until)
                     ),
                     None => format!("stream {name} is removed"),
@@ -301,7 +304,7 @@ impl StreamArgs {
             }
             StreamCommand::Undelete { name, id } => {
                 let stream = client.undelete_stream(&name, id).await?;
-                output::status(format!("stream {name} is back"));
+                output::status(format!("stream {name} is restored"));
                 output::data(show::describe(&stream).as_bytes())
             }
             StreamCommand::Purge(args) => args.run(&client).await,
@@ -325,7 +328,7 @@ mod tests {
         args: StreamArgs,
     }
 
-    /// Users of other systems type these first.
+    /// Users of Kafka and NATS try these spellings first.
     #[test]
     fn terms_of_other_systems_are_understood() {
         for line in [

@@ -6,9 +6,9 @@ use std::collections::BinaryHeap;
 use super::messages::{HELD_MAX, Page};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 
-/// Messages read at a time.
+/// Number of messages per read.
 const PAGE: u32 = 1_000;
-/// With a filter: how many messages of a shard are examined, from its end backwards.
+/// Maximum number of messages searched at the end of each shard when a filter is set.
 const LOOKED_AT_MAX: u64 = 100_000;
 /// The factor by which the search grows each time that too few messages match.
 const WIDER: u64 = 10;
@@ -43,7 +43,7 @@ impl Ord for ByAge {
     }
 }
 
-/// The newest of the added messages: limited in number and size.
+/// Keeps the newest of the added messages, up to a count and a total size.
 #[derive(Debug, Default)]
 struct Newest {
     kept: BinaryHeap<ByAge>,
@@ -61,7 +61,7 @@ impl Newest {
         }
     }
 
-    /// From the oldest to the newest.
+    /// Returns the messages, oldest first.
     fn into_messages(self) -> Vec<StoredMessage> {
         let newest_first = self.kept.into_sorted_vec();
         newest_first.into_iter().rev().map(|ByAge(message)| message).collect()
@@ -69,9 +69,8 @@ impl Newest {
 }
 
 impl Page {
-    /// The newest `count` messages that match. Each shard has its own end, and its last messages may be older than
-    /// those of others. The second value is how many of the last messages of each shard were examined, if there may be
-    /// more matches before them.
+    /// Returns the newest `count` matching messages, merged by time from the ends of all shards. If the search stopped
+    /// before it found enough, also returns how many messages of each shard it searched.
     pub(super) async fn newest(
         client: &Client,
         name: &str,

@@ -1,4 +1,4 @@
-//! Shows the progress of a change of a stream's replicas until it is done.
+//! Waits for a change to a stream's replicas, and shows its progress.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,11 @@ use crate::cli::failure::{Exit, Failure};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport};
 
-/// How often the progress is checked.
+/// Interval between progress checks.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// How long there may be no server that answers, or no leader of one of the stream's groups, unless the user sets a
-/// time: a restart and an election take less.
+/// Default time for which the servers may be unavailable, or one of the stream's groups leaderless. It is longer than a
+/// restart or an election.
 const STILL_FOR: Duration = Duration::from_secs(30);
 
 /// The observed state.
@@ -21,9 +21,9 @@ struct Progress {
     wanted: u32,
     surplus: u32,
     waits: Vec<String>,
-    /// What is being copied; its figures change continuously.
+    /// Bytes left to copy. Kept separate because it changes continuously.
     copying: String,
-    /// A group without a leader: it cannot be changed.
+    /// A group that has no leader, and so cannot change its replicas.
     leaderless: Option<u64>,
 }
 
@@ -55,7 +55,7 @@ impl Progress {
         self.wanted += wanted;
         let Some(group) = group else {
             self.waits
-                .push(format!("shard {}: nobody tells of its group", shard.index));
+                .push(format!("shard {}: no report for its group", shard.index));
             return;
         };
         if group.leader_node.is_none() {
@@ -68,12 +68,14 @@ impl Progress {
         let of = format!("shard {} (g{})", shard.index, group.group_id);
         if let Some(on) = report.moves.iter().find(|m| m.shard_id == shard.shard_id) {
             let text = match on.step.as_str() {
-                "planned" => "its new group is being formed",
-                "sealed" => "it changes groups",
-                _ => "the logs of both its groups are being shortened",
+                "planned" => "the new group is being formed",
+                "sealed" => "the shard is switching groups",
+                _ => "the logs of both groups are being truncated",
             };
-            self.waits
-                .push(format!("{of} gets a group of its own (g{}): {text}", on.to_group));
+            self.waits.push(format!(
+                "{of} is moving to a dedicated group (g{}): {text}",
+                on.to_group
+            ));
             return;
         }
         if let Some(change) = &group.change {
@@ -85,18 +87,18 @@ impl Progress {
             self.waits.push(format!("{of}: {text}"));
             return;
         }
-        // Changes of leaders are not part of it.
+        // Leadership transfers do not count as part of the change.
         let planned = |a: &&crate::client::proto::PlannedAction| {
             a.group_id == Some(group.group_id) && !a.action.contains("hand leadership")
         };
         if let Some(action) = plan.actions.iter().find(planned) {
             let blocked = match action.blocked_by.as_str() {
                 "" => String::new(),
-                text => format!(", which waits: {text}"),
+                text => format!(", blocked by: {text}"),
             };
-            self.waits.push(format!("{of}: next is {}{blocked}", action.action));
+            self.waits.push(format!("{of}: next step: {}{blocked}", action.action));
         } else if group.replicas_wanted != wanted {
-            self.waits.push(format!("{of} is to get a group of its own"));
+            self.waits.push(format!("{of} will move to a dedicated group"));
         }
     }
 
@@ -106,7 +108,7 @@ impl Progress {
         }
         let mut text = format!("{} of {} replicas are in place", self.in_place, self.wanted);
         if self.surplus > 0 {
-            text.push_str(&format!(", {} more are to go", self.surplus));
+            text.push_str(&format!(", {} to be removed", self.surplus));
         }
         match self.waits.as_slice() {
             [] => {}
@@ -117,12 +119,12 @@ impl Progress {
     }
 }
 
-/// Waits until a stream has the intended replicas in the intended places; `within` that time, or for as long as
-/// progress is possible.
+/// Waits until the stream's replicas match its settings. Fails after `within` if that is set, and otherwise when the
+/// change stalls.
 pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) -> Result<(), Failure> {
     let begun = Instant::now();
     let mut printer = ProgressPrinter::default();
-    // When a server last answered, and when every group last had a leader.
+    // The last time that a server responded, and the last time that every group had a leader.
     let (mut last_answer, mut led) = (begun, begun);
     loop {
         let progress = match look(client, name).await {
@@ -130,7 +132,7 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
                 last_answer = Instant::now();
                 progress
             }
-            // Between two leaders no server can answer, but the change continues.
+            // No server can respond during a leader election, but the change continues.
             Err(e) if e.is_unavailable() && last_answer.elapsed() < within.unwrap_or(STILL_FOR) => Progress {
                 waits: vec![format!("waiting for the cluster: {}", e.message)],
                 ..Progress::default()
@@ -146,7 +148,8 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
             return Ok(());
         }
         let goes_on = format!(
-            "the change goes on; `mainstem stream report {name}` and `mainstem cluster balance --dry-run` show how far it is"
+            "the change continues; `mainstem stream report {name}` and `mainstem cluster balance --dry-run` show its \
+             progress"
         );
         match within {
             Some(within) if begun.elapsed() >= within => {
@@ -154,9 +157,9 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
             }
             None if led.elapsed() >= STILL_FOR => {
                 let group = progress.leaderless.unwrap_or_default();
-                let why = format!("not done: g{group} has no leader, and cannot be changed before it has one: {text}");
+                let why = format!("not done: g{group} has no leader, so its replicas cannot be changed: {text}");
                 return Err(Failure::new(Exit::Unhealthy, why).hint(format!(
-                    "`mainstem cluster health` shows what is missing; when it is back, {goes_on}"
+                    "`mainstem cluster health` shows the problem; once it is fixed, {goes_on}"
                 )));
             }
             Some(_) | None => {}
@@ -215,7 +218,7 @@ mod tests {
         assert!(!progress.is_done());
         assert_eq!(
             progress.text(),
-            "1 of 3 replicas are in place; shard 0 (g7) is to get a group of its own"
+            "1 of 3 replicas are in place; shard 0 (g7) will move to a dedicated group"
         );
         first.moves.push(ShardMoveReport {
             shard_id: 4,
@@ -225,7 +228,7 @@ mod tests {
         });
         let text = Progress::of(&first, &none).text();
         assert!(
-            text.ends_with("gets a group of its own (g9): it changes groups"),
+            text.ends_with("is moving to a dedicated group (g9): the shard is switching groups"),
             "{text}"
         );
         let plan = PlanResponse {
@@ -239,11 +242,11 @@ mod tests {
         };
         let text = Progress::of(&report(group(1, 3)), &plan).text();
         assert!(
-            text.contains("next is g7: add a replica on n2, which waits: g7 has no leader"),
+            text.contains("next step: g7: add a replica on n2, blocked by: g7 has no leader"),
             "{text}"
         );
         let progress = Progress::of(&report(group(5, 3)), &none);
-        assert_eq!(progress.text(), "3 of 3 replicas are in place, 2 more are to go");
+        assert_eq!(progress.text(), "3 of 3 replicas are in place, 2 to be removed");
         assert!(!progress.is_done());
         let done = Progress::of(&report(group(3, 3)), &none);
         assert!(done.is_done(), "{done:?}");

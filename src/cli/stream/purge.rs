@@ -16,21 +16,21 @@ const COUNT_PAGES_MAX: usize = 20;
 
 #[derive(Debug, Args)]
 pub(super) struct PurgeArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// Keep the last N messages of each shard (that match the filter)
+    /// Keep the last N matching messages of each shard
     #[arg(long, value_name = "N", value_parser = units::count, conflicts_with = "before")]
     keep: Option<u64>,
-    /// Remove everything below this sequence; SHARD:SEQUENCE also selects the shard
+    /// Remove only messages below this sequence; SHARD:SEQUENCE also selects the shard
     #[arg(long, aliases = ["seq", "before-sequence"], value_name = "SEQ", value_parser = units::position)]
     before: Option<Position>,
-    /// Only messages whose subject matches
+    /// Remove only messages whose subject matches
     #[arg(long, alias = "subject", value_name = "FILTER")]
     filter: Option<String>,
-    /// Only this shard; several with commas between them, or repeated
+    /// Purge only these shards; comma-separated or repeated
     #[arg(long, value_name = "INDEX", value_delimiter = ',')]
     shard: Vec<u32>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
 }

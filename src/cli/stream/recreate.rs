@@ -9,7 +9,7 @@ use crate::cli::units::show_duration_us;
 use crate::client::proto::{DiscardPolicy, Limits, Placement, RetentionPolicy, StreamSpec};
 use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
 
-// The fixed flags of `stream create`. `stream edit` takes them only to say why it cannot change them.
+// The immutable flags of `stream create`. `stream edit` accepts them only to explain why it cannot change them.
 #[derive(Debug, Args)]
 pub(super) struct Fixed {
     #[arg(long, alias = "partitions", hide = true)]
@@ -31,7 +31,7 @@ pub(super) struct Fixed {
 }
 
 impl Fixed {
-    /// The first of the flags that was given, apart from those for shards.
+    /// Returns the first given flag other than `--shards` and `--partition-by`.
     fn other(&self) -> Option<&'static str> {
         let flags = [
             (self.dedicated, "--dedicated"),
@@ -50,7 +50,7 @@ impl Fixed {
         let what = match (self.other(), &self.shards, &self.partition_by) {
             (Some(flag), _, _) => flag,
             (None, Some(_), _) => "the number of shards",
-            (None, None, Some(_)) => "what decides a message's shard",
+            (None, None, Some(_)) => "the partitioning",
             (None, None, None) => return Ok(()),
         };
         let stream = client.get_stream(name).await?;
@@ -62,8 +62,8 @@ impl Fixed {
             flags.steps(name, connection)
         } else {
             format!(
-                "create another stream with `--source {name}` and subjects of its own, and create the consumers again. The \
-                 current settings are:\n    {} {}",
+                "create another stream with `--source {name}` and different subjects, and create the consumers \
+                 again. The current settings are:\n    {} {}",
                 flags.for_create(),
                 flags.after_import.join(" ")
             )
@@ -233,8 +233,8 @@ impl Flags {
     }
 }
 
-/// Whether publishing the stream's messages again gives the same messages. It does not where they are renamed, added up, gathered
-/// from elsewhere, removed by consumers, or carry instructions of their own.
+/// Returns whether exporting and importing the stream reproduces its messages. It does not if the stream is sealed, or
+/// uses subject transforms, counters, sources, consumer-based retention, TTLs, rollups or schedules.
 fn can_be_imported(spec: &StreamSpec) -> bool {
     let has_instructions = spec.allow_ttl || spec.allow_rollup || spec.allow_schedules;
     let is_consumed = matches!(spec.retention(), RetentionPolicy::Interest | RetentionPolicy::WorkQueue);

@@ -1,4 +1,4 @@
-//! Removes single messages, and sees to it that none is removed any more.
+//! `mainstem stream delete-message` and `seal`.
 
 use clap::Args;
 
@@ -12,9 +12,9 @@ use crate::client::proto::StreamSpec;
 
 #[derive(Debug, Args)]
 pub(super) struct SealArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
 }
@@ -22,10 +22,11 @@ pub(super) struct SealArgs {
 impl SealArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let name = self.name;
-        // Another stream may get the name while the question is open.
+        // Pin the stream's id, because another stream may take the name while the prompt is open.
         let meant = client.get_stream(&name).await?;
         let question = format!(
-            "Seal stream {name}? No message can be added or removed any more, and no limit applies. This cannot be undone."
+            "Seal stream {name}? No message can be added or removed afterwards, and limits no longer apply. This \
+             cannot be undone."
         );
         confirm(self.yes, &question)?;
         let spec = StreamSpec {
@@ -42,15 +43,15 @@ impl SealArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct DeleteMessageArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// The message: SEQUENCE or SHARD:SEQUENCE
+    /// Message to remove, as SEQUENCE or SHARD:SEQUENCE
     #[arg(value_parser = units::position)]
     sequence: Position,
-    /// Its shard, if the stream has several
+    /// Shard of the message, if the stream has several
     #[arg(long, value_name = "INDEX")]
     shard: Option<u32>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
 }
@@ -66,7 +67,7 @@ impl DeleteMessageArgs {
                 meant.shards.len()
             );
             return Err(
-                Failure::usage(what).hint("--shard tells which; `mainstem stream view` shows it with each message")
+                Failure::usage(what).hint("select one with --shard; `mainstem stream view` shows each message's shard")
             );
         }
         confirm(

@@ -12,17 +12,17 @@ use crate::cli::units::{show_count, show_size};
 use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, ReplicaState, ShardReport};
 
-/// Show the leaders, replicas and quorums of a stream's shards; without a name, a line for each stream
+/// Show the leader, replicas and quorum of a stream's shards, or a summary of all streams
 #[derive(Debug, Args)]
 pub(super) struct ReportArgs {
-    /// The stream [default: all]
+    /// Stream name [default: all streams]
     name: Option<String>,
     #[command(flatten)]
     format: FormatArg,
 }
 
 impl ReportArgs {
-    /// `namespace`: the namespace of the streams, if none is named.
+    /// Runs the command. Without a stream name, it reports all streams in `namespace`.
     pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
         let mut report = client.cluster_report(self.name.as_deref(), Vec::new()).await?;
         if self.name.is_none() {
@@ -34,7 +34,7 @@ impl ReportArgs {
             })),
             Format::Table if self.name.is_some() => output::data(shard_page(&report).as_bytes()),
             Format::Table if report.shards.is_empty() => {
-                output::status("no streams; `mainstem stream create NAME` makes one");
+                output::status("no streams; create one with `mainstem stream create NAME`");
                 Ok(())
             }
             Format::Table => output::line(streams(&report)),
@@ -49,7 +49,7 @@ fn only(report: &mut GetReportResponse, namespace: &str) {
     report.groups.retain(|group| holding.contains(&group.group_id));
 }
 
-/// A line for each stream.
+/// Returns a table with one row per stream.
 fn streams(report: &GetReportResponse) -> Table {
     let groups: HashMap<u64, &GroupReport> = report.groups.iter().map(|g| (g.group_id, g)).collect();
     let mut table = output::table(&["stream", ">shards", "replicas", "quorum", ">messages", ">size", "notes"]);
@@ -70,8 +70,8 @@ fn streams(report: &GetReportResponse) -> Table {
     table
 }
 
-/// "n1*, n2, n3!" for all groups of a stream: `*` marks a leader of at least one, `!` a node that is not current in at
-/// least one.
+/// Formats the replicas of all of a stream's groups as `n1*, n2, n3!`. `*` marks a node that leads at least one group,
+/// and `!` a node that is not current in at least one.
 fn replicas(groups: &[&GroupReport]) -> String {
     #[derive(Default)]
     struct At {
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(notes(&shards, &[]), "under-replicated (1 of 2 shards)");
         assert_eq!(notes(&shards[1..], &[]), "under-replicated");
         assert_eq!(total(&shards, |s| s.messages), Some(5));
-        assert_eq!(total(&shards[1..], |s| s.messages), None, "nobody answered");
+        assert_eq!(total(&shards[1..], |s| s.messages), None, "no shard reported a count");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::client::proto::{MirrorRole, Stream};
 pub(super) struct Roles(HashMap<String, MirrorRole>);
 
 impl Roles {
-    /// Asks only if one of the streams is written elsewhere. If the request fails, the roles stay unknown.
+    /// Fetches the roles, unless this cluster writes all of the streams. If the request fails, the roles stay unknown.
     pub(super) async fn of(client: &Client, streams: &[Stream]) -> Self {
         let mut copies = streams.iter().filter(|stream| !stream.written_in.is_empty());
         let name = match (copies.next(), copies.next()) {
@@ -38,7 +38,7 @@ impl Roles {
         }
     }
 
-    /// The cluster that writes the stream, and what that means for this copy.
+    /// Describes the cluster that writes the stream, and the state of the local copy.
     pub(super) fn writer(&self, stream: &Stream) -> String {
         let cluster = &stream.written_in;
         let name = stream.spec.as_ref().map_or("NAME", |spec| &spec.name);

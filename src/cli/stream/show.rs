@@ -28,7 +28,7 @@ fn whole_state(stream: &Stream, roles: &Roles) -> String {
     let unled = stream.shards.iter().filter(|s| s.leader_node.is_none()).count();
     match (stream.state(), unled) {
         (StreamState::Active, 1..) => format!(
-            "{active}; no leader answers for {unled} of {} shards",
+            "{active}; {unled} of {} shards have no reachable leader",
             stream.shards.len()
         ),
         (StreamState::Active, 0) => active.to_owned(),
@@ -113,8 +113,8 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     let unlimited = || "no limit".to_owned();
     let retention = match spec.retention() {
         RetentionPolicy::Unspecified | RetentionPolicy::Limits => None,
-        RetentionPolicy::Interest => Some("until every consumer is done"),
-        RetentionPolicy::WorkQueue => Some("until a consumer has acknowledged"),
+        RetentionPolicy::Interest => Some("interest: until all consumers have acknowledged"),
+        RetentionPolicy::WorkQueue => Some("work queue: until one consumer has acknowledged"),
     };
     let timed = timed::pairs(&spec);
     let mut pairs = vec![
@@ -174,12 +174,12 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         (
             "when full",
             match limits.discard() {
-                DiscardPolicy::Unspecified | DiscardPolicy::Old => "the oldest messages make room",
-                DiscardPolicy::New if spec.discard_new_per_subject => "new messages are refused, also by subject",
+                DiscardPolicy::Unspecified | DiscardPolicy::Old => "the oldest messages are discarded",
+                DiscardPolicy::New if spec.discard_new_per_subject => "new messages are rejected, also per subject",
                 DiscardPolicy::New if spec.max_per_subject > 0 => {
-                    "new messages are refused, but a full subject deletes its oldest message"
+                    "new messages are rejected, but a full subject deletes its oldest message"
                 }
-                DiscardPolicy::New => "new messages are refused",
+                DiscardPolicy::New => "new messages are rejected",
             }
             .to_owned(),
         ),
@@ -199,11 +199,11 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
         pairs.push(("written in", roles.writer(stream)));
     }
     if spec.max_per_subject > 0 {
-        pairs.push(("of each subject", format!("the last {} messages", spec.max_per_subject)));
+        pairs.push(("max per subject", format!("{} messages", spec.max_per_subject)));
     }
     if let Some(transform) = &spec.transform {
         let (filter, subject) = (&transform.filter, &transform.subject);
-        pairs.push(("stored under", format!("{subject} instead of {filter}")));
+        pairs.push(("subject transform", format!("{filter} is stored as {subject}")));
     }
     if spec.counters {
         pairs.push(("counters", "each message adds to the total of its subject".to_owned()));
@@ -219,7 +219,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     }
     let denied = [
         (spec.deny_purge, "purges"),
-        (spec.deny_delete, "the removal of single messages"),
+        (spec.deny_delete, "deleting single messages"),
     ];
     for (_, what) in denied.into_iter().filter(|(is_denied, _)| *is_denied) {
         pairs.push(("not allowed", what.to_owned()));
@@ -237,7 +237,7 @@ pub(super) fn pairs(stream: &Stream, roles: &Roles) -> Vec<(&'static str, String
     pairs
 }
 
-/// The use of the limit on message ids in the fullest shard; `None` if the server does not report it.
+/// Describes how much of the message id limit the fullest shard uses; `None` if the server does not report it.
 fn message_ids_in_use(stream: &Stream) -> Option<String> {
     let shards = stream.shards.iter();
     let (used, limit) = shards.filter_map(|s| s.message_ids.zip(s.message_ids_max)).max()?;
@@ -251,12 +251,12 @@ fn message_ids_in_use(stream: &Stream) -> Option<String> {
     Some(text)
 }
 
-/// The part of a report about the group that holds a shard.
+/// Finds the report of the group that holds a shard.
 fn group<'a>(report: &'a GetReportResponse, shard: &Shard) -> Option<&'a GroupReport> {
     report.groups.iter().find(|group| group.group_id == shard.group_id)
 }
 
-/// `report` is about the same stream; missing values stay empty.
+/// Returns the shard table. `report` must cover the same stream; missing values stay empty.
 pub(super) fn shards(stream: &Stream, report: &GetReportResponse) -> Table {
     let mut table = output::table(&[
         ">shard",
@@ -299,7 +299,8 @@ fn name(replica: &Replica) -> String {
     }
 }
 
-/// "n1*, n2, n3!": `*` marks the leader, `!` a replica that is not current; learners are in brackets.
+/// Formats replicas as `n1*, n2, n3!`. `*` marks the leader, `!` a replica that is not current, and parentheses a
+/// learner.
 fn replicas(shard: &Shard) -> String {
     let names = shard.replicas.iter().map(|r| {
         let mark = match r.state.as_str() {

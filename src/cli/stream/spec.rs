@@ -1,4 +1,4 @@
-//! What a stream is asked to be.
+//! The flags of `mainstem stream create` and `edit`, and their conversion to a stream spec.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,64 +17,64 @@ use crate::client::proto::{
     partitioning::By,
 };
 
-/// What can be changed later.
+/// Settings that can be edited after creation.
 #[derive(Debug, Default, Args)]
 struct Settings {
-    /// All subjects that belong to the stream, with wildcards and commas between them (`\,` is a comma within one); can be
-    /// repeated [default: NAME and NAME.>]
+    /// Subjects that the stream accepts, with wildcards; comma-separated or repeated (`\,` is a literal comma)
+    /// [default: NAME and NAME.>]
     #[arg(long, visible_alias = "subjects", value_name = "FILTER", value_parser = units::subjects)]
     subject: Vec<Subjects>,
-    /// Free text
+    /// Free-form description
     #[arg(long)]
     description: Option<String>,
-    /// Remove messages older than this; `none` or -1: never
+    /// Remove messages older than this; `none` or -1 for no limit
     #[arg(long, value_name = "DURATION", allow_negative_numbers = true, value_parser = maybe_duration)]
     max_age: Option<Maybe>,
-    /// Largest stored size of a shard; `none` or -1: no limit
+    /// Maximum stored bytes per shard; `none` or -1 for no limit
     #[arg(long, value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_bytes: Option<Maybe>,
-    /// Most messages in a shard; `none` or -1: no limit
+    /// Maximum messages per shard; `none` or -1 for no limit
     #[arg(long, alias = "max-msgs", value_name = "N", allow_negative_numbers = true, value_parser = maybe_count)]
     max_messages: Option<Maybe>,
-    /// Largest message: its payload, subject, key, message id and headers, and a few bytes for each of them; `none`: the server's own
-    /// limit
+    /// Maximum message size, including the subject, key, message id and headers, plus a few bytes for each; `none` for
+    /// the server's limit
     #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
     max_message_size: Option<Maybe>,
-    /// What happens when a limit is reached
+    /// Which messages to discard when a limit is reached
     #[arg(long, value_enum)]
     discard: Option<Discard>,
-    /// Do not allow the removal of single messages; cannot be undone
+    /// Forbid deleting single messages; cannot be undone
     #[arg(long)]
     deny_delete: bool,
-    /// Do not allow purges; cannot be undone
+    /// Forbid purges; cannot be undone
     #[arg(long)]
     deny_purge: bool,
-    /// Messages may replace earlier ones: `mainstem pub --rollup`
+    /// Allow messages that replace earlier ones (`mainstem pub --rollup`)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_rollup: Option<bool>,
-    /// How long message ids are remembered; 0: not at all [default: 2m]
+    /// How long message ids are remembered for deduplication; 0 disables it [default: 2m]
     #[arg(long, alias = "dupe-window", value_name = "DURATION", value_parser = units::duration)]
     duplicate_window: Option<Duration>,
-    /// How many message ids each shard remembers at most. Divided by --duplicate-window, this is the highest sustained rate of messages
-    /// with ids [default: 8000000]
+    /// Maximum remembered message ids per shard. This divided by --duplicate-window is the highest sustained rate of
+    /// messages with ids [default: 8000000]
     #[arg(long, alias = "duplicate-ids-max", value_name = "N", value_parser = units::count)]
     duplicate_ids: Option<u64>,
-    /// A pair of free text, a comma is part of it; can be repeated. An edit leaves the other pairs as they are
+    /// Free-form metadata, whose value may contain commas; repeatable. An edit keeps the other keys
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
-    /// Which nodes may hold its replicas: `zone=a,b` or `tag:KEY=VALUE`, or both with a comma between them; can be
-    /// repeated; `any`: all nodes
+    /// Restrict replicas to nodes that match `zone=a,b`, `tag:KEY=VALUE`, or both separated by a comma; repeatable.
+    /// `any` removes the restriction
     #[arg(long, value_name = "WHERE", value_parser = placement)]
     placement: Vec<PlacementArg>,
-    /// A stream whose messages are added to this one: `[CLUSTER:]STREAM [FILTER[=SUBJECT]]`, e.g. `eu:orders` or
-    /// `"orders orders.*=eu.*"`; can be repeated; `none`: no stream
+    /// Copy messages from another stream: `[CLUSTER:]STREAM [FILTER[=SUBJECT]]`, e.g. `eu:orders` or
+    /// `"orders orders.*=eu.*"`; repeatable. `none` removes all sources
     #[arg(long, value_name = "SOURCE", value_parser = source)]
     source: Vec<Source>,
     #[command(flatten)]
     timed: Timed,
 }
 
-/// What one `--source` says. `None`: no source.
+/// The value of one `--source`; `None` for `none`.
 type Source = Option<StreamSource>;
 
 fn source(text: &str) -> Result<Source, String> {
@@ -85,7 +85,7 @@ fn source(text: &str) -> Result<Source, String> {
     let (cluster, stream) = stream.split_once(':').unwrap_or(("", stream));
     let (filter, subject) = subjects.trim().split_once('=').unwrap_or((subjects.trim(), ""));
     if stream.is_empty() || filter.contains(' ') || subject.contains(' ') {
-        return Err(format!("`{text}` is not [CLUSTER:]STREAM [FILTER[=SUBJECT]]"));
+        return Err(format!("expected [CLUSTER:]STREAM [FILTER[=SUBJECT]], got `{text}`"));
     }
     Ok(Some(StreamSource {
         cluster: cluster.to_owned(),
@@ -99,17 +99,17 @@ fn transform(text: &str) -> Result<SubjectTransform, String> {
     let parts = text
         .split_once('=')
         .filter(|(filter, subject)| !filter.is_empty() && !subject.is_empty());
-    let (filter, subject) = parts.ok_or_else(|| format!("`{text}` is not FILTER=SUBJECT"))?;
+    let (filter, subject) = parts.ok_or_else(|| format!("expected FILTER=SUBJECT, got `{text}`"))?;
     Ok(SubjectTransform {
         filter: filter.to_owned(),
         subject: subject.to_owned(),
     })
 }
 
-/// What one `--placement` says.
+/// The value of one `--placement`.
 type PlacementArg = Vec<Where>;
 
-/// A part of a placement.
+/// One constraint of a placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Where {
     Any,
@@ -118,12 +118,12 @@ enum Where {
 }
 
 fn placement(text: &str) -> Result<PlacementArg, String> {
-    let bad = || format!("`{text}` is none of: zone=NAME[,NAME]…, tag:KEY=VALUE[,KEY=VALUE]…, any");
+    let bad = || format!("expected zone=NAME[,NAME]…, tag:KEY=VALUE[,KEY=VALUE]… or any, got `{text}`");
     if text == "any" {
         return Ok(vec![Where::Any]);
     }
     let mut places: PlacementArg = Vec::new();
-    // Names and tags contain no commas. A part without a keyword continues the one before.
+    // Names and tags contain no commas. A part without a keyword continues the previous constraint.
     for part in text.split(',').map(str::trim) {
         match (part.split_once('='), places.last_mut()) {
             (Some(("zone", zone)), _) => places.push(Where::Zones(vec![zone.to_owned()])),
@@ -140,30 +140,31 @@ fn placement(text: &str) -> Result<PlacementArg, String> {
     Ok(places)
 }
 
-/// Create a stream; creating the identical one again succeeds
+/// Create a stream; succeeds if it exists with the same settings
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
-    /// Its name: letters, digits, `-` and `_`
+    /// Stream name: letters, digits, `-` and `_`
     name: String,
     #[command(flatten)]
     settings: Settings,
-    /// Number of shards, the units of order; cannot be changed
+    /// Number of shards; messages are ordered within a shard. Cannot be changed later
     #[arg(long, alias = "partitions", value_name = "N", default_value_t = 1, value_parser = units::shards())]
     shards: u32,
-    /// Replicas of each shard, 1 to 7
+    /// Replicas per shard, 1 to 7
     #[arg(long, alias = "replication-factor", value_name = "N", default_value_t = 1, value_parser = units::replicas())]
     replicas: u32,
-    /// What decides a message's shard: `subject`, `key`, or tokens of the subject, e.g. `tokens:1,3`; cannot be changed
-    #[arg(long, alias = "partitioning", value_name = "WHAT", default_value = "subject", value_parser = partitioning)]
+    /// How a message's shard is chosen: by `subject`, by `key`, or by subject tokens, e.g. `tokens:1,3`. Cannot be
+    /// changed later
+    #[arg(long, alias = "partitioning", value_name = "MODE", default_value = "subject", value_parser = partitioning)]
     partition_by: Partitioning,
-    /// Give each shard a Raft group of its own. Each group takes about 1.7 MiB of memory per replica, and 1,000 idle groups take 0.2 to 0.3
-    /// CPU cores; a node holds at most 512 dedicated groups
+    /// Give each shard its own Raft group. A group takes about 1.7 MiB of memory per replica, and 1,000 idle groups
+    /// take 0.2 to 0.3 CPU cores; a node holds at most 512 dedicated groups
     #[arg(long)]
     dedicated: bool,
-    /// When messages are removed, apart from the limits; cannot be changed
+    /// Retention policy, which applies in addition to the limits; cannot be changed later
     #[arg(long, value_enum, default_value_t = Retention::Limits)]
     retention: Retention,
-    /// Keep only this many messages of each subject, the newest: 1 to 64; cannot be changed
+    /// Keep only the newest COUNT messages of each subject, 1 to 64; cannot be changed later
     #[arg(
         long,
         alias = "max-msgs-per-subject",
@@ -174,14 +175,14 @@ pub(super) struct CreateArgs {
         value_parser = |text: &str| if text == "-1" { Ok(0) } else { text.parse::<u32>() }
     )]
     max_per_subject: u32,
-    /// Messages add to the number kept under their subject, see `mainstem counter`; cannot be changed
+    /// Treat each subject as a counter that messages add to; see `mainstem counter`. Cannot be changed later
     #[arg(long)]
     counters: bool,
-    /// Store messages under other subjects: `FILTER=SUBJECT`, e.g. `"hits.*=hits.by-page.*"`, where wildcards stand for what they
-    /// matched; cannot be changed
+    /// Rewrite subjects before storing: `FILTER=SUBJECT`, e.g. `"hits.*=hits.by-page.*"`, where each wildcard in
+    /// SUBJECT stands for the tokens that it matched. Cannot be changed later
     #[arg(long, value_name = "TRANSFORM", value_parser = transform)]
     subject_transform: Option<SubjectTransform>,
-    /// The sequence of the first message of each shard; cannot be changed
+    /// Sequence of the first message in each shard; cannot be changed later
     #[arg(long, alias = "first-seq", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     first_sequence: u64,
     #[command(flatten)]
@@ -190,58 +191,58 @@ pub(super) struct CreateArgs {
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum Retention {
-    /// Only by the limits
+    /// Keep messages until a limit removes them
     Limits,
-    /// When every consumer is done with them
+    /// Remove a message when every consumer has acknowledged it
     Interest,
-    /// When a consumer has acknowledged them
+    /// Remove a message when one consumer has acknowledged it
     #[value(alias = "work", alias = "workqueue")]
     WorkQueue,
 }
 
-/// Change a stream; only what is named is changed
+/// Change a stream's settings; omitted settings stay unchanged
 #[derive(Debug, Args)]
 pub(super) struct EditArgs {
-    /// The stream
+    /// Stream name
     pub(super) name: String,
     #[command(flatten)]
     settings: Settings,
-    /// Replicas of each shard; publishing continues during the change
+    /// Replicas per shard; publishing continues during the change
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
     #[command(flatten)]
     pub(super) fixed: Fixed,
-    /// Take the pair of metadata with this key away; can be repeated
+    /// Remove this metadata key; repeatable
     #[arg(long, value_name = "KEY")]
     remove_metadata: Vec<String>,
-    /// Only if the stream has this revision
+    /// Fail unless the stream is at this revision
     #[arg(long, value_name = "REVISION")]
     expected_revision: Option<u64>,
     /// Do not wait for a change of replicas or placement to finish
     #[arg(long)]
     no_wait: bool,
-    /// Stop waiting for a change of replicas or placement after this time; the change continues [default: when for 30s no server
-    /// answers or nobody leads the stream]
+    /// Stop waiting for a change of replicas or placement after this time; the change continues [default: wait until
+    /// the servers are unavailable, or the stream leaderless, for 30s]
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     within: Option<Duration>,
-    /// Do not ask before new limits remove stored messages, or before a change that cannot be undone
+    /// Do not ask for confirmation when new limits remove messages or a change cannot be undone
     #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
     yes: bool,
     #[command(flatten)]
     format: FormatArg,
 }
 
-/// A value, or the wish to have none.
+/// A flag value that is either a number or `none`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Maybe(pub(super) Option<u64>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Discard {
-    /// The oldest messages make room
+    /// Delete the oldest messages
     Old,
-    /// New messages are refused
+    /// Reject new messages
     New,
-    /// Like `new`, and also refuse messages whose subject has --max-per-subject messages
+    /// Like `new`, and also reject a message whose subject already has --max-per-subject messages
     NewPerSubject,
 }
 
@@ -268,15 +269,15 @@ fn maybe_count(text: &str) -> Result<Maybe, String> {
 fn pair(text: &str) -> Result<(String, String), String> {
     text.split_once('=')
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
-        .ok_or_else(|| format!("`{text}` is not KEY=VALUE"))
+        .ok_or_else(|| format!("expected KEY=VALUE, got `{text}`"))
 }
 
-/// A repeated key is a mistake, whichever value is meant.
+/// Collects metadata into a map, and rejects repeated keys.
 fn each_once(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, Failure> {
     let mut all = BTreeMap::new();
     for (key, value) in pairs {
         if all.insert(key.clone(), value).is_some() {
-            return Err(Failure::usage(format!("the metadata {key:?} is given twice")));
+            return Err(Failure::usage(format!("the metadata key {key:?} is given twice")));
         }
     }
     Ok(all)
@@ -294,7 +295,7 @@ fn partitioning(text: &str) -> Result<Partitioning, String> {
                         .map(|p| p.trim().parse().ok())
                         .collect::<Option<Vec<u32>>>()
                 })
-                .ok_or_else(|| format!("`{text}` is none of: subject, key, tokens:POSITION[,POSITION]…"))?;
+                .ok_or_else(|| format!("expected subject, key or tokens:POSITION[,POSITION]…, got `{text}`"))?;
             By::SubjectTokens(proto::BySubjectTokens { positions })
         }
     };
@@ -306,7 +307,7 @@ fn narrow(value: u64, what: &str) -> Result<u32, Failure> {
 }
 
 impl Settings {
-    /// The fields that were given, and their paths.
+    /// Returns a spec with the given settings, and the field mask that names them.
     fn read(self, name: String) -> Result<(StreamSpec, Vec<String>), Failure> {
         let mut paths = Vec::new();
         let mut named = |path: &str| paths.push(path.to_owned());
@@ -414,7 +415,7 @@ impl CreateArgs {
             max_per_subject: self.max_per_subject,
             counters: self.counters,
             transform: self.subject_transform,
-            // Servers of before this field know 0 only.
+            // Send the default as 0, which is the only value that older servers accept.
             first_sequence: if self.first_sequence == 1 {
                 0
             } else {
@@ -435,7 +436,7 @@ impl EditArgs {
         };
         if let Some(key) = metadata.removed.iter().find(|key| metadata.set.contains_key(*key)) {
             return Err(Failure::usage(format!(
-                "the metadata {key:?} cannot be set and taken away"
+                "the metadata key {key:?} cannot be both set and removed"
             )));
         }
         if metadata.set.is_empty() && !metadata.removed.is_empty() {
@@ -446,7 +447,9 @@ impl EditArgs {
             paths.push("replicas".to_owned());
         }
         if paths.is_empty() {
-            return Err(Failure::usage("nothing to change is named").hint("for instance --max-age 7days"));
+            return Err(
+                Failure::usage("no setting to change was given").hint("pass a setting, such as --max-age 7days")
+            );
         }
         Ok(Edit {
             spec,

@@ -10,9 +10,9 @@ use crate::client::Client;
 
 #[derive(Debug, Args)]
 pub(super) struct SubjectsArgs {
-    /// The stream
+    /// Stream name
     name: String,
-    /// Only subjects that match, e.g. `orders.*.eu`; several with commas between them, or repeated
+    /// List only subjects that match, e.g. `orders.*.eu`; comma-separated or repeated
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     filter: Vec<Subjects>,
     #[command(flatten)]

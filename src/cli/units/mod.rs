@@ -1,4 +1,4 @@
-//! Durations, sizes, counts and times in the notation of people.
+//! Parses and formats durations, sizes, counts and times.
 
 mod position;
 mod time;
@@ -12,25 +12,25 @@ use crate::client::{REPLICAS_MAX, SHARDS_MAX};
 pub(super) use position::{Position, position};
 pub(super) use time::{Begin, Moment, begin, moment, show_cursor, show_time_ms, show_time_s, show_time_us};
 
-/// The valid numbers of shards of a stream.
+/// Returns a parser for a stream's shard count.
 pub(super) fn shards() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX))
 }
 
-/// The valid numbers of replicas of a shard.
+/// Returns a parser for a shard's replica count.
 pub(super) fn replicas() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=i64::from(REPLICAS_MAX))
 }
 
-/// `10m`, `1h30m`, `250ms`; `0`.
+/// Parses a duration such as `10m`, `1h30m`, `250ms` or `0`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
-    humantime::parse_duration(text).map_err(|e| format!("{e}; write for instance 250ms, 10m, 1h30m or 7days"))
+    humantime::parse_duration(text).map_err(|e| format!("{e}; expected a duration such as 250ms, 10m, 1h30m or 7days"))
 }
 
-/// A number with thousands separators, a suffix of `units`, or none.
+/// Parses a number with optional thousands separators and an optional suffix from `units`.
 fn scaled(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
     let text = text.trim();
     let digits_end = text
@@ -39,7 +39,7 @@ fn scaled(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Strin
     let (number, unit) = text.split_at(digits_end);
     let unit = unit.trim();
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    let no_number = || format!("`{text}` is not a number; write for instance {example}");
+    let no_number = || format!("`{text}` is not a number; examples: {example}");
     if whole.is_empty() && part.is_empty() || !part.bytes().all(|b| b.is_ascii_digit()) {
         return Err(no_number());
     }
@@ -48,17 +48,18 @@ fn scaled(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Strin
         _ => {
             let known = units.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
             let known = known.map(|&(_, factor)| factor);
-            known.ok_or_else(|| format!("`{unit}` is not a known unit; write for instance {example}"))?
+            known.ok_or_else(|| format!("`{unit}` is not a known unit; examples: {example}"))?
         }
     };
     let whole = ungrouped(whole).ok_or_else(|| {
         format!(
-            "`{text}` can be read in two ways: write 1.5 with a point for one and a half, and 1,500 or 1_500 for thousands"
+            "`{text}` is ambiguous: use a point for fractions (1.5), and groups of three digits for thousands (1,500 \
+             or 1_500)"
         )
     })?;
-    // In some countries 1.500 means what is 1,500 in others.
+    // Reject a point without a unit: in some locales, 1.500 means one thousand five hundred.
     if factor == 1 && number.contains('.') {
-        return Err(format!("`{text}` is not a whole number; write for instance {example}"));
+        return Err(format!("`{text}` is not a whole number; examples: {example}"));
     }
     let too_large = || format!("`{text}` is too large");
     let whole: u64 = if whole.is_empty() {
@@ -76,7 +77,7 @@ fn scaled(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, Strin
     value.ok_or_else(too_large)
 }
 
-/// The digits without thousands separators; `None` if separators are misplaced.
+/// Removes thousands separators. Returns `None` if they are misplaced.
 fn ungrouped(number: &str) -> Option<String> {
     let Some(sign) = number.chars().find(|c| !c.is_ascii_digit()) else {
         return Some(number.to_owned());
@@ -88,7 +89,7 @@ fn ungrouped(number: &str) -> Option<String> {
     (is_good && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
 }
 
-/// `512`, `64KiB`, `1GiB`, `10MB`; `K`, `M`, `G`, `T` alone are powers of 1,024. In bytes.
+/// Parses a size in bytes, such as `512`, `64KiB`, `1GiB` or `10MB`. `K`, `M`, `G` and `T` alone are powers of 1,024.
 pub(super) fn size(text: &str) -> Result<u64, String> {
     const UNITS: &[(&str, u64)] = &[
         ("b", 1),
@@ -108,7 +109,7 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
     scaled(text, UNITS, "512, 64KiB, 10MB or 1GiB")
 }
 
-/// `1000`, `1,000`, `1_000`, `10k`, `1M`.
+/// Parses a count such as `1000`, `1,000`, `1_000`, `10k` or `1M`.
 pub(super) fn count(text: &str) -> Result<u64, String> {
     const UNITS: &[(&str, u64)] = &[("k", 1_000), ("m", 1_000_000), ("g", 1_000_000_000)];
     scaled(text, UNITS, "1000, 1_000, 10k or 1M")
@@ -117,7 +118,7 @@ pub(super) fn count(text: &str) -> Result<u64, String> {
 /// The result of [`subjects`].
 pub(super) type Subjects = Vec<String>;
 
-/// Subjects or filters with commas between them, as `orders.eu,orders.us`; `\,` is a comma within one.
+/// Parses comma-separated subjects or filters, such as `orders.eu,orders.us`. `\,` is a literal comma.
 pub(super) fn subjects(text: &str) -> Result<Subjects, String> {
     let mut subjects = vec![String::new()];
     let mut rest = text.chars().peekable();
@@ -129,17 +130,17 @@ pub(super) fn subjects(text: &str) -> Result<Subjects, String> {
             subject.push(if is_escape { ',' } else { c });
         }
     }
-    // Subjects contain no blanks.
+    // Subjects never contain whitespace, so it is safe to trim them.
     let subjects: Subjects = subjects.iter().map(|subject| subject.trim().to_owned()).collect();
     if subjects.iter().any(String::is_empty) {
         return Err(format!(
-            "`{text}` has an empty subject; write for instance orders.eu,orders.us, and \\, for a comma within one"
+            "`{text}` has an empty subject; expected a list such as orders.eu,orders.us, with \\, for a literal comma"
         ));
     }
     Ok(subjects)
 }
 
-/// Whether there is a subject that both filters match: `*` stands for one token, `>` at the end for one or more.
+/// Returns whether some subject matches both filters. `*` matches one token, and a final `>` one or more.
 pub(super) fn overlap(one: &str, other: &str) -> bool {
     let (mut one, mut other) = (one.split('.'), other.split('.'));
     loop {
@@ -151,7 +152,7 @@ pub(super) fn overlap(one: &str, other: &str) -> bool {
     }
 }
 
-/// A separator with the escapes `\n`, `\r`, `\t`, `\0` and `\\`.
+/// Parses a separator with the escapes `\n`, `\r`, `\t`, `\0` and `\\`.
 pub(super) fn separator(text: &str) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let mut rest = text.chars();
@@ -168,7 +169,7 @@ pub(super) fn separator(text: &str) -> Result<Vec<u8>, String> {
             Some('\\') => b'\\',
             Some(_) | None => {
                 return Err(format!(
-                    "`{text}` has an unknown escape; \\n, \\r, \\t, \\0 and \\\\ are known"
+                    "`{text}` has an unknown escape; use \\n, \\r, \\t, \\0 or \\\\"
                 ));
             }
         });
@@ -176,7 +177,7 @@ pub(super) fn separator(text: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// `1,234,567`.
+/// Formats a count as `1,234,567`.
 pub(super) fn show_count(n: u64) -> String {
     let digits = n.to_string();
     let mut shown = String::with_capacity(digits.len() + digits.len() / 3);
@@ -189,7 +190,7 @@ pub(super) fn show_count(n: u64) -> String {
     shown
 }
 
-/// `1.5 GiB`.
+/// Formats a size as `1.5 GiB`.
 pub(super) fn show_size(bytes: u64) -> String {
     let mut value = bytes as f64;
     let mut unit = "B";
@@ -207,12 +208,12 @@ pub(super) fn show_size(bytes: u64) -> String {
     }
 }
 
-/// `1h 30m`.
+/// Formats a duration as `1h 30m`.
 pub(super) fn show_duration_us(us: u64) -> String {
     humantime::format_duration(Duration::from_micros(us)).to_string()
 }
 
-/// How far something is behind: `1,200 entries, 3.1 MiB, 2.4 s`; empty if it is not.
+/// Formats replication lag as `1,200 entries, 3.1 MiB, 2.4 s`; empty if there is no lag.
 pub(super) fn show_lag(entries: u64, bytes: Option<u64>, us: Option<u64>) -> String {
     if entries == 0 {
         return String::new();
@@ -227,7 +228,7 @@ pub(super) fn show_lag(entries: u64, bytes: Option<u64>, us: Option<u64>) -> Str
     parts.join(", ")
 }
 
-/// A duration, or the time since an event: `12 ms`, `1.3 s`, and from a minute on `3m 20s`.
+/// Formats an elapsed time as `12 ms`, `1.3 s` or `3m 20s`.
 pub(super) fn show_age_us(us: u64) -> String {
     match us {
         0..1_000_000 => format!("{} ms", us / 1_000),
@@ -237,7 +238,7 @@ pub(super) fn show_age_us(us: u64) -> String {
     }
 }
 
-/// `12.3 ms`, for latencies.
+/// Formats a latency as `12.35 ms`.
 pub(super) fn show_latency_us(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
@@ -295,7 +296,7 @@ mod tests {
         }
     }
 
-    /// A comma is the decimal sign in many countries.
+    /// A comma is the decimal separator in many locales.
     #[test]
     fn ambiguous_numbers_are_refused() {
         for bad in [
@@ -313,7 +314,7 @@ mod tests {
             assert!(size(bad).is_err(), "{bad}");
             assert!(count(bad).is_err(), "{bad}");
         }
-        assert!(size("1,5GiB").unwrap_err().contains("two ways"));
+        assert!(size("1,5GiB").unwrap_err().contains("ambiguous"));
     }
 
     #[test]
@@ -322,7 +323,7 @@ mod tests {
         assert_eq!(read("orders.>"), "orders.>");
         assert_eq!(read("orders.eu, orders.us"), "orders.eu orders.us");
         assert_eq!(read("a\\,b,c"), "a,b c");
-        assert_eq!(read("a\\b,c\\"), "a\\b c\\", "alone it is as good as any");
+        assert_eq!(read("a\\b,c\\"), "a\\b c\\", "other backslashes are literal");
         for bad in ["", ",", "a,", "a,,b", " ,a"] {
             assert!(subjects(bad).unwrap_err().contains("empty subject"), "{bad}");
         }

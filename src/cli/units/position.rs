@@ -11,7 +11,7 @@ pub(in crate::cli) struct Position {
 
 /// Parses `17`, `1,017` or `0:17`.
 pub(in crate::cli) fn position(text: &str) -> Result<Position, String> {
-    let invalid = || format!("`{text}` is neither SEQUENCE nor SHARD:SEQUENCE, such as 17 or 0:17");
+    let invalid = || format!("expected SEQUENCE or SHARD:SEQUENCE, such as 17 or 0:17, got `{text}`");
     let (shard, sequence) = match text.split_once(':') {
         Some((shard, sequence)) => (Some(shard.parse().map_err(|_| invalid())?), sequence),
         None => (None, text),

@@ -1,4 +1,4 @@
-//! Points in time, and the start of a read.
+//! Parses and formats points in time and start positions.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -12,7 +12,7 @@ use crate::client::{Client, Start};
 /// The first moment after the year 9999, in microseconds since the Unix epoch.
 const YEAR_10000_US: u64 = 253_402_300_800_000_000;
 
-/// A point in time as the user gave it.
+/// An absolute or relative time from the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli) enum Moment {
     /// In microseconds since the Unix epoch.
@@ -21,8 +21,8 @@ pub(in crate::cli) enum Moment {
 }
 
 impl Moment {
-    /// In microseconds since the Unix epoch. A relative time uses the server's clock, which also sets the messages'
-    /// timestamps.
+    /// Resolves to microseconds since the Unix epoch. A relative time uses the server's clock, which also timestamps
+    /// the messages.
     pub(in crate::cli) async fn time_us(self, client: &Client) -> Result<u64, Failure> {
         Ok(match self {
             Moment::At(us) => us,
@@ -34,8 +34,8 @@ impl Moment {
     }
 }
 
-/// Reads `2026-01-31`, `2026-01-31T12:00`, `2026-01-31 12:00:00.5+05:30` (without an offset: UTC), `@1769860800` (as `date +%s`
-/// prints it), `10m` or `10m ago`.
+/// Parses `2026-01-31`, `2026-01-31T12:00`, `2026-01-31 12:00:00.5+05:30`, `@1769860800` (Unix time), `10m` or
+/// `10m ago`. A time without an offset is UTC.
 pub(in crate::cli) fn moment(text: &str) -> Result<Moment, String> {
     let text = text.trim();
     let ago = text.strip_suffix("ago").unwrap_or(text).trim_end();
@@ -51,13 +51,14 @@ pub(in crate::cli) fn moment(text: &str) -> Result<Moment, String> {
     };
     known.map(Moment::At).ok_or_else(|| {
         format!(
-            "`{text}` is not a time; write for instance 2026-01-31, 2026-01-31T12:00:00Z, 2026-01-31T12:00+05:30, @1769860800, or 10m \
-             for ten minutes ago"
+            "`{text}` is not a time; examples: 2026-01-31, 2026-01-31T12:00:00Z, 2026-01-31T12:00+05:30, \
+             @1769860800, or 10m for ten minutes ago"
         )
     })
 }
 
-/// Seconds since the epoch. Numbers that would mean the year 5138 or later are milli-, micro- or nanoseconds.
+/// Parses a Unix time in seconds. Numbers that would mean the year 5138 or later are read as milli-, micro- or
+/// nanoseconds.
 fn epoch_us(number: &str) -> Option<u64> {
     let (whole, part) = number.split_once('.').unwrap_or((number, "0"));
     let is_digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -82,13 +83,13 @@ fn date_us(text: &str) -> Option<u64> {
         minutes if minutes.len() == "T12:00".len() => format!("{minutes}:00"),
         clock => clock.replacen('t', "T", 1),
     };
-    // The parser takes anything after the fraction for UTC, so the offset was removed before.
+    // `humantime` treats any suffix as UTC, so the offset was split off above and is applied separately.
     let time = humantime::parse_rfc3339_weak(&format!("{date}{clock}")).ok()?;
     let utc_us = i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()?;
     u64::try_from(utc_us - offset_us(zone)?).ok()
 }
 
-/// `+05:30`, `+0530`, `-08`, `Z` or nothing.
+/// Parses a UTC offset: `+05:30`, `+0530`, `-08`, `Z` or the empty string.
 fn offset_us(zone: &str) -> Option<i64> {
     if matches!(zone, "" | "Z" | "z") {
         return Some(0);
@@ -108,7 +109,7 @@ fn offset_us(zone: &str) -> Option<i64> {
     (hours < 24 && minutes < 60).then_some(if sign == "-" { -us } else { us })
 }
 
-/// The start of a read as the user gave it.
+/// A start position from the command line. Relative times are not resolved yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::cli) enum Begin {
     Start(Start),
@@ -127,12 +128,12 @@ impl Begin {
 /// The prefix of a cursor.
 const CURSOR: &str = "cursor:";
 
-/// The end of a page, in a form that [`begin`] reads.
+/// Formats a page's cursor so that [`begin`] can parse it.
 pub(in crate::cli) fn show_cursor(cursor: &[u8]) -> String {
     format!("{CURSOR}{}", BASE64.encode(cursor))
 }
 
-/// `beginning`, `new`, a sequence, `last-N`, a [`moment`], or the output of [`show_cursor`].
+/// Parses `beginning`, `new`, a sequence, `last-N`, a [`moment`], or the output of [`show_cursor`].
 pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
     let text = text.trim();
     let start = match text {
@@ -143,13 +144,13 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
             if let Some(n) = text.strip_prefix("last-") {
                 let n = n.parse();
                 if text == "last-per-subject" {
-                    return Err("only `mainstem consumer create` can begin with last-per-subject".to_owned());
+                    return Err("last-per-subject is supported only by `mainstem consumer create`".to_owned());
                 }
                 n.map(Start::Last)
-                    .map_err(|_| format!("`{text}` has no number; write for instance last-10"))?
+                    .map_err(|_| format!("expected a number as in last-10, got `{text}`"))?
             } else if let Some(cursor) = text.strip_prefix(CURSOR) {
                 let cursor = BASE64.decode(cursor).ok().filter(|cursor| !cursor.is_empty());
-                let cursor = cursor.ok_or("this cursor is not whole: copy all of it")?;
+                let cursor = cursor.ok_or("the cursor is incomplete; copy the whole value")?;
                 Start::Cursor(cursor.into())
             } else if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) {
                 match text.parse() {
@@ -161,8 +162,8 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
                 match position.shard {
                     Some(shard) => {
                         return Err(format!(
-                            "`{text}` is a position in shard {shard}, but this start applies to every shard; write {} for that \
-                             sequence in each of them",
+                            "`{text}` is a position in shard {shard}, but this start position applies to every \
+                             shard; use {} for that sequence in all shards",
                             position.sequence
                         ));
                     }
@@ -171,8 +172,9 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
             } else {
                 return moment(text).map(Begin::Moment).map_err(|_| {
                     format!(
-                        "`{text}` is none of: beginning, new, a sequence, last-N, a time (2026-01-31T12:00:00Z, with an offset such as \
-                         +05:30, or @1769860800), or how long ago (10m)"
+                        "`{text}` is not a start position; use beginning, new, a sequence, last-N, a time \
+                         (2026-01-31T12:00:00Z, with an offset such as +05:30, or @1769860800), or a duration ago \
+                         (10m)"
                     )
                 });
             }
@@ -181,22 +183,23 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
     Ok(Begin::Start(start))
 }
 
-/// `2026-01-31T12:00:00.000000Z`.
+/// Formats a time as `2026-01-31T12:00:00.000000Z`.
 pub(in crate::cli) fn show_time_us(us: u64) -> String {
     shown(us, |time| humantime::format_rfc3339_micros(time).to_string())
 }
 
-/// `2026-01-31T12:00:00.000Z`, for display.
+/// Formats a time as `2026-01-31T12:00:00.000Z`.
 pub(in crate::cli) fn show_time_ms(us: u64) -> String {
     shown(us, |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
-/// `2026-01-31T12:00:00Z`, for display.
+/// Formats a time as `2026-01-31T12:00:00Z`.
 pub(in crate::cli) fn show_time_s(us: u64) -> String {
     shown(us, |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
-/// Clients may store any number as the time of a message, for example nanoseconds.
+/// Formats a time without panicking on large values. Clients can store any number as an event time, such as
+/// nanoseconds.
 fn shown(us: u64, show: impl Fn(std::time::SystemTime) -> String) -> String {
     match us {
         0..YEAR_10000_US => show(UNIX_EPOCH + Duration::from_micros(us)),
