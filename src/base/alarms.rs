@@ -1,4 +1,4 @@
-//! Alarms: lasting conditions with a name and a reason that need an operator.
+//! Alarms: named, persistent conditions that need an operator's attention.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,22 +9,22 @@ use tokio::sync::watch;
 use crate::base::clock::Clock;
 use crate::base::metric_names as names;
 
-/// The kinds of alarm. A closed set: the names are labels of metrics and part of the API.
+/// The kinds of alarm. Their names are metric labels and part of the API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
-    /// The data's file system is almost full; publishes are refused until there is more space.
+    /// The data directory's file system is almost full, so publishes may be rejected.
     DiskLow,
-    /// The wall clock disagrees with the monotonic one; nothing expires.
+    /// The wall clock has jumped relative to the monotonic clock. Expiry is suspended.
     ClockJump,
-    /// The clock is off those of the other nodes, or could not be compared with them; nothing expires.
+    /// The clock disagrees with those of the other nodes, or could not be compared with them. Expiry is suspended.
     ClockOff,
-    /// Stored data failed its checks. It is not served.
+    /// Stored data is corrupt. The corrupt data is not served.
     Damaged,
-    /// A write or sync failed: what is on disk is unknown until a restart.
+    /// A write or fsync failed. The contents of the disk are unknown until the node restarts.
     Poisoned,
-    /// Data without metadata was found and moved aside.
+    /// Data that the catalog does not account for was found and quarantined.
     Quarantine,
-    /// A task ended that must run for as long as the process.
+    /// A task that must run for the lifetime of the process has exited.
     TaskFailed,
     /// Replicas of a group have different contents, and no majority agrees.
     ReplicasDiffer,
@@ -49,7 +49,7 @@ impl AlarmKind {
         AlarmKind::Removed,
     ];
 
-    /// The name in metrics, reports and the API.
+    /// Returns the name used in metrics, reports and the API.
     pub fn as_str(self) -> &'static str {
         match self {
             AlarmKind::DiskLow => "disk_low",
@@ -65,7 +65,7 @@ impl AlarmKind {
         }
     }
 
-    /// Whether the node is unhealthy while this alarm is on: only a restart or a repair can help it.
+    /// Returns whether this alarm makes the node unhealthy. Only a restart or a repair clears such an alarm.
     pub fn is_fatal(self) -> bool {
         match self {
             AlarmKind::Damaged | AlarmKind::Poisoned | AlarmKind::TaskFailed => true,
@@ -86,15 +86,15 @@ impl fmt::Display for AlarmKind {
     }
 }
 
-/// An alarm that is on.
+/// An active alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Alarm {
     pub kind: AlarmKind,
-    /// What is affected ("group g3", "log"); empty for the node as a whole.
+    /// The affected resource, such as "group g3" or "log". Empty if the whole node is affected.
     pub subject: String,
-    /// A sentence for the operator.
+    /// Explanation for the operator.
     pub reason: String,
-    /// Since when, in microseconds since the Unix epoch.
+    /// When the alarm was raised, in microseconds since the Unix epoch.
     pub since_us: u64,
 }
 
@@ -112,7 +112,7 @@ struct Inner {
 }
 
 impl Alarms {
-    /// No alarm is on.
+    /// Creates a set with no active alarms.
     pub fn new(clock: Clock) -> Self {
         for kind in AlarmKind::ALL {
             metrics::gauge!(names::NODE_ALARM_STATE, "alarm" => kind.as_str()).set(0.0);
@@ -125,12 +125,12 @@ impl Alarms {
         }
     }
 
-    /// Turns an alarm of the node on, or changes its reason.
+    /// Raises a node-wide alarm, or updates its reason.
     pub fn raise(&self, kind: AlarmKind, reason: impl Into<String>) {
         self.raise_for(kind, "", reason);
     }
 
-    /// Turns an alarm about `subject` on, or changes its reason. Logged when it turns on.
+    /// Raises an alarm for `subject`, or updates its reason. Only the initial raise is logged.
     pub fn raise_for(&self, kind: AlarmKind, subject: &str, reason: impl Into<String>) {
         let reason = reason.into();
         let since_us = self.inner.clock.now_us();
@@ -159,12 +159,12 @@ impl Alarms {
         });
     }
 
-    /// Turns an alarm of the node off.
+    /// Clears a node-wide alarm.
     pub fn clear(&self, kind: AlarmKind) {
         self.clear_for(kind, "");
     }
 
-    /// Turns the alarm about `subject` off. Logged when it was on.
+    /// Clears the alarm for `subject`, and logs that if it was active.
     pub fn clear_for(&self, kind: AlarmKind, subject: &str) {
         self.inner.active.send_if_modified(|active| {
             let key = (kind, subject.to_owned());
@@ -181,17 +181,17 @@ impl Alarms {
         });
     }
 
-    /// Whether any alarm of this kind is on.
+    /// Returns whether any alarm of this kind is active.
     pub fn is_on(&self, kind: AlarmKind) -> bool {
         self.inner.active.borrow().keys().any(|(other, _)| *other == kind)
     }
 
-    /// The alarms that are on, by kind and subject.
+    /// Returns the active alarms, sorted by kind and subject.
     pub fn active(&self) -> Vec<Alarm> {
         self.inner.active.borrow().values().cloned().collect()
     }
 
-    /// The names of the alarms that are on, each once, for the API.
+    /// Returns the distinct names of the active alarms.
     pub fn names(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self
             .inner
@@ -204,13 +204,13 @@ impl Alarms {
         names
     }
 
-    /// The alarm of a node that was removed from its cluster: it still runs, but serves no clients.
+    /// Returns the `Removed` alarm, if active. A removed node keeps running but serves no clients.
     pub fn removed(&self) -> Option<Alarm> {
         let active = self.inner.active.borrow();
         active.values().find(|alarm| alarm.kind == AlarmKind::Removed).cloned()
     }
 
-    /// The first alarm that makes the node unhealthy.
+    /// Returns the first active alarm that makes the node unhealthy.
     pub fn fatal(&self) -> Option<Alarm> {
         self.inner
             .active
@@ -220,7 +220,7 @@ impl Alarms {
             .cloned()
     }
 
-    /// Notified at every change; read [`Alarms::active`] then.
+    /// Subscribes to changes. Use [`Alarms::active`] to read the new state.
     pub fn watch(&self) -> AlarmWatch {
         AlarmWatch(self.inner.active.subscribe())
     }
@@ -232,16 +232,16 @@ impl fmt::Debug for Alarms {
     }
 }
 
-/// Waits for changes of the alarms.
+/// A subscription to alarm changes.
 pub struct AlarmWatch(watch::Receiver<Arc<Active>>);
 
 impl AlarmWatch {
-    /// Completes at the next change since this was made or last completed; false when the alarms are gone.
+    /// Waits for a change that this subscription has not seen yet. Returns `false` if the [`Alarms`] were dropped.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }
 
-    /// Completes when an alarm of one of these kinds is on; never when the alarms are gone without one.
+    /// Waits until an alarm of one of these kinds is active. Never completes if the [`Alarms`] are dropped first.
     pub async fn any_of(&mut self, kinds: &[AlarmKind]) -> Alarm {
         let of_these = |alarm: &&Alarm| kinds.contains(&alarm.kind);
         let found = self
@@ -277,14 +277,14 @@ mod tests {
         assert_eq!(
             (alarm.reason.as_str(), alarm.since_us),
             ("2 MiB left", 1_000),
-            "the beginning is kept"
+            "the start time is kept"
         );
         assert_eq!(alarms.fatal(), None);
         assert!(changes.changed().await);
         alarms.raise(AlarmKind::DiskLow, "2 MiB left");
         assert!(
             !changes.0.has_changed().expect("alarms live"),
-            "the same again is no change"
+            "raising an identical alarm is not a change"
         );
         alarms.clear(AlarmKind::DiskLow);
         assert!(!alarms.is_on(AlarmKind::DiskLow));

@@ -1,4 +1,4 @@
-//! Awaiting blocking work.
+//! Helpers for running blocking work from async code.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -13,18 +13,19 @@ thread_local! {
     static IN_PLACE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on this thread runs blocking work itself, immediately. For simulations, which would not be reproducible
+/// Makes the current thread run blocking work inline from now on. Used by simulations, which would not be deterministic
 /// with a second thread.
 pub fn run_in_place_on_this_thread() {
     IN_PLACE.set(true);
 }
 
-/// Whether this thread runs blocking work itself.
+/// Returns whether the current thread runs blocking work inline.
 pub fn runs_in_place() -> bool {
     IN_PLACE.get()
 }
 
-/// Runs `work` on a thread where blocking is allowed. It continues if the caller goes away. The error is a panic.
+/// Runs `work` on Tokio's blocking pool. The work continues if the returned future is dropped. Returns an error if
+/// `work` panics.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
     if runs_in_place() {
         return Ok(work());
@@ -32,8 +33,8 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     tokio::task::spawn_blocking(work).await
 }
 
-/// Awaits the result of blocking work on another thread. On a thread that runs blocking work itself, nothing else runs
-/// meanwhile, so that the other thread's speed has no influence.
+/// Awaits a future that is completed by another thread. In a simulation this blocks the current thread instead of
+/// yielding, so that the other thread's timing cannot affect the result.
 pub async fn settled<F: Future>(work: F) -> F::Output {
     if !runs_in_place() {
         return work.await;
@@ -56,8 +57,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Lets a task that works through a queue without ever waiting give its thread to other tasks. The tasks that it has
-/// woken may not run on another thread before that.
+/// Makes a busy task yield periodically. Without this, a task that never waits could delay the tasks that it has woken,
+/// because Tokio may not move them to another thread.
 pub struct TimeSlice {
     started: Instant,
     resumed: Instant,
@@ -74,7 +75,7 @@ impl TimeSlice {
         }
     }
 
-    /// The time since the start, including the pauses.
+    /// Returns the time since the start, including time spent yielding.
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }

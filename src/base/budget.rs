@@ -1,5 +1,5 @@
-//! Byte budgets. Memory for requests is reserved as permits before anything is read or copied, so that overload is
-//! refused early and nothing grows without bound.
+//! Memory budgets. A request reserves its memory as a permit before any data is read or copied, so overload is rejected
+//! early and memory use stays bounded.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::base::metric_names as names;
 
-/// The request exceeds the whole budget: waiting would never end.
+/// Error returned when a request is larger than the entire budget and could never be granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{asked} bytes are more than the whole budget of {limit} bytes")]
+#[error("{asked} bytes exceed the entire budget of {limit} bytes")]
 pub struct OverBudget {
-    /// Bytes asked for.
+    /// Number of bytes requested.
     pub asked: usize,
-    /// Bytes there are.
+    /// Size of the budget.
     pub limit: usize,
 }
 
-/// A bounded number of bytes. Clones share it.
+/// A semaphore that counts bytes. Clones share the same budget.
 #[derive(Clone)]
 pub struct ByteBudget {
     inner: Arc<Inner>,
@@ -36,8 +36,8 @@ struct Inner {
 }
 
 impl ByteBudget {
-    /// A budget of `limit` bytes (at most 4 GiB less one). Its use is reported under `name`; install the metrics
-    /// recorder before.
+    /// Creates a budget of `limit` bytes, capped at `u32::MAX`. Its metrics are labelled with `name`, so install the
+    /// metrics recorder first.
     pub fn new(name: &'static str, limit: usize) -> Self {
         let limit = limit.min(u32::MAX as usize);
         metrics::gauge!(names::BASE_BUDGET_LIMIT_BYTES, "budget" => name).set(limit as f64);
@@ -54,7 +54,7 @@ impl ByteBudget {
         }
     }
 
-    /// Reserves `bytes`, or fails immediately. Fails also while others wait for free bytes.
+    /// Reserves `bytes` without waiting. Returns `None` if too few bytes are free or other callers are already waiting.
     pub fn try_acquire(&self, bytes: usize) -> Option<BytePermit> {
         let permit = u32::try_from(bytes)
             .ok()
@@ -66,8 +66,8 @@ impl ByteBudget {
         permit.map(|permit| self.permit(permit))
     }
 
-    /// Waits, first come first served, until `bytes` are free. Only for callers that hold nothing of this budget while
-    /// they wait. Safe to cancel.
+    /// Waits in FIFO order until `bytes` are free. To avoid deadlock, the caller must not hold another permit from this
+    /// budget. This method is cancel safe.
     pub async fn acquire(&self, bytes: usize) -> Result<BytePermit, OverBudget> {
         let over = OverBudget {
             asked: bytes,
@@ -82,32 +82,32 @@ impl ByteBudget {
         Ok(self.permit(permit.expect("the semaphore of a budget is never closed")))
     }
 
-    /// The name under which use is reported.
+    /// Returns the budget's metric label.
     pub fn name(&self) -> &'static str {
         self.inner.name
     }
 
-    /// The size of the budget in bytes.
+    /// Returns the size of the budget in bytes.
     pub fn limit(&self) -> usize {
         self.inner.limit
     }
 
-    /// Bytes in use.
+    /// Returns the number of bytes in use.
     pub fn used(&self) -> usize {
         self.inner.limit - self.inner.bytes.available_permits()
     }
 
-    /// Free bytes, without those already collected for a waiting caller.
+    /// Returns the number of free bytes, excluding any that are already assigned to a waiting caller.
     pub fn free(&self) -> usize {
         self.inner.bytes.available_permits()
     }
 
-    /// How many callers wait in [`ByteBudget::acquire`].
+    /// Returns the number of callers waiting in [`ByteBudget::acquire`].
     pub fn waiting(&self) -> usize {
         self.inner.waiting.load(Ordering::Relaxed)
     }
 
-    /// How often [`ByteBudget::try_acquire`] refused.
+    /// Returns how many times [`ByteBudget::try_acquire`] has failed.
     pub fn refusals(&self) -> u64 {
         self.inner.refused.load(Ordering::Relaxed)
     }
@@ -131,7 +131,7 @@ impl fmt::Debug for ByteBudget {
     }
 }
 
-/// A waiting caller; counted for as long as this lives.
+/// Counts a caller as waiting until it is dropped.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl<'a> Waiting<'a> {
@@ -147,8 +147,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// A permit that travels with an answer, in the extensions of its response, and is released when the answer was sent or
-/// abandoned.
+/// A permit that is attached to a response's extensions. It is released when the response has been sent or dropped.
 #[derive(Debug, Clone)]
 pub struct Held(Arc<BytePermit>);
 
@@ -159,25 +158,25 @@ impl From<BytePermit> for Held {
 }
 
 impl Held {
-    /// How many bytes it holds.
+    /// Returns the number of bytes reserved.
     pub fn bytes(&self) -> usize {
         self.0.bytes()
     }
 }
 
-/// Bytes of a budget, released when dropped.
+/// A reservation of bytes from a [`ByteBudget`]. The bytes are released when the permit is dropped.
 pub struct BytePermit {
     permit: OwnedSemaphorePermit,
     budget: Arc<Inner>,
 }
 
 impl BytePermit {
-    /// How many bytes this permit holds.
+    /// Returns the number of bytes reserved.
     pub fn bytes(&self) -> usize {
         self.permit.num_permits()
     }
 
-    /// Splits `bytes` off this permit; `None` if it holds fewer.
+    /// Moves `bytes` into a new permit. Returns `None` if this permit holds fewer.
     pub fn split(&mut self, bytes: usize) -> Option<BytePermit> {
         let permit = self.permit.split(bytes)?;
         Some(BytePermit {
@@ -189,7 +188,7 @@ impl BytePermit {
     /// Adds the bytes of another permit of the same budget.
     ///
     /// # Panics
-    /// If the other permit is of another budget: a programming error.
+    /// Panics if `other` belongs to a different budget.
     pub fn merge(&mut self, mut other: BytePermit) {
         assert!(
             Arc::ptr_eq(&self.budget, &other.budget),
@@ -201,7 +200,7 @@ impl BytePermit {
         }
     }
 
-    /// Releases all but `bytes`; does nothing if it holds no more.
+    /// Releases everything in excess of `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         let spare = self.bytes().saturating_sub(bytes);
         drop(self.split(spare));
@@ -231,7 +230,7 @@ mod tests {
         let whole = budget.try_acquire(100).unwrap();
         assert_eq!((budget.used(), whole.bytes()), (100, 100));
         assert!(budget.try_acquire(1).is_none());
-        assert!(budget.try_acquire(0).is_some(), "nothing is always free");
+        assert!(budget.try_acquire(0).is_some(), "zero bytes are always available");
         assert_eq!(budget.refusals(), 1);
         drop(whole);
         assert_eq!(budget.used(), 0);
@@ -278,7 +277,11 @@ mod tests {
         let waiting = budget.acquire(5);
         tokio::pin!(waiting);
         assert!(futures_util::poll!(&mut waiting).is_pending());
-        assert_eq!((budget.waiting(), budget.free()), (1, 0), "what is free is his already");
+        assert_eq!(
+            (budget.waiting(), budget.free()),
+            (1, 0),
+            "free bytes are assigned to the waiter"
+        );
         drop(held);
         assert_eq!(waiting.await.unwrap().bytes(), 5);
         assert_eq!(budget.waiting(), 0);

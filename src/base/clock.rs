@@ -1,17 +1,18 @@
-//! The clock. Timestamps come from the monotonic clock, anchored to the wall clock at start, so that a jump of the wall
-//! clock changes no timestamp: a clock a year ahead must not empty a stream.
+//! The node's clock, which issues message timestamps and decides when expiry is safe.
 //!
-//! [`Clock::check`] compares the two clocks. Below [`DISAGREEMENT_US_MAX`] the timestamps follow the wall clock slowly
-//! ([`SLEW_PPM`]). Beyond that the timestamps continue undisturbed, expiry pauses and the state shows it, until the two
-//! agree again (the wall clock was corrected) or the process is restarted.
+//! Timestamps come from the monotonic clock, anchored to the wall clock at startup. A wall clock jump therefore does
+//! not affect them: a clock that is set a year ahead must not empty a stream. Three checks guard against a wrong clock:
 //!
-//! After a restart the wall clock is trusted only within bounds ([`Clock::resume`]): it must not be behind the time at
-//! which the node last ran, nor ahead of it by more than a node is expected to be down. Otherwise timestamps continue
-//! from the last one, until the wall clock comes within these bounds or the operator confirms it.
+//! - **While running**, [`Clock::check`] compares the two clocks. A difference below [`DISAGREEMENT_US_MAX`] is slewed
+//!   away at [`SLEW_PPM`]. A larger difference suspends expiry until the wall clock is corrected or the process
+//!   restarts.
+//! - **At startup**, [`Clock::resume`] trusts the wall clock only if it is close to the time when the node last ran.
+//!   Otherwise timestamps continue from that time until the wall clock is corrected or an operator accepts it.
+//! - **In a cluster**, nodes compare their clocks with [`Clock::compare_with_peers`]. Nothing expires until a majority
+//!   agrees. A node whose clock disagrees suspends expiry and uses its peers' time for timestamps. It still reports its
+//!   own time, so that two nodes never follow each other.
 //!
-//! A node with peers does not rely on its clock alone: the nodes exchange their times (`others.rs`). Nothing expires
-//! until a majority has answered. If the node's clock disagrees with the others', nothing expires and timestamps follow
-//! the others' time. The node still reports its own time, so that no two nodes follow each other.
+//! See `docs/internals/time.md`.
 
 mod manual;
 mod others;
@@ -38,33 +39,34 @@ use standstill::Standstill;
 pub use state::ClockState;
 pub use system::since_boot_us;
 
-/// From this disagreement between the wall clock and the monotonic one on, or between the clocks of two nodes, expiry
-/// pauses.
+/// Difference at which two clocks are considered to disagree, which suspends expiry. Applies to the wall and monotonic
+/// clocks of one node, and to the clocks of different nodes.
 pub const DISAGREEMENT_US_MAX: u64 = 30_000_000;
 
-/// How fast stamps follow a wall clock that disagrees by less: microseconds a second.
+/// Rate at which timestamps converge on the wall clock, in microseconds per second.
 pub const SLEW_PPM: u64 = 1_000;
 
 /// How often [`Clock::check`] should be called.
 pub const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long timestamps wait for the first answer of the other nodes.
+/// Maximum time to wait for the first comparison with peers before issuing timestamps.
 const SETTLE_MAX: Duration = Duration::from_secs(2);
-/// Timestamps go back by more than this when the node starts or stops following the others' time; otherwise never.
+/// Backward steps up to this size are hidden by repeating the last timestamp. Larger steps happen only when the node
+/// starts or stops following its peers' time.
 const BACK_MAX_US: u64 = 1_000_000;
 
-/// Timestamps of a node's last run may be later than the last recorded one by this much.
+/// Maximum amount by which the previous run's timestamps can be later than the last one recorded on disk.
 const RECORDED_MAX_US: u64 = 60_000_000;
 
-/// Where a [`Clock`] reads time.
+/// The wall and monotonic time that a [`Clock`] is based on.
 pub trait TimeSource: Send + Sync + 'static {
     /// Microseconds since the Unix epoch, from the operating system. May jump either way.
     fn wall_us(&self) -> u64;
-    /// Microseconds since some fixed point in time. Never goes back; counts time asleep where the system can.
+    /// Microseconds since an arbitrary fixed point. Never decreases, and includes system suspend where supported.
     fn monotonic_us(&self) -> u64;
 }
 
-/// The clock of a node. Clones share everything.
+/// The clock of a node. Clones share the same state.
 #[derive(Clone)]
 pub struct Clock {
     inner: Arc<Inner>,
@@ -72,37 +74,38 @@ pub struct Clock {
 
 struct Inner {
     source: Arc<dyn TimeSource>,
-    /// Timestamp minus monotonic time. Derived from `checked`.
+    /// Difference between timestamps and monotonic time, cached from `checked` for lock-free reads.
     offset_us: AtomicI64,
-    /// The last timestamp issued; they never go back, not even while the offset is slewed down.
+    /// The last timestamp issued. Keeps timestamps from decreasing while the offset is slewed down.
     last_us: AtomicU64,
-    /// Also serialises checks.
+    /// The lock also serializes checks.
     checked: Mutex<Checked>,
     state: watch::Sender<ClockState>,
     standstill: Standstill,
-    /// Whether the other nodes have answered, or the wait for them is over.
+    /// Whether the first comparison with peers has completed or timed out.
     settled: watch::Sender<bool>,
 }
 
 struct Checked {
     /// Monotonic time of the last check.
     at_us: u64,
-    /// This node's own time minus monotonic time.
+    /// Difference between this node's own time and monotonic time.
     offset_us: i64,
-    /// The wall clock is not trusted until it is within these bounds of the node's own time.
+    /// Set while the wall clock is distrusted because it was out of bounds at startup.
     doubt: Option<Doubt>,
-    /// How the node's own time compares with the others'.
+    /// Result of the last comparison with peers.
     judgement: Judgement,
-    /// The node has no peers, or one whose clock is confirmed has just agreed with the time that it stamps by.
+    /// Whether the node has no peers, or a peer with a confirmed clock agreed with its timestamps in the last
+    /// comparison.
     is_vouched_for: bool,
-    /// The number of standstills when a majority was last heard.
+    /// Value of the pause counter when a majority last responded.
     heard_after: u64,
-    /// When the node began to stamp by this time.
+    /// The first timestamp that was issued with the current offset.
     began_us: u64,
     past: Past,
 }
 
-/// Why the wall clock was not trusted at the start.
+/// The bounds that the wall clock violated at startup.
 #[derive(Clone, Copy)]
 struct Doubt {
     /// When the node last ran.
@@ -115,8 +118,8 @@ impl Checked {
         monotonic.saturating_add_signed(self.offset_us)
     }
 
-    /// The wall clock turned out to be right. Timestamps issued since the node began to doubt it are too early by this
-    /// much, unless they followed the others' time.
+    /// Accepts the wall clock and steps the node's time by `by`. Timestamps issued while the wall clock was distrusted
+    /// are recorded as too early, except to the extent that they followed the peers' time.
     fn believe_wall(&mut self, monotonic: u64, by: i64) {
         let too_early = u64::try_from(by.saturating_sub(self.judgement.ahead_us())).unwrap_or(0);
         self.past.found(Shift {
@@ -128,8 +131,8 @@ impl Checked {
         self.jump(by);
     }
 
-    /// Stamps go by what the others say from now on. Where that is later by much, those given since the node began to keep its time
-    /// are too early.
+    /// Adopts a new verdict. If it moves timestamps far forward, the timestamps issued with the old offset are recorded
+    /// as too early.
     fn take(&mut self, judgement: Judgement, monotonic: u64) {
         let before = self.stamp_at(monotonic);
         self.judgement = judgement;
@@ -151,11 +154,11 @@ impl Checked {
         self.time_at(monotonic).saturating_add_signed(self.judgement.ahead_us())
     }
 
-    /// Records by how much timestamps are too early if the wall clock is right.
+    /// Records how much too early the timestamps would be if the wall clock turned out to be right.
     fn record_doubt(&mut self, monotonic: u64, state: ClockState) {
         let from_us = match state {
             ClockState::Agree { .. } => None,
-            // It may have been wrong until then, in earlier runs as well.
+            // The wall clock may have been wrong before the jump, including in earlier runs.
             ClockState::Jumped { .. } => Some(0),
             ClockState::Unconfirmed { .. } => Some(self.past.doubt.map_or(self.began_us, |doubt| doubt.from_us)),
         };
@@ -168,7 +171,7 @@ impl Checked {
         });
     }
 
-    /// The node's own time jumps; the others' time stays.
+    /// Steps the node's own time, and adjusts the peers' relative offsets so that their time is unchanged.
     fn jump(&mut self, by: i64) {
         self.offset_us = self.offset_us.saturating_add(by);
         match &mut self.judgement.standing {
@@ -182,18 +185,18 @@ impl Checked {
     }
 }
 
-/// What another node has reported about its clock.
+/// A clock reading reported by a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heard {
-    /// Its own time …
+    /// The peer's own time.
     pub time_us: u64,
-    /// … when this node's [monotonic clock](Clock::monotonic_us) showed this.
+    /// This node's [monotonic time](Clock::monotonic_us) at the moment of the reading.
     pub at_us: u64,
-    /// A majority of the nodes has agreed with it since its node started.
+    /// Whether a majority has agreed with the peer's clock since the peer started.
     pub confirmed: bool,
 }
 
-/// The time by which things expire.
+/// A time that is safe to use for expiry, together with the known timestamp errors.
 #[derive(Debug, Clone)]
 pub struct Expiry {
     now_us: u64,
@@ -201,53 +204,56 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Anything with this timestamp minus `max_age_us`, or an earlier one, is at least that old.
+    /// Returns the current time to use for an age limit. Anything whose timestamp plus `max_age_us` is at or before the
+    /// result is really at least that old.
     pub fn of_age_us(&self, max_age_us: u64) -> u64 {
         self.past.expiry_us(self.now_us, max_age_us)
     }
 
-    /// Now. What is due by this may be due later if it was computed from a timestamp that is [too early](Self::too_early).
+    /// Returns the current time. A deadline computed from a timestamp that was [too early](Self::too_early) may appear
+    /// to have passed when it has not.
     pub fn now_us(&self) -> u64 {
         self.now_us
     }
 
-    /// The timestamps that are too early, whichever node wrote them. Disjoint, ascending.
+    /// Returns the ranges of timestamps that are too early, from all nodes. The ranges are sorted and disjoint.
     pub fn too_early(&self) -> Vec<Shift> {
         self.past.too_early()
     }
 }
 
-/// What a node reports to the others about its clock.
+/// The clock reading that a node reports to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnTime {
-    /// In microseconds since the Unix epoch. The node's own time, even while it follows the others' time.
+    /// The node's own time in microseconds since the Unix epoch, even while its timestamps follow its peers' time.
     pub time_us: u64,
-    /// A majority of the nodes has agreed with it since the start.
+    /// Whether a majority has agreed with this clock since the node started.
     pub confirmed: bool,
-    /// The node does not trust it itself: the wall clock was far off when it started.
+    /// Whether the node distrusts its own wall clock, because it was out of bounds at startup.
     pub doubtful: bool,
 }
 
 impl Clock {
-    /// The operating system's clocks.
+    /// Creates a clock based on the operating system's clocks.
     pub fn system() -> Self {
         Self::new(Arc::new(system::System))
     }
 
-    /// The operating system's clocks, after a pause: see [`Clock::resume`].
+    /// Creates a system clock for a node that has run before. See [`Clock::resume`].
     pub fn system_after(last_us: u64, offline_max: Duration) -> Self {
         Self::resume(Arc::new(system::System), last_us, offline_max)
     }
 
-    /// A clock that reads `source`. The timestamps start at its wall clock.
+    /// Creates a clock that starts at the wall time of `source`.
     pub fn new(source: Arc<dyn TimeSource>) -> Self {
         let wall = source.wall_us();
         Self::at(source, wall, None)
     }
 
-    /// The clock of a node whose last timestamp was `last_us`. The wall clock is trusted if it is not behind that by
-    /// [`DISAGREEMENT_US_MAX`] and not ahead of it by more than `offline_max`. Otherwise the timestamps start at
-    /// `last_us`, and nothing expires until the wall clock comes within these bounds.
+    /// Creates a clock for a node whose last timestamp was `last_us`.
+    ///
+    /// The wall clock is trusted if it is less than [`DISAGREEMENT_US_MAX`] behind `last_us` and at most `offline_max`
+    /// ahead. Otherwise timestamps start at `last_us`, and nothing expires until the wall clock is within these bounds.
     pub fn resume(source: Arc<dyn TimeSource>, last_us: u64, offline_max: Duration) -> Self {
         let ahead_max_us = u64::try_from(offline_max.as_micros()).unwrap_or(u64::MAX);
         let wall = source.wall_us();
@@ -284,7 +290,8 @@ impl Clock {
         }
     }
 
-    /// The same clock for a node with peers: nothing expires before they have [answered](Self::hear).
+    /// Configures the clock for a cluster node. Nothing expires until the clock has been
+    /// [compared](Self::compare_with_peers) with those of its peers.
     #[must_use]
     pub fn among_others(self) -> Self {
         self.inner.checked.lock().judgement = Judgement::UNHEARD;
@@ -292,7 +299,7 @@ impl Clock {
         self
     }
 
-    /// The same clock for a node that knows how accurate its timestamps were in earlier runs.
+    /// Restores the timestamp corrections that earlier runs recorded.
     #[must_use]
     pub fn with_past(self, past: Past) -> Self {
         let mut checked = self.inner.checked.lock();
@@ -304,7 +311,7 @@ impl Clock {
             if checked.doubt.is_some() {
                 checked.past.doubt = Some(doubt);
             } else if now.saturating_add(DISAGREEMENT_US_MAX) >= right {
-                // The last timestamps are later than the last recorded one.
+                // The previous run may have issued timestamps after the last recorded one.
                 let until_us = doubt
                     .until_us
                     .saturating_add(RECORDED_MAX_US)
@@ -316,18 +323,18 @@ impl Clock {
         self
     }
 
-    /// What must be stored for the next start.
+    /// Returns the timestamp corrections, which must be persisted for the next start.
     pub fn past(&self) -> Past {
         self.inner.checked.lock().past.clone()
     }
 
-    /// Another node reports which timestamps, its own or those of a third node, are too early.
+    /// Records the corrections that node `from` reports for node `of`, which may be the same node.
     pub fn hear_past(&self, from: u64, of: u64, shifts: Vec<Shift>) {
         self.inner.checked.lock().past.add_report(from, of, shifts);
     }
 
-    /// Now, in microseconds since the Unix epoch: the timestamp for messages. It never goes back and never jumps,
-    /// except when the node finds that its clock disagrees with the others', or no longer does.
+    /// Returns the current timestamp for messages, in microseconds since the Unix epoch. It jumps or decreases only
+    /// when a clock error is detected or resolved.
     pub fn now_us(&self) -> u64 {
         let inner = &*self.inner;
         let offset = inner.offset_us.load(Ordering::Acquire);
@@ -340,45 +347,48 @@ impl Clock {
         stamp
     }
 
-    /// The time by which message ids and producers are forgotten: what was forgotten too early would be stored twice.
+    /// Returns the current time according to the slowest clock that may be right. Message IDs and producers expire by
+    /// this time, because forgetting one too early would let a duplicate be stored.
     pub fn window_us(&self) -> u64 {
         self.now_us().saturating_sub(self.judgement().spread_us())
     }
 
-    /// The same for what is remembered for so long: if the clock was corrected forwards meanwhile, what was stamped before is younger than
-    /// it seems. By a clock that nobody has confirmed nothing is forgotten: 1 is the earliest time, as 0 stands for none.
+    /// Like [`window_us`](Self::window_us), but also allows for timestamps that were too early, given a deduplication
+    /// window of `remembered_us`.
+    ///
+    /// Returns 1 while the clock is unconfirmed, so that nothing expires. (A time of 0 means "not set".)
     pub fn window_of_us(&self, remembered_us: u64) -> u64 {
         let (now, judgement) = (self.now_us(), self.judgement());
         if judgement.standing == Standing::Unheard || judgement.is_split_among_few || self.has_slept() {
             return 1;
         }
         let checked = self.inner.checked.lock();
-        // Its time goes on from its last timestamp, which it may have taken from a fast clock.
+        // With a distrusted wall clock, time continues from the last timestamp, which may have come from a fast clock.
         let doubt = checked.doubt.filter(|_| !checked.is_vouched_for);
         let wall = doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
         let window = now.saturating_sub(judgement.spread_us());
         window.min(wall).min(checked.past.expiry_us(now, remembered_us))
     }
 
-    /// Microseconds on the monotonic clock, for deadlines and durations.
+    /// Returns the monotonic time in microseconds, for deadlines and durations.
     pub fn monotonic_us(&self) -> u64 {
         self.inner.source.monotonic_us()
     }
 
-    /// The time by which things expire; none while the clocks disagree, or too few nodes have confirmed this one's.
-    /// Checks first, so that an expiry never runs ahead of the periodic check.
+    /// Returns the time to use for expiry, or `None` if the clocks disagree or too few nodes have confirmed this one.
+    /// Runs a [check](Self::check) first, so that a jump since the last periodic check is not missed.
     pub fn expiry(&self) -> Option<Expiry> {
         let agrees = self.check().agrees() && self.judgement().agrees();
         let expiry = agrees.then(|| Expiry {
-            // What the slowest clock has stamped looks older than it is.
+            // Use the slowest clock, because messages that it timestamped appear older than they are.
             now_us: self.window_us(),
             past: self.past(),
         });
         expiry.filter(|_| !self.has_slept())
     }
 
-    /// Whether the others were last heard before a standstill: a machine that wakes up sets both of its clocks forward by
-    /// what its hardware clock says.
+    /// Returns whether the process has been paused since a majority last responded. After a system suspend, both clocks
+    /// are advanced from the hardware clock, which may be wrong.
     fn has_slept(&self) -> bool {
         let standstills = self.standstills();
         let checked = self.inner.checked.lock();
@@ -386,33 +396,34 @@ impl Clock {
         !is_alone && checked.heard_after != standstills
     }
 
-    /// Compares the clocks, follows a small disagreement slowly, and returns the result. To be called about every
-    /// [`CHECK_EVERY`]; more often does no harm.
+    /// Compares the wall clock with the node's own time, slews away a small difference, and returns the result. Call
+    /// this at least every [`CHECK_INTERVAL`].
     pub fn check(&self) -> ClockState {
         self.standstills();
         let mut checked = self.inner.checked.lock();
         self.check_locked(&mut checked)
     }
 
-    /// How often the process has been suspended for more than ten seconds. Input that arrived before such a pause may
-    /// be too old to act on.
+    /// Returns how many times the process has been paused for more than ten seconds. Input that arrived before such a
+    /// pause may be too old to act on.
     pub fn standstills(&self) -> u64 {
         self.inner.standstill.count(self.inner.source.monotonic_us())
     }
 
-    /// When the last such pause was detected.
+    /// Returns when the last pause was detected.
     pub fn last_standstill(&self) -> Option<std::time::Instant> {
         self.standstills();
         self.inner.standstill.last()
     }
 
-    /// Whether that was a moment ago: requests that come now may have waited in a socket all the time.
+    /// Returns whether a pause ended within the last 500 ms. Requests read now may have been waiting in a socket for
+    /// the whole pause.
     pub fn has_just_resumed(&self) -> bool {
         self.last_standstill()
             .is_some_and(|at| at.elapsed() < Duration::from_millis(500))
     }
 
-    /// Whether that has happened since this moment.
+    /// Returns whether a pause was detected after `at`.
     pub fn stood_still_since(&self, at: std::time::Instant) -> bool {
         self.last_standstill().is_some_and(|found| found > at)
     }
@@ -426,7 +437,7 @@ impl Clock {
             .doubt
             .is_some_and(|doubt| is_believable(behind, doubt.ahead_max_us))
         {
-            // Corrected, as if the node had started now. Never goes back.
+            // The wall clock has been corrected. Treat this like a fresh start, but never step backwards.
             checked.believe_wall(monotonic, behind.max(0));
             behind = behind.min(0);
         }
@@ -438,7 +449,7 @@ impl Clock {
             ClockState::Jumped { behind_us: behind }
         } else {
             let room = i64::try_from(elapsed.saturating_mul(SLEW_PPM) / 1_000_000).unwrap_or(i64::MAX);
-            // A time too short to slew by a microsecond is left to the next check.
+            // If the elapsed time is too short to slew by a microsecond, let it accumulate.
             if room > 0 || behind == 0 {
                 checked.at_us = monotonic;
                 checked.offset_us += behind.clamp(-room, room);
@@ -460,7 +471,7 @@ impl Clock {
         self.inner.offset_us.store(offset, Ordering::Release);
     }
 
-    /// What this node reports to the others.
+    /// Returns the reading that this node reports to its peers.
     pub fn own_time(&self) -> OwnTime {
         let has_slept = self.has_slept();
         let checked = self.inner.checked.lock();
@@ -469,18 +480,20 @@ impl Clock {
         let wall = self.inner.source.wall_us();
         let agree = difference(wall, kept).unsigned_abs() < DISAGREEMENT_US_MAX;
         OwnTime {
-            // The time kept is as good as the wall clock with which it started: only other nodes can have confirmed
-            // that.
+            // If the two clocks disagree, prefer the node's own time only if peers have confirmed it. Otherwise it is
+            // no better than the wall clock that it started from.
             time_us: if confirmed || agree { kept } else { wall },
             confirmed,
-            // The same as a start at this moment would find.
+            // Apply the same test as a restart would.
             doubtful: (checked.doubt)
                 .is_some_and(|doubt| !is_believable(difference(wall, doubt.last_us), doubt.ahead_max_us)),
         }
     }
 
-    /// Evaluates the times that the other nodes of a cluster with `members` nodes (including this one) have reported:
-    /// see [`Judgement::after`]. A wall clock that this node did not trust is trusted when a majority agrees with it.
+    /// Updates the verdict from the peers' clock readings. `members` is the cluster size, including this node. See
+    /// [`ClockVerdict::update`].
+    ///
+    /// A distrusted wall clock becomes trusted if a majority agrees with it.
     pub fn hear(&self, members: usize, reports: &[Heard]) -> Judgement {
         let standstills = self.standstills();
         let mut checked = self.inner.checked.lock();
@@ -510,11 +523,12 @@ impl Clock {
                 judgement = wall;
             }
         }
-        // The others do not count a node that doubts its wall clock, so they would not allow for its stamps being the earliest.
+        // Peers ignore a node that distrusts its wall clock, so they would not allow for it being the slowest. Catch up
+        // to the slowest peer.
         if checked.doubt.is_some() && judgement.agrees() {
             checked.jump(slowest_us.filter(|ahead| *ahead > BACK_MAX_US as i64).unwrap_or(0));
         }
-        // Answers have different latencies: that is no reason for timestamps to jump.
+        // Ignore small changes, which come from varying latency and should not make timestamps jump.
         let is_as_before = std::mem::discriminant(&before.standing) == std::mem::discriminant(&judgement.standing);
         if is_as_before && judgement.ahead_us().abs_diff(before.ahead_us()) <= BACK_MAX_US {
             judgement.standing = match (before.standing, judgement.standing) {
@@ -540,12 +554,13 @@ impl Clock {
         judgement
     }
 
-    /// How this node's time compares with the others'.
+    /// Returns the result of the last comparison with peers.
     pub fn judgement(&self) -> Judgement {
         self.inner.checked.lock().judgement
     }
 
-    /// Waits until the others have answered, for `SETTLE_MAX` at most: earlier timestamps may be far off.
+    /// Waits for the first comparison with peers, for at most `FIRST_COMPARISON_TIMEOUT`. Timestamps issued before that
+    /// may be far off.
     pub async fn settled(&self) {
         let mut settled = self.inner.settled.subscribe();
         if *settled.borrow_and_update() {
@@ -565,7 +580,8 @@ impl Clock {
             .send_if_modified(|settled| !std::mem::replace(settled, true));
     }
 
-    /// The result of the last check; notified when the clocks start or stop agreeing.
+    /// Subscribes to the result of [`check`](Self::check). The receiver is notified when the clocks start or stop
+    /// agreeing.
     pub fn watch(&self) -> watch::Receiver<ClockState> {
         self.inner.state.subscribe()
     }
@@ -579,7 +595,7 @@ impl std::fmt::Debug for Clock {
     }
 }
 
-/// Whether a wall clock that is this far ahead of (negative: behind) the last timestamp may be right.
+/// Returns whether a wall clock that is `ahead_us` ahead of the last timestamp is plausible. Negative means behind.
 fn is_believable(ahead_us: i64, ahead_max_us: u64) -> bool {
     match u64::try_from(ahead_us) {
         Ok(ahead) => ahead <= ahead_max_us,

@@ -1,6 +1,6 @@
-//! Library errors say what failed; the cause is in their sources.
+//! Formats an error together with its causes.
 
-/// The text of an error with those of all its sources.
+/// Joins the messages of an error and all of its sources.
 pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,4 +1,5 @@
-//! Bounded mailboxes: the only way from one task to another. A full one refuses, so no queue grows without bound.
+//! Bounded channels with depth metrics. Tasks communicate through these, so that a full queue causes backpressure
+//! instead of unbounded growth.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +10,8 @@ use tokio::sync::mpsc::error::{TryRecvError, TrySendError};
 
 use crate::base::metric_names as names;
 
-/// A mailbox for `capacity` items (at least 1). Its depth is reported under `name`; mailboxes of one name add up.
+/// Creates a mailbox that holds `capacity` items, or one item if `capacity` is zero. Its metrics are labelled with
+/// `name`, and are summed over mailboxes with the same name.
 pub fn mailbox<T>(name: &'static str, capacity: usize) -> (Sender<T>, Receiver<T>) {
     let (tx, rx) = mpsc::channel(capacity.max(1));
     let shared = Arc::new(Shared {
@@ -31,17 +33,17 @@ pub fn mailbox<T>(name: &'static str, capacity: usize) -> (Sender<T>, Receiver<T
     )
 }
 
-/// Why an item was not accepted. The item is returned.
+/// Error returned when an item cannot be sent. It contains the item.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SendError<T> {
-    /// No room: refuse the work early.
+    /// The mailbox is full.
     Full(T),
-    /// The receiver is gone.
+    /// The receiver was closed or dropped.
     Closed(T),
 }
 
 impl<T> SendError<T> {
-    /// The item.
+    /// Returns the item that was not sent.
     pub fn into_inner(self) -> T {
         match self {
             SendError::Full(item) | SendError::Closed(item) => item,
@@ -60,7 +62,7 @@ impl<T> fmt::Display for SendError<T> {
 
 impl<T: fmt::Debug> std::error::Error for SendError<T> {}
 
-/// The receiver is gone.
+/// Error returned when the other side of the mailbox has been closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the mailbox is closed")]
 pub struct Closed;
@@ -72,7 +74,7 @@ struct Shared {
     refused_counter: metrics::Counter,
 }
 
-/// An item in transit. The depth counts it from before it is sent until it is received or lost with the mailbox.
+/// An item that counts towards the depth until it is received or dropped.
 struct Counted<T> {
     item: T,
     _guard: Guard,
@@ -102,7 +104,7 @@ pub struct Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// Sends immediately or not at all.
+    /// Sends an item without waiting.
     pub fn try_send(&self, item: T) -> Result<(), SendError<T>> {
         match self.tx.try_send(Counted {
             item,
@@ -117,7 +119,7 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Waits for room. Only for callers whose own number is bounded.
+    /// Sends an item, waiting for capacity. Use this only if the number of callers is itself bounded.
     pub async fn send(&self, item: T) -> Result<(), SendError<T>> {
         match self.tx.reserve().await {
             Ok(slot) => {
@@ -131,7 +133,7 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Reserves a place immediately, to be filled later without fail; an error if there is no room.
+    /// Reserves capacity for one item without waiting. Sending through the returned slot cannot fail.
     pub fn try_reserve(&self) -> Result<Slot<'_, T>, SendError<()>> {
         match self.tx.try_reserve() {
             Ok(slot) => Ok(Slot {
@@ -146,7 +148,7 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Waits for a place.
+    /// Waits for capacity and reserves it for one item.
     pub async fn reserve(&self) -> Result<Slot<'_, T>, Closed> {
         let slot = self.tx.reserve().await.map_err(|_| Closed)?;
         Ok(Slot {
@@ -155,27 +157,27 @@ impl<T> Sender<T> {
         })
     }
 
-    /// Items inside.
+    /// Returns the number of queued items.
     pub fn depth(&self) -> usize {
         self.shared.depth.load(Ordering::Relaxed)
     }
 
-    /// The number of items that fit.
+    /// Returns the maximum number of queued items.
     pub fn capacity(&self) -> usize {
         self.tx.max_capacity()
     }
 
-    /// Whether the receiver is gone.
+    /// Returns whether the receiver has been closed or dropped.
     pub fn is_closed(&self) -> bool {
         self.tx.is_closed()
     }
 
-    /// Completes when the receiver is gone.
+    /// Waits until the receiver has been closed or dropped.
     pub async fn closed(&self) {
         self.tx.closed().await;
     }
 
-    /// The name under which the depth is reported.
+    /// Returns the mailbox's metric label.
     pub fn name(&self) -> &'static str {
         self.shared.name
     }
@@ -202,14 +204,14 @@ impl<T> fmt::Debug for Sender<T> {
     }
 }
 
-/// A place in a mailbox, released when dropped unfilled.
+/// Reserved capacity for one item. Dropping the slot releases the capacity.
 pub struct Slot<'a, T> {
     slot: mpsc::Permit<'a, Counted<T>>,
     shared: &'a Arc<Shared>,
 }
 
 impl<T> Slot<'_, T> {
-    /// Fills the place.
+    /// Sends an item using the reserved capacity.
     pub fn send(self, item: T) {
         self.slot.send(Counted {
             item,
@@ -227,12 +229,12 @@ pub struct Receiver<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next item; none when every sender is gone (or [`Receiver::close`] was called) and the mailbox is empty.
+    /// Receives the next item. Returns `None` once the mailbox is empty and either closed or without senders.
     pub async fn recv(&mut self) -> Option<T> {
         self.rx.recv().await.map(|counted| counted.item)
     }
 
-    /// The next item if there is one now. `Ok(None)`: empty.
+    /// Receives an item without waiting. Returns `Ok(None)` if the mailbox is empty.
     pub fn try_recv(&mut self) -> Result<Option<T>, Closed> {
         match self.rx.try_recv() {
             Ok(counted) => Ok(Some(counted.item)),
@@ -241,20 +243,20 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Waits for at least one item and takes up to `limit`, appending to `into`; 0 when no more will come.
-    /// May be cancelled without losing an item.
+    /// Waits for at least one item, appends up to `limit` items to `into`, and returns their number. Returns 0 once the
+    /// mailbox is closed and empty. This method is cancel safe.
     pub async fn recv_many(&mut self, into: &mut Vec<T>, limit: usize) -> usize {
         let count = self.rx.recv_many(&mut self.batch, limit).await;
         into.extend(self.batch.drain(..).map(|counted| counted.item));
         count
     }
 
-    /// Refuses new items; those inside can still be taken.
+    /// Stops accepting new items. Queued items can still be received.
     pub fn close(&mut self) {
         self.rx.close();
     }
 
-    /// Items inside.
+    /// Returns the number of queued items.
     pub fn depth(&self) -> usize {
         self.shared.depth.load(Ordering::Relaxed)
     }
@@ -276,7 +278,7 @@ mod tests {
         let (tx, mut rx) = mailbox("test", 2);
         tx.try_send(1).unwrap();
         let slot = tx.try_reserve().unwrap();
-        assert_eq!(tx.try_send(3), Err(SendError::Full(3)), "a reserved place counts");
+        assert_eq!(tx.try_send(3), Err(SendError::Full(3)), "a reserved slot uses capacity");
         slot.send(2);
         assert_eq!(tx.try_send(3), Err(SendError::Full(3)));
         assert!(matches!(tx.try_reserve(), Err(SendError::Full(()))));
@@ -300,7 +302,7 @@ mod tests {
         let second = tx.send(2);
         tokio::pin!(second);
         assert!(futures_util::poll!(&mut second).is_pending());
-        assert_eq!(tx.depth(), 1, "who waits is not inside");
+        assert_eq!(tx.depth(), 1, "a waiting sender is not counted");
         assert_eq!(rx.recv().await, Some(1));
         second.await.unwrap();
         assert_eq!(rx.recv().await, Some(2));
@@ -313,7 +315,7 @@ mod tests {
         tx.try_send(2).unwrap();
         rx.close();
         assert_eq!(tx.try_send(3), Err(SendError::Closed(3)));
-        assert_eq!(rx.recv().await, Some(1), "what was inside can still be taken");
+        assert_eq!(rx.recv().await, Some(1), "queued items can still be received");
         drop(rx);
         assert_eq!(tx.depth(), 0);
         assert_eq!(tx.send(4).await, Err(SendError::Closed(4)));

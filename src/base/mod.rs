@@ -1,6 +1,5 @@
-//! Utilities for every layer: tasks and their shutdown, bounded mailboxes, byte budgets, the clock, alarms, retry
-//! classes and error reasons, metric names, the principal of a request, errors with their causes, shortened lists,
-//! blocking work.
+//! Utilities shared by every layer of the server: task supervision, bounded queues, memory budgets, the clock, alarms,
+//! error reasons and metric names.
 
 pub mod alarms;
 pub mod blocking;

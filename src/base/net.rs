@@ -1,4 +1,4 @@
-//! Bounded listeners: a limited number of connections at a time, with an optional timeout for silent ones.
+//! A TCP listener with a connection limit and an optional idle timeout.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,17 +13,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 
-/// Minimum time between two log messages about refused connections.
+/// Minimum interval between log messages about rejected connections.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Accepts a limited number of connections at a time. Further ones are closed immediately, so that the client need not
-/// wait for a timeout; or, if there are [surplus](Self::surplus) places, after an answer that gives the reason.
+/// A listener that limits the number of open connections.
+///
+/// Excess connections are closed immediately, so that the client does not have to wait for a timeout. If
+/// [overflow](Self::overflow) slots are configured, some excess connections are accepted briefly so that the server can
+/// return an error.
 pub struct BoundedListener {
     listener: TcpListener,
     connections_max: usize,
-    /// The name of the setting that limits them, for messages.
+    /// Name of the setting that controls the limit, for log messages.
     bound: &'static str,
-    /// When the log last reported refused connections.
+    /// When a rejected connection was last logged.
     logged_at: Mutex<Option<Instant>>,
     places: Arc<Semaphore>,
     surplus: Option<(Arc<Semaphore>, Duration)>,
@@ -33,7 +36,7 @@ pub struct BoundedListener {
 }
 
 impl BoundedListener {
-    /// Listens on `address` (port 0: any free one).
+    /// Listens on `address`. Port 0 selects a free port.
     pub async fn bind(address: SocketAddr, connections_max: usize) -> io::Result<Self> {
         let listener = TcpListener::bind(address).await?;
         let places = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
@@ -50,25 +53,26 @@ impl BoundedListener {
         })
     }
 
-    /// Closes connections without traffic in either direction for this long.
+    /// Closes connections that have had no traffic in either direction for this long.
     pub fn silence_max(mut self, silence_max: Duration) -> Self {
         self.silence_max = Some(silence_max);
         self
     }
 
-    /// Names the setting that limits the connections.
+    /// Sets the name of the setting that log messages cite as the limit.
     pub fn bounded_by(mut self, setting: &'static str) -> Self {
         self.bound = setting;
         self
     }
 
-    /// Accepts this many further connections, each for a limited time. The server answers them that there is no place.
+    /// Accepts up to this many connections beyond the limit, each for at most `time`, so that the server can reject
+    /// their requests with an explanation.
     pub fn surplus(mut self, places: usize, time: Duration) -> Self {
         self.surplus = Some((Arc::new(Semaphore::new(places)), time));
         self
     }
 
-    /// Reports the number of open connections, and of those closed because there was no place.
+    /// Sets the metrics for open connections and for connections rejected at the limit.
     pub fn metrics(mut self, open: metrics::Gauge, refused: metrics::Counter) -> Self {
         open.set(0.0);
         self.open_gauge = open;
@@ -76,13 +80,13 @@ impl BoundedListener {
         self
     }
 
-    /// The local address.
+    /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Waits for a connection for which there is a place. Errors of accepting are logged and retried: file descriptors
-    /// that are exhausted now may be free later. Safe to cancel.
+    /// Waits for a connection that is within the limit. Accept errors are logged and retried, because a shortage of
+    /// file descriptors may be temporary. This method is cancel safe.
     pub async fn accept(&self) -> (Connection, SocketAddr) {
         loop {
             match self.listener.accept().await {
@@ -99,7 +103,7 @@ impl BoundedListener {
                         }
                     };
                     if let Err(error) = stream.set_nodelay(true) {
-                        tracing::debug!(%error, %peer, "cannot switch off Nagle's algorithm");
+                        tracing::debug!(%error, %peer, "cannot disable Nagle's algorithm");
                     }
                     let silence = surplus_for.or(self.silence_max).map(|max| Silence {
                         max,
@@ -141,7 +145,7 @@ impl BoundedListener {
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
             *logged_at = Some(Instant::now());
             let (open, bound) = (self.connections_max, self.bound);
-            tracing::warn!(%peer, "connection refused: {open} are open, as many as {bound} allows");
+            tracing::warn!(%peer, "connection refused: {open} connections are open, the maximum that {bound} allows");
         }
     }
 }
@@ -155,7 +159,7 @@ fn is_of_one_connection(error: &io::Error) -> bool {
     .contains(&error.kind())
 }
 
-/// A connection that holds its place in the listener's bound until it is dropped.
+/// A connection that counts towards the listener's limit until it is dropped.
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
@@ -183,27 +187,28 @@ impl Drop for Held {
 }
 
 impl Connection {
-    /// This side's address.
+    /// Returns the local address.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.stream.local_addr().ok()
     }
 
-    /// The other side's address.
+    /// Returns the remote address.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
 
-    /// The number of other connections, if there was no place for this one: it was accepted only to receive that error.
+    /// If this is an overflow connection, returns the limit that it exceeded. The server should only send it an error.
     pub fn surplus_to(&self) -> Option<usize> {
         self.surplus_to
     }
 
-    /// The first bytes, left in place to be read again. None: the peer has closed.
+    /// Reads the first bytes without consuming them. Returns 0 if the peer has closed the connection.
     pub async fn peek(&self, buf: &mut [u8]) -> io::Result<usize> {
         self.stream.peek(buf).await
     }
 
-    /// Restarts the timeout if there was traffic; otherwise fails once it has passed.
+    /// Resets the idle timer on traffic, and fails the operation once the timer expires. Traffic does not extend an
+    /// overflow connection.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let Some(silence) = &mut self.silence else {
             return polled;
@@ -275,11 +280,14 @@ mod tests {
         let mut two = TcpStream::connect(address).await.unwrap();
         let refused = async {
             let end = two.read(&mut [0; 1]).await;
-            assert!(matches!(end, Ok(0) | Err(_)), "the second is closed at once");
+            assert!(
+                matches!(end, Ok(0) | Err(_)),
+                "the second connection must be closed immediately"
+            );
         };
         tokio::select! {
             () = refused => {}
-            _ = listener.accept() => panic!("there is no place for a second one"),
+            _ = listener.accept() => panic!("a second connection must not be accepted"),
         }
         drop(first);
         let mut three = TcpStream::connect(address).await.unwrap();

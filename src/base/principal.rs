@@ -1,17 +1,16 @@
-//! The identity behind a request.
+//! The authenticated identity of a caller.
 
 use std::fmt;
 
-/// The identity behind a request. Every request carries one in its extensions, from the first layer that sees it, even
-/// while no authentication is required.
+/// The identity of a request's caller. Every request has one, even if authentication is not required.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Principal {
-    /// The connection proved nothing.
+    /// The caller did not authenticate.
     Anonymous,
-    /// The connection proved possession of a client certificate that the configured authority signed.
+    /// The caller presented a client certificate signed by the configured CA.
     Certificate {
-        /// The subject's common name; if there is none, the first subject alternative name. A certificate with neither
-        /// identifies no one and is refused.
+        /// The subject's common name or, failing that, the first subject alternative name. A certificate with neither
+        /// is rejected.
         subject: String,
         /// The subject alternative names (DNS names, e-mail addresses, URIs), as written in the certificate.
         names: Vec<String>,

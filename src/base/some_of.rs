@@ -1,8 +1,8 @@
-//! Lists in messages for people, with a bounded length.
+//! Abbreviates long lists in human-readable messages.
 
 use std::fmt::Display;
 
-/// The first `max`, and how many more there are: "a, b and 7 more".
+/// Joins the first `max` items and counts the rest, as in "a, b and 7 more".
 pub fn some_of<T: Display>(all: impl ExactSizeIterator<Item = T>, max: usize) -> String {
     let more = all.len().saturating_sub(max);
     let first: Vec<String> = all.take(max).map(|one| one.to_string()).collect();

@@ -1,5 +1,5 @@
-//! Owned tasks. Every task has a name and a group; a group can be cancelled and waited for; a panic in a task is logged
-//! and reported, never lost.
+//! Supervised tasks. Every task has a name and belongs to a group that can be cancelled and awaited. Panics are logged
+//! and reported.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,24 +19,24 @@ use tokio_util::task::TaskTracker;
 
 use crate::base::metric_names as names;
 
-/// A task that ended although it must not.
+/// A task that panicked or exited unexpectedly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskFailure {
-    /// The group's name and the task's: "broker/ingest".
+    /// The group and task name, such as "broker/ingest".
     pub task: String,
-    /// The panic's message, or that it ended.
+    /// The panic message, or a note that the task exited.
     pub reason: String,
 }
 
-/// Tasks that did not end in time and were aborted (or, if they block a thread, abandoned).
+/// Error returned when tasks do not finish in time. Async tasks are aborted, and blocking tasks are abandoned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not ended in time: {}", names.join(", "))]
+#[error("tasks did not finish in time: {}", names.join(", "))]
 pub struct Unfinished {
-    /// Their names.
+    /// Names of the unfinished tasks.
     pub names: Vec<String>,
 }
 
-/// A group of tasks. Clones are the same group; dropping the last one cancels the tasks.
+/// A group of tasks. Clones refer to the same group, and dropping the last clone cancels it.
 #[derive(Clone)]
 pub struct Tasks {
     inner: Arc<Inner>,
@@ -58,7 +58,7 @@ struct Live {
     tasks: Mutex<BTreeMap<u64, (String, Option<AbortHandle>)>>,
 }
 
-/// What a task's end means.
+/// Whether a task may exit before its group is cancelled.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
     Free,
@@ -66,12 +66,13 @@ enum Ending {
 }
 
 impl Tasks {
-    /// A new top-level group.
+    /// Creates a top-level group.
     pub fn new(name: impl Into<String>) -> Self {
         Self::with(name.into(), CancellationToken::new(), watch::Sender::new(None))
     }
 
-    /// A group within this one: cancelled with it (but drained separately), its failures reported to the same watch.
+    /// Creates a child group. It is cancelled with this group and reports failures to it, but must be drained
+    /// separately.
     pub fn child(&self, name: &str) -> Self {
         let name = format!("{}/{name}", self.inner.name);
         Self::with(name, self.inner.token.child_token(), self.inner.failures.clone())
@@ -88,7 +89,7 @@ impl Tasks {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Starts a task that may end when it is done. A panic is logged and reported.
+    /// Spawns a task that may exit at any time. A panic is logged and reported.
     pub fn spawn<F>(&self, name: impl Into<Cow<'static, str>>, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -96,7 +97,7 @@ impl Tasks {
         self.start(name.into(), Ending::Free, task);
     }
 
-    /// Starts a task that must run until the group is cancelled; its end before that is reported like a panic.
+    /// Spawns a task that must run until the group is cancelled. An earlier exit is reported as a failure.
     pub fn spawn_vital<F>(&self, name: impl Into<Cow<'static, str>>, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -113,7 +114,7 @@ impl Tasks {
         let (id, token, failures) = (entry.id, inner.token.clone(), inner.failures.clone());
         let handle = inner.tracker.spawn(async move {
             let reason = match AssertUnwindSafe(task).catch_unwind().await {
-                Ok(()) if ending == Ending::Vital && !token.is_cancelled() => Some("ended by itself".to_owned()),
+                Ok(()) if ending == Ending::Vital && !token.is_cancelled() => Some("exited unexpectedly".to_owned()),
                 Ok(()) => None,
                 Err(panic) => Some(format!("panicked: {}", panic_text(&*panic))),
             };
@@ -127,8 +128,8 @@ impl Tasks {
         }
     }
 
-    /// Runs `work` on a thread where blocking is allowed, and returns its result; none if it panicked, which is logged
-    /// and reported. It cannot be aborted: drain waits for it, up to the deadline.
+    /// Runs `work` on Tokio's blocking pool and returns its result. A panic is logged and reported, and yields `None`.
+    /// Blocking work cannot be aborted, so `drain` waits for it until the timeout.
     pub async fn run_blocking<T, F>(&self, name: impl Into<Cow<'static, str>>, work: F) -> Option<T>
     where
         F: FnOnce() -> T + Send + 'static,
@@ -152,7 +153,7 @@ impl Tasks {
         handle.await.ok().flatten()
     }
 
-    /// Cancelled when the group must stop. Long tasks select on it.
+    /// Returns the group's cancellation token. Long-running tasks must select on it.
     pub fn token(&self) -> CancellationToken {
         self.inner.token.clone()
     }
@@ -167,15 +168,15 @@ impl Tasks {
         self.inner.token.is_cancelled()
     }
 
-    /// Cancels the tasks and waits for them; those that have not ended after `timeout` are aborted and returned by
-    /// name.
+    /// Cancels the tasks and waits for them. Tasks that are still running after `timeout` are aborted and named in the
+    /// error.
     pub async fn drain(&self, timeout: Duration) -> Result<(), Unfinished> {
         self.cancel();
         self.finish(timeout).await
     }
 
-    /// Waits for the tasks without cancelling them; those that have not ended after `timeout` are aborted and returned
-    /// by name.
+    /// Waits for the tasks without cancelling them. Tasks that are still running after `timeout` are aborted and named
+    /// in the error.
     pub async fn finish(&self, timeout: Duration) -> Result<(), Unfinished> {
         let inner = &*self.inner;
         inner.tracker.close();
@@ -192,11 +193,11 @@ impl Tasks {
         if names.is_empty() {
             return Ok(());
         }
-        tracing::warn!(group = inner.name, tasks = ?names, "tasks did not end in time; aborted");
+        tracing::warn!(group = inner.name, tasks = ?names, "tasks did not finish in time and were aborted");
         Err(Unfinished { names })
     }
 
-    /// The names of the tasks that run, in the order they were started.
+    /// Returns the names of the running tasks, oldest first.
     pub fn names(&self) -> Vec<String> {
         self.inner
             .live
@@ -207,12 +208,12 @@ impl Tasks {
             .collect()
     }
 
-    /// The first failure of any task in this tree of groups.
+    /// Subscribes to the first task failure in this tree of groups.
     pub fn failures(&self) -> watch::Receiver<Option<TaskFailure>> {
         self.inner.failures.subscribe()
     }
 
-    /// Completes at the first failure of any task in this tree of groups; never if there is none.
+    /// Waits for the first task failure in this tree of groups.
     pub async fn failed(&self) -> TaskFailure {
         let mut failures = self.failures();
         let failure = failures
@@ -243,7 +244,7 @@ impl fmt::Debug for Tasks {
     }
 }
 
-/// A running task's entry in the list; removed when dropped, also when the task is aborted.
+/// Registers a running task. Dropping the entry unregisters the task, which also covers aborted tasks.
 struct Entry {
     id: u64,
     name: String,
@@ -330,7 +331,7 @@ mod tests {
         let failure = tasks.failed().await;
         assert_eq!(
             (failure.task.as_str(), failure.reason.as_str()),
-            ("node/quitter", "ended by itself")
+            ("node/quitter", "exited unexpectedly")
         );
     }
 

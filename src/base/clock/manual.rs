@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Clock, TimeSource};
 
-/// A clock that a test moves by hand. Clones share the time.
+/// A manually advanced time source for tests. Clones share the same time.
 #[derive(Clone, Debug)]
 pub struct ManualClock {
     time: Arc<ManualTime>,
@@ -17,7 +17,7 @@ struct ManualTime {
 }
 
 impl ManualClock {
-    /// Both clocks stand still; the wall clock is at `wall_us`.
+    /// Creates a stopped time source whose wall clock reads `wall_us`.
     pub fn new(wall_us: u64) -> Self {
         let time = ManualTime {
             wall_us: AtomicU64::new(wall_us),
@@ -26,12 +26,12 @@ impl ManualClock {
         Self { time: Arc::new(time) }
     }
 
-    /// A clock that reads these times.
+    /// Creates a [`Clock`] backed by this source.
     pub fn clock(&self) -> Clock {
         Clock::new(self.time.clone())
     }
 
-    /// A clock that reads these times, for a node whose last timestamp was `last_us`.
+    /// Creates a [`Clock`] backed by this source, for a node whose last timestamp was `last_us`.
     pub fn resume(&self, last_us: u64, offline_max: Duration) -> Clock {
         Clock::resume(self.time.clone(), last_us, offline_max)
     }

@@ -1,60 +1,62 @@
-//! Compares this node's clock with those of the other nodes. Pure: `control::clocks` queries the nodes.
+//! Judges this node's clock against those of its peers. This module does no I/O: the control layer collects the
+//! readings.
 //!
-//! Clocks that are less than [`DISAGREEMENT_US_MAX`] apart agree. A clock that a majority has confirmed since its node
-//! started outweighs any number of unconfirmed ones: machines that boot with the same wrong time must not outvote the
-//! one that kept running. Only if no clock is confirmed do all of them count.
+//! Two clocks agree if they differ by less than [`DISAGREEMENT_US_MAX`]. A clock is confirmed once a majority has
+//! agreed with it since its node started. If any clock is confirmed, only confirmed clocks vote, so machines that boot
+//! with the same wrong time cannot outvote one that kept running.
 
 use super::DISAGREEMENT_US_MAX;
 
-/// How much smaller [`Judgement::lag_us`] may get with each comparison, every 5 s. What was stamped by the slower clock is remembered
-/// for minutes or hours: over that time, this is a thousandth.
+/// Maximum decrease of [`ClockVerdict::lag_us`] per comparison, which is 0.1% at one comparison every 5 s. The lag must
+/// decay slowly, because data timestamped by the slower clock is retained for minutes or hours.
 const LAG_LESS_US: u64 = 5_000;
 
-/// What another node reported about its clock.
+/// A peer's clock, relative to this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Voice {
-    /// How far it is ahead of this node's own clock (negative: behind), in microseconds.
+    /// Offset from this node's own time in microseconds. Positive if the peer is ahead.
     pub ahead_us: i64,
-    /// A majority of the nodes has agreed with it since its node started.
+    /// Whether a majority has agreed with the peer's clock since the peer started.
     pub confirmed: bool,
 }
 
-/// How this node's clock compares with the others.
+/// How this node's clock compares with those of its peers. Offsets are relative to this node's own time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Too few nodes have answered since the start.
+    /// Too few nodes have responded since startup.
     Unheard,
-    /// It agrees with a majority of the nodes, or did, and nothing has contradicted it since.
+    /// A majority agreed with this clock, and no later comparison has contradicted that.
     Agrees,
-    /// The others agree with each other, and are ahead by this much (negative: behind).
+    /// The peers agree with each other on a time that differs by `ahead_us`.
     Off { ahead_us: i64 },
-    /// No clock has a majority. The median (of an even number, the later one) is ahead by this much, and the earliest one by
-    /// `earliest_us`.
+    /// No clock has a majority. `ahead_us` is the offset of the median clock (the later one for an even count), and
+    /// `earliest_us` is the offset of the earliest clock.
     Split { ahead_us: i64, earliest_us: i64 },
 }
 
-/// The result of the comparison.
+/// The result of comparing this node's clock with those of its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Judgement {
     pub standing: Standing,
-    /// A majority of several nodes agrees with it now, or did, and nothing has contradicted it since.
+    /// Whether a majority that includes at least one peer has agreed with this clock, and nothing has contradicted that
+    /// since.
     pub confirmed: bool,
-    /// How far the slowest clock that stamps messages is behind the time that this node goes by. Two clocks that each agree with a third one may be almost
-    /// twice as far apart as clocks that agree.
+    /// How far the slowest clock that issues timestamps is behind this node's timestamps. This can be almost twice
+    /// [`DISAGREEMENT_US_MAX`], if both clocks agree with a third one between them.
     pub lag_us: u64,
-    /// The clocks are split, and no majority of the nodes has answered: even the earliest one may be wrong.
+    /// Whether the clocks are split and less than a majority has responded. Even the earliest clock may then be wrong.
     pub is_split_among_few: bool,
 }
 
 impl Judgement {
-    /// For a node that has received no answer yet.
+    /// The initial verdict of a cluster node.
     pub const UNHEARD: Self = Self {
         standing: Standing::Unheard,
         confirmed: false,
         lag_us: 0,
         is_split_among_few: false,
     };
-    /// For a node without peers.
+    /// The verdict of a node without peers.
     pub const ALONE: Self = Self {
         standing: Standing::Agrees,
         confirmed: false,
@@ -62,8 +64,8 @@ impl Judgement {
         is_split_among_few: false,
     };
 
-    /// The next judgement, from the reported times and this earlier one. The cluster has `members` nodes, including
-    /// this one; nodes that are unreachable or have reported nothing have no vote.
+    /// Computes the next verdict from this one and the peers' samples. `members` is the cluster size, including this
+    /// node. Nodes without a sample do not vote.
     pub fn after(self, members: usize, voices: &[Voice]) -> Self {
         let (standing, confirmed) = self.standing_after(members, voices);
         let followed = match standing {
@@ -94,14 +96,15 @@ impl Judgement {
             .collect();
         electors.sort_unstable();
         let close_to = |at: i64| electors.iter().filter(move |other| agree(**other, at)).count();
-        // The clock that most others agree with; in a tie, this node's own.
+        // Find the clock that most others agree with, preferring this node's own in a tie.
         let most = electors
             .iter()
             .copied()
             .max_by_key(|at| (close_to(*at), *at == 0))
             .unwrap_or(0);
         let middle = |clocks: &[i64]| clocks.get(clocks.len() / 2).copied().unwrap_or(0);
-        // Two of five that have just started with the same wrong time must not decide what a third one forgets.
+        // Unconfirmed clocks outvote this node only if they are a majority of the cluster. For example, two of five
+        // nodes may have booted with the same wrong time.
         let is_outvoted_by_few = !any_confirmed && !agree(most, 0) && close_to(most) * 2 <= members;
         if close_to(most) * 2 <= electors.len() || is_outvoted_by_few {
             let ahead_us = middle(&electors);
@@ -117,14 +120,14 @@ impl Judgement {
         if agreeing * 2 > members {
             return (Standing::Agrees, self.confirmed || agreeing > 1);
         }
-        // Too few answers for a new judgement. A node that was alone no longer is.
+        // Too few responses for a new verdict. If the node was alone before, it now has peers and needs confirmation.
         match (self.standing, self.confirmed) {
             (Standing::Agrees, false) => (Standing::Unheard, false),
             (standing, confirmed) => (standing, confirmed),
         }
     }
 
-    /// Whether expiry may use this node's clock.
+    /// Returns whether this node's clock may be used for expiry.
     pub fn agrees(self) -> bool {
         match self.standing {
             Standing::Agrees => true,
@@ -132,7 +135,7 @@ impl Judgement {
         }
     }
 
-    /// How far the time for timestamps is ahead of the earliest clock that may be right.
+    /// Returns how far timestamps are ahead of the earliest clock that may be right.
     pub fn spread_us(self) -> u64 {
         match self.standing {
             Standing::Split { ahead_us, earliest_us } => ahead_us.abs_diff(earliest_us),
@@ -141,7 +144,7 @@ impl Judgement {
         }
     }
 
-    /// How far the time for timestamps is ahead of this node's own clock.
+    /// Returns how far timestamps are ahead of this node's own time.
     pub fn ahead_us(self) -> i64 {
         match self.standing {
             Standing::Off { ahead_us } | Standing::Split { ahead_us, .. } => ahead_us,
@@ -178,7 +181,7 @@ mod tests {
         assert_eq!((judgement.ahead_us(), judgement.spread_us()), (-HOUR, 25_000_000));
     }
 
-    /// Each agrees with the middle one, and all stamp messages.
+    /// Both outer clocks agree with the middle one, so all three issue timestamps.
     #[test]
     fn clocks_that_agree_may_be_far_apart() {
         const APART: i64 = 29_000_000;
@@ -186,10 +189,10 @@ mod tests {
         let judged = Judgement::UNHEARD.after(3, &fast);
         assert!(judged.agrees());
         assert_eq!(judged.spread_us(), 58_000_000);
-        // The slow one dies: what it has stamped is remembered for as long as before.
+        // The slow node dies, but its timestamps remain, so the lag decays only slowly.
         let later = (0..100).fold(judged, |judged, _| judged.after(3, &fast[..1]));
         assert_eq!(later.spread_us(), 58_000_000 - 100 * LAG_LESS_US);
-        // One that is hours behind stamps with the others' time.
+        // A node that is hours behind uses its peers' time, so it adds no lag.
         let wrong = Judgement::UNHEARD.after(3, &[voice(-HOUR, false), voice(100, true)]);
         assert_eq!((wrong.agrees(), wrong.spread_us()), (true, 0));
     }
@@ -199,12 +202,12 @@ mod tests {
         let (unheard, agrees) = (Standing::Unheard, Standing::Agrees);
         let (same, confirmed) = (voice(1_000, false), voice(-1_000, true));
         for (members, voices, expected) in [
-            // It has no peers.
+            // A standalone node.
             (1, vec![], (agrees, false)),
             (2, vec![], (unheard, false)),
             (2, vec![same], (agrees, true)),
             (3, vec![], (unheard, false)),
-            // One node is permanently away.
+            // One node is offline.
             (3, vec![same], (agrees, true)),
             (3, vec![confirmed], (agrees, true)),
             (5, vec![same], (unheard, false)),
@@ -223,13 +226,13 @@ mod tests {
         for by in [2 * HOUR, -2 * HOUR, 31_000_000, -31_000_000] {
             let off = Standing::Off { ahead_us: by };
             let (right, wrong) = (voice(by, false), voice(by, false));
-            // The wrong clock compared with the right ones …
+            // The wrong clock is compared with two correct ones.
             assert_eq!(judged(Judgement::UNHEARD, 3, &[right, right]), (off, false));
-            // Two of five are away: the other two may be the wrong ones, so the earliest clock decides what is forgotten.
+            // With two of five nodes offline, the two peers could be the wrong ones, so expiry uses the earliest clock.
             let few = Judgement::UNHEARD.after(5, &[right, right]);
             assert!(!few.agrees());
             assert_eq!((few.ahead_us(), few.spread_us()), (by, by.max(0).unsigned_abs()));
-            // … or with a single confirmed one.
+            // A single confirmed peer is enough.
             assert_eq!(judged(Judgement::UNHEARD, 2, &[voice(by, true)]), (off, false));
             assert_eq!(judged(Judgement::UNHEARD, 3, &[voice(by, true)]), (off, false));
             // A right clock compared with the wrong one.
@@ -246,7 +249,7 @@ mod tests {
         for (members, voices) in [(2, vec![]), (2, vec![new]), (3, vec![new, new]), (5, vec![new; 4])] {
             assert_eq!(confirmed.after(members, &voices), confirmed, "{members} {voices:?}");
         }
-        // Two that kept running differ: neither is known to be right.
+        // Two confirmed clocks disagree, so neither can be trusted.
         let standing = confirmed.after(2, &[voice(HOUR, true)]).standing;
         let split = Standing::Split {
             ahead_us: HOUR,
@@ -260,7 +263,8 @@ mod tests {
     #[test]
     fn clocks_without_a_majority_go_by_the_middle_one() {
         for (voices, ahead_us, earliest_us) in [
-            // Of two the later one: nothing is stamped as older than it is. What is forgotten goes by the earliest.
+            // With two clocks, timestamps use the later one, so that no message appears older than it is. Expiry uses
+            // the earlier one.
             (vec![voice(HOUR, false)], HOUR, 0),
             (vec![voice(-HOUR, false)], 0, -HOUR),
             (vec![voice(HOUR, false), voice(-HOUR, false)], 0, -HOUR),
@@ -279,7 +283,7 @@ mod tests {
         assert_eq!(off.standing, Standing::Off { ahead_us: HOUR });
         assert_eq!(off.after(3, &[]), off);
         assert_eq!(off.after(3, &[voice(0, false); 2]).standing, Standing::Agrees);
-        // A founding node that another one has joined is no longer alone.
+        // Once a peer has joined, the first node needs confirmation.
         assert_eq!(Judgement::ALONE.after(2, &[]), Judgement::UNHEARD);
     }
 }

@@ -1,17 +1,16 @@
-//! Records timestamps that were found to be too early, so that messages expire by their real age and not by their
-//! timestamps.
+//! Tracks timestamps that turned out to be too early, so that messages expire according to their real age.
 //!
-//! While the wall clock is not trusted, time continues from the last timestamp. If the wall clock turns out to have
-//! been right, the timestamps issued meanwhile are too early by the size of the jump that follows.
+//! While the wall clock is distrusted, time continues from the last timestamp. If the wall clock later proves to be
+//! right, the node's time jumps forward, and the timestamps issued in between are too early by the size of that jump.
 
 use std::collections::BTreeMap;
 
 use super::DISAGREEMENT_US_MAX;
 
-/// Maximum number of shifts remembered; beyond that, the oldest are merged.
+/// Maximum number of corrections to keep. Beyond that, the oldest two are merged.
 const SHIFTS_MAX: usize = 8;
 
-/// Stamps from `from_us` to `until_us`, both inclusive, are too early by `by_us`.
+/// A correction: timestamps in `from_us..=until_us` are too early by `by_us`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shift {
     pub from_us: u64,
@@ -19,26 +18,27 @@ pub struct Shift {
     pub by_us: u64,
 }
 
-/// What must be known of earlier runs after a restart.
+/// The known timestamp errors of this node and its peers. Persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Past {
-    /// Timestamps from `from_us` on are too early by `by_us`, if the wall clock is right. `until_us` is when that was
+    /// A correction that applies if the distrusted wall clock is right. Its `until_us` is the time when it was
     /// recorded.
     pub doubt: Option<Shift>,
-    /// In the order in which they were found.
+    /// This node's confirmed corrections, oldest first.
     pub shifts: Vec<Shift>,
-    /// Those of other nodes, by node: this node may now lead shards that another one has written.
+    /// The corrections of other nodes, by node ID. They matter because this node can lead shards that another node
+    /// wrote.
     pub others: BTreeMap<u64, Vec<Shift>>,
 }
 
 impl Past {
-    /// The wall clock was right.
+    /// Replaces the suspected correction with a confirmed one, after the wall clock has proved to be right.
     pub(super) fn found(&mut self, shift: Shift) {
         self.doubt = None;
         self.add(shift);
     }
 
-    /// These stamps are too early, whatever the wall clock is worth.
+    /// Adds a confirmed correction, unless it is negligible.
     pub(super) fn add(&mut self, shift: Shift) {
         if shift.by_us < DISAGREEMENT_US_MAX {
             return;
@@ -46,7 +46,7 @@ impl Past {
         if let [first, second, ..] = self.shifts[..]
             && self.shifts.len() >= SHIFTS_MAX
         {
-            // Timestamps between them are taken for younger than they are: those messages stay longer.
+            // Merging treats the timestamps in between as younger than they are, which only delays expiry.
             self.shifts[1] = Shift {
                 from_us: first.from_us.min(second.from_us),
                 until_us: first.until_us.max(second.until_us),
@@ -57,8 +57,8 @@ impl Past {
         self.shifts.push(shift);
     }
 
-    /// Stores what node `from` reports about the timestamps of node `of`. A report about a third node counts only if
-    /// nothing is known of it yet, or it continues what is known.
+    /// Stores the corrections that node `from` reports for node `of`. A second-hand report is accepted only if nothing
+    /// is known about `of` yet, or if it extends the known list.
     pub(super) fn add_report(&mut self, from: u64, of: u64, shifts: Vec<Shift>) {
         let last = self.others.get(&of).and_then(|known| known.last());
         let is_newer = last.is_none_or(|last| shifts.contains(last) && shifts.last() != Some(last));
@@ -67,15 +67,16 @@ impl Past {
         }
     }
 
-    /// The time by which messages with this age limit may expire now. Compared with their timestamps, it expires no
-    /// message too early, whichever node wrote it.
+    /// Returns the time to use for expiry with the age limit `max_age_us`. Comparing timestamps against it never
+    /// expires a message early, regardless of which node wrote the message.
     pub fn expiry_us(&self, now_us: u64, max_age_us: u64) -> u64 {
         let all = self.others.values().chain([&self.shifts]);
         let times = all.map(|shifts| Self::expiry_by(shifts, now_us, max_age_us));
         times.min().unwrap_or(now_us)
     }
 
-    /// The timestamps that are too early, each by as much as any node's may be. Disjoint, ascending.
+    /// Returns the ranges of timestamps that are too early, each with the largest error of any node. The ranges are
+    /// sorted and disjoint.
     pub fn too_early(&self) -> Vec<Shift> {
         let lists: Vec<&Vec<Shift>> = self.others.values().chain([&self.shifts]).collect();
         let ends = lists.iter().copied().flatten();
@@ -106,7 +107,7 @@ impl Past {
             .collect();
         bounds.sort_unstable();
         bounds.dedup();
-        // The first timestamp that is not due yet: between two bounds all are too early by the same amount.
+        // Find the first timestamp that has not expired. The error is constant between adjacent bounds.
         let first_young = bounds.iter().enumerate().filter_map(|(at, from)| {
             let holds = |shift: &&Shift| shift.from_us <= *from && *from <= shift.until_us;
             let too_early = shifts
@@ -140,7 +141,7 @@ mod tests {
         }
     }
 
-    /// How many of these timestamps expire.
+    /// Counts how many of these timestamps have expired.
     fn expired(past: &Past, now_us: u64, max_age_us: u64, stamps: &[u64]) -> usize {
         let by = past.expiry_us(now_us, max_age_us);
         assert!(by <= now_us);
@@ -156,7 +157,7 @@ mod tests {
 
     #[test]
     fn what_was_stamped_while_the_clock_was_doubted_has_its_real_age() {
-        // The node was down for 30 days, then ran for an hour by its old time.
+        // The node was offline for 30 days, then ran for an hour on its old time.
         let mut past = Past::default();
         past.found(shift(START, START + HOUR, 30 * DAY));
         let stamps = [
@@ -191,7 +192,7 @@ mod tests {
         assert_eq!(
             past.others,
             BTreeMap::from([(1, found)]),
-            "who tells of another one knows no better"
+            "an unrelated second-hand report is ignored"
         );
         let now = START + HOUR + 30 * DAY;
         assert_eq!(expired(&past, now, 2 * HOUR, &[START - 1, START, START + HOUR]), 1);

@@ -1,12 +1,14 @@
-//! Detects that the process was suspended, or that its machine slept. Input that had arrived before may be outdated:
-//! clients may have sent it again to another node, and message ids are remembered only for a while.
+//! Detects that the process or the machine was suspended.
+//!
+//! Requests that arrived before such a pause may be stale. A client may have retried them on another node, and the
+//! deduplication window may have passed since.
 
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// The clock is [checked](Standstill::count) every second. A machine that is merely busy does not delay that for longer
-/// than this.
+/// Minimum gap between two [checks](PauseDetector::count) that counts as a pause. Checks run every second, and load
+/// alone does not delay them this long.
 const LONG_US: u64 = 10_000_000;
 
 #[derive(Default)]
@@ -20,7 +22,7 @@ struct Seen {
 }
 
 impl Standstill {
-    /// How often it has happened so far. The first call after a standstill detects it.
+    /// Returns the number of pauses so far. A pause is detected by the first call after it.
     pub(super) fn count(&self, monotonic_us: u64) -> u64 {
         let mut seen = self.0.lock();
         let before = seen.last_us.replace(monotonic_us);
@@ -31,7 +33,7 @@ impl Standstill {
         seen.count
     }
 
-    /// When the last one was found.
+    /// Returns when the last pause was detected.
     pub(super) fn last(&self) -> Option<Instant> {
         self.0.lock().found
     }

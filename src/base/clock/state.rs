@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-/// What the last check found.
+/// The result of comparing the wall clock with the node's own time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockState {
-    /// The clocks agree; the timestamps are this far behind the wall clock (negative: ahead), in microseconds.
+    /// The clocks agree. `behind_us` is positive if the node's time is behind the wall clock.
     Agree { behind_us: i64 },
-    /// The clocks disagree too much: timestamps continue by the monotonic clock, nothing expires.
+    /// The wall clock has jumped. Timestamps continue from the monotonic clock, and expiry is suspended.
     Jumped { behind_us: i64 },
-    /// The wall clock was not trusted at the start: timestamps continue from the last one, nothing expires.
+    /// The wall clock was out of bounds at startup. Timestamps continue from the previous run, and expiry is suspended.
     Unconfirmed { behind_us: i64 },
 }
 
@@ -22,7 +22,7 @@ impl ClockState {
         }
     }
 
-    /// How far the timestamps are behind the wall clock (negative: ahead), in microseconds.
+    /// Returns how far the node's time is behind the wall clock, in microseconds. Negative if it is ahead.
     pub fn behind_us(self) -> i64 {
         match self {
             ClockState::Agree { behind_us }
@@ -31,19 +31,20 @@ impl ClockState {
         }
     }
 
-    /// The text for the operator; none while the clocks agree.
+    /// Returns an explanation for the operator, or `None` if the clocks agree.
     pub fn reason(self) -> Option<String> {
         let by = humantime::format_duration(Duration::from_secs(self.behind_us().unsigned_abs() / 1_000_000));
         let way = if self.behind_us() > 0 { "ahead of" } else { "behind" };
         match self {
             ClockState::Agree { .. } => None,
             ClockState::Jumped { .. } => Some(format!(
-                "the wall clock is {by} {way} the time kept since the start: nothing expires until it is put right; \
-                 if the wall clock is right, restart the node (with --accept-clock if it asks for it)"
+                "the wall clock is {by} {way} the time kept since the start; expiry is suspended until the clock is \
+                 corrected. If the wall clock is right, restart the node (with --accept-clock if it asks for it)"
             )),
             ClockState::Unconfirmed { .. } => Some(format!(
-                "the wall clock is {by} {way} the time at which this node last ran: nothing expires, and time goes on \
-                 from there, until it is put right; if the wall clock is right, restart the node with --accept-clock"
+                "the wall clock is {by} {way} the time at which this node last ran; timestamps continue from that \
+                 time and expiry is suspended until the clock is corrected. If the wall clock is right, restart the \
+                 node with --accept-clock"
             )),
         }
     }

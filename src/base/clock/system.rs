@@ -5,8 +5,8 @@ use super::TimeSource;
 pub(super) struct System;
 
 impl System {
-    // `std` offers the monotonic clock that stops while the machine sleeps: after a night in suspend the wall clock
-    // would seem to have jumped. The one that continues has no safe wrapper in `std`.
+    // The monotonic clock in `std` stops during system suspend, so the wall clock would appear to jump on resume. `std`
+    // has no wrapper for `CLOCK_BOOTTIME`, which keeps running.
     #[allow(unsafe_code)]
     fn read(clock: libc::clockid_t) -> u64 {
         let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
@@ -21,7 +21,7 @@ impl System {
     }
 }
 
-/// Microseconds since the machine started, including the time that it slept.
+/// Returns the microseconds since boot, including time spent suspended.
 pub fn since_boot_us() -> u64 {
     System.monotonic_us()
 }

@@ -5,7 +5,7 @@ use super::*;
 const START: u64 = 1_800_000_000_000_000;
 const YEAR_US: i64 = 365 * 24 * 3_600 * 1_000_000;
 
-/// The time by which anything that is a minute old expires.
+/// Returns the expiry time for an age limit of one minute.
 fn expires(clock: &Clock) -> Option<u64> {
     clock.expiry().map(|expiry| expiry.of_age_us(60_000_000))
 }
@@ -20,7 +20,7 @@ fn stamps_follow_the_monotonic_clock_through_a_jump_of_a_year_either_way() {
         assert_eq!(expires(&clock), Some(START));
 
         hands.jump_wall_us(jump);
-        // No check has run yet, and still nothing expires.
+        // Expiry is suspended even before the periodic check runs.
         assert_eq!(expires(&clock), None);
         assert!(states.has_changed().unwrap());
         assert_eq!(*states.borrow_and_update(), ClockState::Jumped { behind_us: jump });
@@ -63,12 +63,12 @@ fn a_restart_believes_the_wall_clock_only_within_bounds() {
             assert_eq!(clock.now_us(), START.saturating_add_signed(ahead));
             continue;
         }
-        assert_eq!(clock.now_us(), START, "time goes on from where it ended");
+        assert_eq!(clock.now_us(), START, "time continues from the last timestamp");
         hands.advance(Duration::from_secs(3_600));
         assert_eq!(expires(&clock), None);
         assert_eq!(clock.now_us(), START + 3_600_000_000);
         assert!(clock.check().reason().unwrap().contains("--accept-clock"));
-        // Corrected: the node was down for a day.
+        // Correct the wall clock, which reveals that the node was offline for a day.
         hands.jump_wall_us(DAY_US - ahead);
         assert_eq!(clock.check(), ClockState::Agree { behind_us: 0 });
         assert_eq!(clock.now_us(), START + 3_600_000_000 + DAY_US.unsigned_abs());
@@ -80,7 +80,7 @@ fn a_restart_believes_the_wall_clock_only_within_bounds() {
     }
 }
 
-/// Confirming a wall clock that is ahead does not make messages stored just now a month old.
+/// Accepting a wall clock that is a month ahead must not make new messages a month old.
 #[test]
 fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
     const HOUR_US: u64 = 3_600_000_000;
@@ -89,7 +89,7 @@ fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
         let expiry = clock.expiry().unwrap();
         stamp + age <= expiry.of_age_us(age)
     };
-    // The node was down for a month; or the clock was wrong until it jumped, while the node ran.
+    // Either the node was offline for a month, or its wall clock was wrong and was corrected while it ran.
     for was_down in [true, false] {
         let hands = ManualClock::new(START);
         let before = hands.clock().now_us();
@@ -108,8 +108,7 @@ fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
         hands.advance(Duration::from_secs(60));
         let stamp = clock.now_us();
         assert_eq!(stamp, START + 60_000_000);
-        // The last recorded time is older. After another restart the node still does not trust the clock; then the
-        // operator confirms it.
+        // Restart once with the wall clock still distrusted, then again with the operator accepting it.
         let (mut past, last_us) = (clock.past(), stamp);
         hands.advance(Duration::from_secs(5));
         past = hands.resume(last_us, Duration::from_secs(3_600)).with_past(past).past();
@@ -118,7 +117,7 @@ fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
         assert_eq!(
             gone(&clock, before - 1, HOUR_US),
             was_down,
-            "what is a month old goes, if it is"
+            "an old message expires only if it is really a month old"
         );
         hands.advance(Duration::from_secs(3_600));
         assert!(gone(&clock, stamp, HOUR_US));
@@ -155,7 +154,7 @@ fn a_small_disagreement_is_followed_slowly_and_stamps_never_go_back() {
             last = now;
             assert!(seconds < 10_000, "never caught up");
         }
-        assert_eq!(seconds, 5_001, "5 s at 1,000 ppm, and one more check to find it");
+        assert_eq!(seconds, 5_001, "5 s at 1,000 ppm, plus one check to observe it");
         assert_eq!(
             clock.now_us(),
             (START + seconds * 1_000_000).saturating_add_signed(jump)
@@ -206,10 +205,10 @@ fn what_was_stamped_before_the_others_were_heard_keeps_its_real_age() {
     let past = clock.past();
     let [shift] = past.shifts[..] else { panic!("{past:?}") };
     assert_eq!((shift.by_us, shift.until_us), (24 * HOUR, early));
-    // Who leads next knows it: what is a minute old is not a day old.
+    // The correction prevents the next leader from treating a minute-old message as a day old.
     assert!(past.expiry_us(clock.now_us(), HOUR) < early + HOUR);
     clock.hear(3, &[heard(true), heard(true)]);
-    assert_eq!(clock.past().shifts.len(), 1, "it is found once");
+    assert_eq!(clock.past().shifts.len(), 1, "the correction is recorded once");
 }
 
 #[test]
@@ -227,7 +226,7 @@ fn no_id_is_forgotten_by_a_clock_that_nobody_has_confirmed() {
     assert_eq!(clock.window_of_us(1_000), clock.now_us());
 }
 
-/// Two confirmed others whose clocks show this.
+/// Compares the clock with two confirmed peers that both report `time_us`.
 fn hear(clock: &Clock, time_us: u64) {
     let heard = Heard {
         time_us,
@@ -255,7 +254,7 @@ fn nothing_expires_after_a_standstill_until_the_others_have_answered() {
     manual.advance(Duration::from_secs(7_200));
     assert_eq!((expires(&clock), clock.window_of_us(1_000)), (None, 1));
     assert!(!clock.own_time().confirmed);
-    // One other is left, whose clock is right.
+    // Only one peer responds, and its clock is correct.
     let right = Heard {
         time_us: START + 20_000_000,
         at_us: clock.monotonic_us(),
@@ -267,7 +266,7 @@ fn nothing_expires_after_a_standstill_until_the_others_have_answered() {
     assert!(expires(&clock).is_some());
 }
 
-/// Otherwise the shards that it leads would remember every id, and refuse new ones in the end.
+/// Otherwise its shards would never expire message IDs, and would eventually reject new ones.
 #[test]
 fn a_node_whose_wall_clock_is_in_1970_forgets_ids_by_the_time_of_the_others() {
     let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));

@@ -1,5 +1,5 @@
-//! Clusters of clocks under random faults: nodes start and stop, cannot reach each other, and a minority has a wall
-//! clock that is wrong by hours. Whatever expires by any of them must be due by the true time.
+//! Randomized tests of a cluster of clocks. Nodes restart, responses are lost, and a minority of wall clocks is wrong
+//! by hours. Nothing may expire before its true deadline.
 #![allow(clippy::unwrap_used)]
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ const TRUE_START_US: u64 = 1_800_000_000_000_000;
 const MINUTE_US: u64 = 60_000_000;
 const OFFLINE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// The time by which anything that is an hour old expires.
+/// Returns the expiry time for an age limit of one hour.
 fn expires(clock: &Clock) -> Option<u64> {
     clock.expiry().map(|expiry| expiry.of_age_us(60 * MINUTE_US))
 }
@@ -29,9 +29,9 @@ impl Random {
 
 struct Node {
     hands: ManualClock,
-    /// How far its wall clock is off.
+    /// Error of the node's wall clock.
     off_us: i64,
-    /// `None` while it does not run.
+    /// `None` while the node is stopped.
     clock: Option<Clock>,
     noted_us: Option<u64>,
 }
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    /// Hours pass as a standstill, seconds do not.
+    /// Advances time. Steps of less than a minute are split so that they are not detected as pauses.
     fn advance(&mut self, by: Duration) {
         if (9..60).contains(&by.as_secs()) {
             return (0..2).for_each(|_| self.advance(by / 2));
@@ -98,7 +98,7 @@ impl World {
         node.noted_us = node.clock.take().map(|clock| clock.now_us()).or(node.noted_us);
     }
 
-    /// The node asks all others; one answer in `lost` is lost.
+    /// Compares one node with all others. One response in `lost` is dropped, or none if `lost` is 0.
     fn compare(&mut self, at: usize, lost: u64) {
         let Some(clock) = self.nodes[at].clock.clone() else {
             return;
@@ -114,8 +114,8 @@ impl World {
             }));
         }
         clock.hear(self.nodes.len(), &reports);
-        // Messages with too early timestamps expire too early. With one wrong clock, a node that reaches a majority
-        // never issues any.
+        // Early timestamps cause early expiry. With at most one wrong clock, a node that reaches a majority must never
+        // issue one.
         let stamp = clock.now_us();
         assert!(
             self.most_wrong > 1 || (reports.len() + 1) * 2 <= self.nodes.len() || stamp + 2 * MINUTE_US > self.now_us,
@@ -126,7 +126,7 @@ impl World {
         );
     }
 
-    /// How many wall clocks are wrong, or were when their nodes began to keep their present time.
+    /// Counts the nodes whose wall clock is wrong, or whose own time started from a wrong wall clock.
     fn wrong(&self) -> usize {
         let keeps_wrong = |node: &Node| node.clock.as_ref().is_some_and(|clock| !clock.check().agrees());
         let wrong = self.nodes.iter().filter(|node| node.off_us != 0 || keeps_wrong(node));
@@ -166,7 +166,7 @@ impl World {
         clocks.map(state).collect()
     }
 
-    /// Nothing is considered older than it is.
+    /// Asserts that no node treats data as older than it is.
     fn check(&self) {
         for (at, node) in self.nodes.iter().enumerate() {
             let expires = node.clock.as_ref().and_then(expires);
@@ -200,14 +200,14 @@ fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
             world.accident();
             world.check();
         }
-        // Once all clocks are corrected and every node runs, everything recovers by itself.
+        // Once all clocks are corrected and every node is running, expiry must resume automatically.
         for at in 0..world.nodes.len() {
             world.set_wall(at, 0);
             if world.nodes[at].clock.is_none() {
                 world.start(at);
             }
         }
-        // At the latest when the true time reaches the latest timestamp that any of them has issued.
+        // Recovery can take until the true time reaches the latest timestamp that any node has issued.
         for pause in [5, 5, 5, 7 * 3_600, 5, 5, 5] {
             for at in 0..world.nodes.len() {
                 world.compare(at, 0);
