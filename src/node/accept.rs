@@ -1,5 +1,5 @@
-//! Connections that are ready to be served: with TLS, those with a finished handshake. The reason of a failed handshake
-//! is logged here and, if possible, sent to the client.
+//! Accepts connections and completes their TLS handshakes. The reason for a failed handshake is logged and, if
+//! possible, sent to the client.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -21,28 +21,27 @@ use tonic::transport::server::Connected;
 use super::tls::Acceptor;
 use crate::base::net::{BoundedListener, Connection};
 
-/// Clients that take longer for the handshake are dropped.
+/// Clients that do not finish the handshake within this time are disconnected.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// The same failure of the same machine is logged again after this time.
+/// Minimum interval between two warnings about the same failure from the same address.
 const LOG_AGAIN: Duration = Duration::from_secs(600);
 const LOGGED_MAX: usize = 256;
-/// How long and how much is read from a client that is turned away, so that the answer arrives before the connection is
-/// closed.
+/// Limits on reading from a rejected client. Its input is drained so that closing the socket does not discard the
+/// response.
 const TURN_AWAY_MAX: Duration = Duration::from_secs(1);
 const TURN_AWAY_BYTES: usize = 64 << 10;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
 const SPEAK_TLS: &str = "this port speaks TLS, and this connection does not";
-/// HTTP/2: the client preface; the type of the frame with which a request and its answer start; an empty SETTINGS
-/// frame.
+/// HTTP/2 constants: the length of the client preface, the HEADERS frame type, and an empty SETTINGS frame.
 const PREFACE_BYTES: usize = 24;
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-/// Its length is written as one byte.
+/// The message's length is encoded in a single byte.
 const _: () = assert!(SPEAK_TLS.len() < 127);
 
-/// The connections of a listener.
+/// The incoming connections of a listener.
 pub struct Incoming {
     listener: Arc<BoundedListener>,
     tls: Option<Acceptor>,
@@ -51,7 +50,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// `tls`: clients must use it.
+    /// Wraps a listener. If `tls` is set, clients must use TLS.
     pub fn new(listener: Arc<BoundedListener>, tls: Option<Acceptor>) -> Self {
         Self {
             listener,
@@ -61,7 +60,7 @@ impl Incoming {
         }
     }
 
-    /// Also reports each failed handshake: with whom, and why.
+    /// Calls `report` with the peer's address and the reason for each failed handshake.
     pub fn reporting(mut self, report: impl Fn(IpAddr, &str) + Send + Sync + 'static) -> Self {
         self.failures = Arc::new(FailureLog {
             logged: Mutex::default(),
@@ -70,7 +69,7 @@ impl Incoming {
         self
     }
 
-    /// The connections as a stream for a server.
+    /// Returns the connections as a stream for a tonic server.
     pub fn stream(self) -> impl Stream<Item = Result<Accepted, Infallible>> {
         stream::unfold(self, |mut incoming| async move {
             let accepted = incoming.next().await;
@@ -111,28 +110,28 @@ async fn shake_hands(
             return Ok(None);
         }
         if first[0].is_ascii_uppercase() {
-            // The client may do with this what it wants.
+            // Best effort: the client may ignore the response.
             let _ = tokio::time::timeout(TURN_AWAY_MAX, turn_away(&mut connection, &first)).await;
-            return Err("it speaks no TLS, and this port does".to_owned());
+            return Err("the client speaks no TLS, but this port requires it".to_owned());
         }
         let stream = tls.accept(connection).await?;
         Ok(Some(Accepted::Tls(Box::new(stream))))
     };
     let shaken = tokio::time::timeout(HANDSHAKE_MAX, shaken).await;
     shaken
-        .unwrap_or_else(|_| Err(format!("its TLS handshake was not done after {HANDSHAKE_MAX:?}")))
+        .unwrap_or_else(|_| Err(format!("the TLS handshake timed out after {HANDSHAKE_MAX:?}")))
         .unwrap_or_else(|reason| {
             failures.warn_once(peer, &reason);
             None
         })
 }
 
-/// Answers a request without TLS, in the HTTP version with which it has started.
+/// Sends an error to a plaintext client, in the HTTP version that the client uses.
 async fn turn_away(connection: &mut Connection, first: &[u8]) -> io::Result<()> {
     if first == b"PRI" {
         connection.write_all(&SETTINGS).await?;
         let mut seen = Vec::new();
-        // It may not have sent a request yet; an answer before the request would not reach the caller.
+        // Wait for a request, because a response to no request would not reach the caller.
         let stream = loop {
             if let Some(stream) = requested(&seen) {
                 break stream;
@@ -154,7 +153,7 @@ async fn turn_away(connection: &mut Connection, first: &[u8]) -> io::Result<()> 
     Ok(())
 }
 
-/// The stream id of the first request in the bytes from an HTTP/2 client: its preface, then frames.
+/// Returns the stream id of the first request in an HTTP/2 client's bytes, which start with the preface.
 fn requested(sent: &[u8]) -> Option<[u8; 4]> {
     let mut rest = sent.get(PREFACE_BYTES..)?;
     loop {
@@ -166,14 +165,14 @@ fn requested(sent: &[u8]) -> Option<[u8; 4]> {
     }
 }
 
-/// A gRPC status as the complete response.
+/// Encodes a trailers-only gRPC response that says that TLS is required.
 fn refusal(stream: [u8; 4]) -> Vec<u8> {
-    // ":status: 200" has a number of its own in HTTP/2; the other headers are written out.
+    // `:status: 200` is in HPACK's static table; the other headers are sent as literals.
     let mut headers = vec![0x88];
     let text = |text: &str| [&[text.len() as u8][..], text.as_bytes()].concat();
     for (name, value) in [
         ("content-type", "application/grpc"),
-        // FAILED_PRECONDITION: a retry is useless.
+        // FAILED_PRECONDITION, because a retry cannot succeed.
         ("grpc-status", "9"),
         ("grpc-message", SPEAK_TLS),
     ] {
@@ -188,7 +187,7 @@ fn refusal(stream: [u8; 4]) -> Vec<u8> {
     frame
 }
 
-/// Remembers logged failures, so that a client that retries again and again does not fill the log.
+/// Rate-limits the warnings about failed connections, so that a retrying client does not flood the log.
 #[derive(Default)]
 pub struct FailureLog {
     logged: Mutex<HashMap<(IpAddr, String), Instant>>,
@@ -216,18 +215,17 @@ impl FailureLog {
 
 /// A connection that is ready to be served.
 pub enum Accepted {
-    /// Without TLS. Until the first bytes arrive, it has the client's address and the log for the case that it uses
-    /// TLS.
+    /// A plaintext connection. The address and log are kept until the first read, to warn if the client attempts TLS.
     Plain(Connection, Option<(SocketAddr, Arc<FailureLog>)>),
     Tls(Box<TlsStream<Connection>>),
 }
 
-/// Information about the connection for its requests.
+/// Connection information that is attached to each request.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// The client's verified certificates, its own first.
+    /// The client's verified certificate chain, leaf first.
     pub certificates: Option<Arc<[CertificateDer<'static>]>>,
-    /// The number of other connections, if there was no place for this one.
+    /// The connection limit, if this connection exceeds it and was accepted only to be rejected.
     pub surplus_to: Option<u32>,
 }
 
@@ -262,7 +260,7 @@ impl AsyncRead for Accepted {
                     && let Some((peer, failures)) = unheard.take()
                     && buf.filled().get(before) == Some(&TLS_HANDSHAKE)
                 {
-                    failures.warn_once(peer, "it speaks TLS, and this port does not");
+                    failures.warn_once(peer, "the client speaks TLS, but this port does not");
                 }
                 polled
             }

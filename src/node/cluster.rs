@@ -1,5 +1,5 @@
-//! How a node finds its cluster: without peers, as the founder, as a new member, or as the member that it was before;
-//! and the listener for its peers.
+//! Cluster membership at startup: a node runs standalone, bootstraps a cluster, joins one, or resumes its earlier
+//! membership. Also serves the peer listener.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,20 +22,18 @@ use crate::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerServer
 use crate::storage::{ClusterHints, FIRST_NODE, PeerHint, Rebuild, Store};
 use crate::wire::internal::JoinNode;
 
-/// Maximum number of simultaneous peer connections: two for each, and new ones that arrive before the old ones are
-/// closed.
+/// Maximum number of peer connections. Each peer uses two, and more while it reconnects.
 pub const PEER_CONNECTIONS_MAX: usize = 4_096;
-/// How long answers in progress may take when a node has found its cluster.
+/// Time for in-flight join responses to finish after the node has found its cluster.
 const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
-/// How long peers must be unreachable before they are searched at the addresses of `--join`: the first time, doubling
-/// up to the last.
+/// Minimum and maximum backoff between searches for unreachable peers at the `--join` addresses.
 const SEARCH_MIN: Duration = Duration::from_secs(2);
 const SEARCH_MAX: Duration = Duration::from_secs(30);
 
-/// A bound peer listener, to be taken once.
+/// A bound peer listener. The task that serves it takes it out of the option.
 pub type PeerListener = Arc<Mutex<Option<BoundedListener>>>;
 
-/// The parts of a node with peers.
+/// The cluster membership of a node that has peers.
 pub struct ClusterNode {
     pub peers: Peers,
     pub keeper: Arc<HintsKeeper>,
@@ -44,11 +42,11 @@ pub struct ClusterNode {
     pub founder: bool,
     token: Vec<u8>,
     tls: Option<Acceptor>,
-    /// How to search for peers that have moved.
+    /// The addresses and credentials used to search for peers that have moved.
     search: Option<Joining>,
 }
 
-/// The cluster's token: the contents of the file, without surrounding white space.
+/// Reads the cluster token from its file, and trims surrounding whitespace.
 fn token(config: &Config) -> Result<Vec<u8>, String> {
     let Some(path) = &config.cluster.token_file else {
         return Ok(Vec::new());
@@ -58,25 +56,25 @@ fn token(config: &Config) -> Result<Vec<u8>, String> {
     let token = bytes.trim_ascii();
     if token.len() < 8 {
         return Err(invalid(format!(
-            "holds {} bytes; allowed: at least 8, best 32 random ones, such as `openssl rand -hex 32` writes",
+            "has {} bytes, but at least 8 are required; generate a token with `openssl rand -hex 32`",
             token.len()
         )));
     }
     Ok(token.to_vec())
 }
 
-/// How to connect to the other nodes; `None`: without TLS.
+/// Returns the TLS dialer for peer connections, or `None` if they are plaintext.
 fn dial(certificates: Option<&Arc<Certificates>>) -> Option<Arc<dyn Dial>> {
     certificates.and_then(|certificates| certificates.dial())
 }
 
-/// Checks that a node without peers may be started on this store.
+/// Checks that the store can be used by a standalone node.
 pub fn may_be_alone(store: &Store) -> Result<(), String> {
     match ClusterHints::load(&store.options().dir) {
         Ok(None) => Ok(()),
         Ok(Some(_)) => Err(
-            "this data directory is that of a node with peers: start it with --peer-listen ADDR, so that the others of \
-             its cluster can reach it"
+            "this data directory belongs to a cluster member: start the node with --peer-listen ADDR, so that the \
+             other nodes can reach it"
                 .into(),
         ),
         Err(error) => Err(error.to_string()),
@@ -84,8 +82,8 @@ pub fn may_be_alone(store: &Store) -> Result<(), String> {
 }
 
 impl ClusterNode {
-    /// Finds the cluster, joining or founding it if necessary: then this waits until the others answer, or for `stop`.
-    /// Meanwhile, nodes that connect to `listener` are informed that this node is in no cluster.
+    /// Loads the node's membership, or joins or bootstraps a cluster. Joining waits until a member responds or `stop`
+    /// is cancelled. In the meantime, the peer listener responds that this node is not in a cluster yet.
     pub async fn find(
         config: &Config,
         certificates: Option<&Arc<Certificates>>,
@@ -103,9 +101,9 @@ impl ClusterNode {
         let identity = store.identity();
         let unfit = certificates.filter(|_| tls.is_some());
         if let Some(unfit) = unfit.and_then(|all| all.unfit_for_peers(&facts.peer_address)) {
-            // A member can do without as long as no node needs to connect to it.
+            // An existing member can still run, as long as no other node has to connect to it.
             match identity.cluster_id {
-                Some(_) => tracing::error!("the other nodes cannot speak with this one: {unfit}"),
+                Some(_) => tracing::error!("other nodes cannot connect to this node: {unfit}"),
                 None => return Err(unfit),
             }
         }
@@ -124,12 +122,12 @@ impl ClusterNode {
         let alone = config.cluster.bootstrap && config.cluster.join.is_none();
         let hints = match (known_hints(store)?, &rebuild) {
             (Some(hints), _) => hints,
-            // It was admitted, and has lost the answer before it took part in anything. The cluster gives it again.
+            // The node was admitted but lost the response before it took part in anything. The cluster sends it again.
             (None, _) if identity.cluster_id.is_some() => {
                 let addresses = ways_in(config, rebuild.as_ref());
                 if addresses.is_empty() {
                     return Err(
-                        "the file `cluster` is missing: name a node of the cluster with --join HOST:PORT".into(),
+                        "the file `cluster` is missing: pass the peer address of a member with --join HOST:PORT".into(),
                     );
                 }
                 let joined = joining(addresses, identity.cluster_id.clone()).run(stop).await;
@@ -140,14 +138,15 @@ impl ClusterNode {
                 let addresses = ways_in(config, rebuild.as_ref());
                 if addresses.is_empty() {
                     return Err(
-                        "this data directory is in no cluster yet: found one with --bootstrap, or join one with --join \
-                         HOST:PORT (the peer address of any of its nodes)"
+                        "this node is not in a cluster yet: create one with --bootstrap, or join one with --join \
+                         HOST:PORT (the peer address of any member)"
                             .into(),
                     );
                 }
                 let joining = joining(addresses, rebuild.as_ref().map(|rebuild| rebuild.cluster_id.clone()));
                 let joined = match &rebuild {
-                    // It has a cluster, and answers nothing until it is back in it.
+                    // A node that is being rebuilt already has a cluster, so it serves no join requests until it is
+                    // back.
                     Some(_) => joining.run(stop).await.map(Some),
                     None => {
                         let seeker = Seeker::new(&facts.peer_address);
@@ -172,7 +171,7 @@ impl ClusterNode {
             joining(join.0.clone(), cluster_id)
         });
         if rebuild.is_some() {
-            Rebuild::finish(&dir).map_err(|e| format!("the file RENEWAL cannot be removed: {e}"))?;
+            Rebuild::finish(&dir).map_err(|e| format!("cannot remove the file RENEWAL: {e}"))?;
         }
         let identity = store.identity();
         facts.node = identity.node_id;
@@ -187,7 +186,7 @@ impl ClusterNode {
             },
             token.clone(),
         );
-        // The configuration allows that only on loopback.
+        // The configuration check allows an empty token only on a loopback address.
         peer_config.allow_empty_token = config.listen.peer.is_some_and(is_private);
         peer_config.dial = dial;
         peer_config.snapshot_bytes_per_second = config.raft.snapshot_rate.0;
@@ -209,7 +208,7 @@ impl ClusterNode {
         })
     }
 
-    /// Serves peers, and nodes that want to join, until `tasks` end.
+    /// Serves peers and join requests until `tasks` is cancelled.
     pub fn serve(
         &self,
         listener: BoundedListener,
@@ -225,7 +224,7 @@ impl ClusterNode {
             .serve_with_incoming(incoming.stream());
         let token = tasks.token();
         tasks.spawn_vital("peer listener", async move {
-            // Sessions of peers do not end by themselves: they are closed, and the peers notice it.
+            // Peer sessions have no natural end, so drop them instead of waiting. The peers detect the disconnect.
             if let Some(Err(error)) = token.run_until_cancelled(serving).await {
                 tracing::error!(%error, "the peer listener failed");
             }
@@ -237,7 +236,7 @@ impl ClusterNode {
         Ok(())
     }
 
-    /// The join service of this node.
+    /// Creates this node's join service.
     pub fn join_server(&self, control: &Arc<crate::control::Control>, config: &Config) -> JoinServer {
         JoinServer::new(
             control,
@@ -248,8 +247,8 @@ impl ClusterNode {
     }
 }
 
-/// Does `work`, and meanwhile answers at the peer listener. Afterwards the listener is as before: new connections are
-/// not refused, but wait until it is served again.
+/// Runs `work` while serving join requests on the peer listener. Afterwards the listener stays bound, so new
+/// connections queue until it is served again.
 async fn answering<T>(
     listener: &PeerListener,
     tls: Option<Acceptor>,
@@ -268,10 +267,10 @@ async fn answering<T>(
         let mut serving = pin!(serving);
         let done = tokio::select! {
             done = work => done,
-            ended = &mut serving => return Err(format!("the peer listener ended: {ended:?}")),
+            ended = &mut serving => return Err(format!("the peer listener stopped: {ended:?}")),
         };
         over.cancel();
-        // A request without an answer by then is repeated to a member.
+        // A request that gets no response in time is retried by its sender.
         let _ = tokio::time::timeout(LAST_ANSWERS_MAX, serving).await;
         done
     };
@@ -279,8 +278,8 @@ async fn answering<T>(
     Ok(done)
 }
 
-/// Searches for peers that are unreachable at their known addresses: all of them may have moved at once, and then no
-/// node can report the cluster's new addresses.
+/// Searches the `--join` addresses for unreachable peers. If all nodes change their addresses together, no node can tell
+/// the others the new ones.
 async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
     let lost = || peers.links().into_iter().filter(|link| !link.up).map(|link| link.node);
     let mut pause = SEARCH_MIN;
@@ -295,7 +294,7 @@ async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
             };
             let moved = found.filter(|node| lost().any(|lost| lost == *node));
             if let Some(node) = moved.filter(|node| peers.map().address(*node).as_ref() != Some(address)) {
-                tracing::warn!(%node, address, "a peer was found at an address of --join, and not where it was");
+                tracing::warn!(%node, address, "found a peer at a new address listed in --join");
                 peers.map().set_moved(node, address);
             }
         }
@@ -303,7 +302,7 @@ async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
     }
 }
 
-/// The addresses at which a node without a cluster may ask to join.
+/// Returns the addresses to send join requests to, without duplicates.
 fn ways_in(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
     let configured = config.cluster.join.iter().flat_map(|join| join.0.iter());
     let known = rebuild.iter().flat_map(|rebuild| rebuild.peers.iter());
@@ -316,8 +315,8 @@ fn ways_in(config: &Config, rebuild: Option<&Rebuild>) -> Vec<String> {
     all
 }
 
-/// Replaces a node with damaged data: the cluster removes it, and adds `node` in its place. Waits until a member
-/// agrees, or for `stop`.
+/// Asks the cluster to remove this node, whose data is damaged, and to add `node` in its place. Waits until a member
+/// agrees or `stop` is cancelled.
 pub async fn give_up(
     config: &Config,
     certificates: Option<&Arc<Certificates>>,
@@ -327,7 +326,7 @@ pub async fn give_up(
 ) -> Result<(), String> {
     let addresses = ways_in(config, Some(rebuild));
     if addresses.is_empty() {
-        return Err("it knows no other node of its cluster; name one with --join HOST:PORT".into());
+        return Err("no other node of the cluster is known; pass one with --join HOST:PORT".into());
     }
     let joining = Joining {
         addresses,
@@ -348,7 +347,7 @@ pub async fn give_up(
     Ok(())
 }
 
-/// What a store says of its cluster; `None`: the node has to join one, or to found one.
+/// Loads the store's cluster hints. Returns `None` if the node still has to join or bootstrap a cluster.
 fn known_hints(store: &Store) -> Result<Option<ClusterHints>, String> {
     let identity = store.identity();
     if identity.cluster_id.is_none() {
@@ -357,7 +356,7 @@ fn known_hints(store: &Store) -> Result<Option<ClusterHints>, String> {
     if let Some(hints) = ClusterHints::load(&store.options().dir).map_err(|e| e.to_string())? {
         return Ok(Some(hints));
     }
-    // A node that had no peers so far has founded its cluster. Any other has lost the file.
+    // Without the hints file, the node either ran standalone, which makes it the founder, or has lost the file.
     let owner = store.log().meta(GroupId::META).ok().and_then(|meta| meta.owner);
     Ok(match owner.filter(|owner| *owner != founder().meta_replica) {
         None => (identity.node_id == FIRST_NODE).then(founder),
@@ -369,7 +368,7 @@ fn known_hints(store: &Store) -> Result<Option<ClusterHints>, String> {
     })
 }
 
-/// What the founder of a cluster knows about it.
+/// Returns the initial hints of the node that bootstraps a cluster.
 fn founder() -> ClusterHints {
     ClusterHints {
         founder: true,
@@ -378,15 +377,15 @@ fn founder() -> ClusterHints {
     }
 }
 
-/// Founds a cluster.
+/// Bootstraps a new cluster.
 async fn found(store: &Arc<Store>) -> Result<ClusterHints, String> {
     let cluster_id = uuid::Uuid::now_v7().simple().to_string();
-    tracing::info!(cluster_id, "founding a new cluster");
+    tracing::info!(cluster_id, "bootstrapping a new cluster");
     record(store, founder(), cluster_id, store.identity().node_id).await?;
     Ok(founder())
 }
 
-/// Records the answer to a node that was admitted.
+/// Stores the membership from a successful join response.
 async fn enter(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, String> {
     let peers = joined.peers.into_iter().map(|(node, address, meta_replica)| PeerHint {
         node,
@@ -405,7 +404,7 @@ async fn enter(store: &Arc<Store>, joined: Joined) -> Result<ClusterHints, Strin
     Ok(hints)
 }
 
-/// Records the cluster on disk: the hints first, so that a directory with a cluster id always has them.
+/// Stores the membership on disk. The hints are written first, so that a directory with a cluster id always has them.
 async fn record(store: &Arc<Store>, hints: ClusterHints, cluster_id: String, node: NodeId) -> Result<(), String> {
     let store = store.clone();
     let recorded = tokio::task::spawn_blocking(move || {
@@ -413,7 +412,7 @@ async fn record(store: &Arc<Store>, hints: ClusterHints, cluster_id: String, nod
         store.join_cluster(&cluster_id, node)
     });
     let recorded = recorded.await.map_err(|e| e.to_string())?;
-    recorded.map_err(|e| format!("the cluster could not be noted: {e}"))
+    recorded.map_err(|e| format!("cannot store the cluster membership: {e}"))
 }
 
 #[cfg(test)]

@@ -15,19 +15,19 @@ use super::signals::{self, Ends};
 use super::{dev_cluster, logging, start};
 use crate::base::Tasks;
 
-/// `mainstem server`: runs a node until it is asked to stop.
+/// Runs `mainstem server` until it is asked to stop.
 pub fn server(args: &ServerArgs) -> ExitCode {
     command(args, &[], None, |_, _| {}).into()
 }
 
-/// The differences of `mainstem dev`, which ends with its terminal.
+/// State specific to `mainstem dev`, which also exits when its terminal closes.
 struct Dev {
-    /// To be removed even if the process ends immediately.
+    /// Temporary directory to remove, even on a forced exit.
     scratch: Option<PathBuf>,
 }
 
-/// `mainstem dev`: a node for trials, and suggestions of what to type next. `named`: commands without a server go to
-/// another one by default.
+/// Runs `mainstem dev`: starts a development node and prints example commands. If `named` is set, a context or the
+/// environment overrides the default server, so the examples include `--server`.
 pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     if args.nodes > 1 || !args.regions.is_empty() {
         return several(args).into();
@@ -37,7 +37,7 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
         match TemporaryDir::make() {
             Ok(made) => dir = Some(made),
             Err(error) => {
-                complain(format_args!("cannot make a temporary directory: {error}"));
+                complain(format_args!("cannot create a temporary directory: {error}"));
                 return Exit::Failed.into();
             }
         }
@@ -66,10 +66,10 @@ pub fn dev(args: &DevArgs, named: bool) -> ExitCode {
     .into()
 }
 
-/// `mainstem dev --nodes N`.
+/// Runs `mainstem dev --nodes N` or `--regions`.
 fn several(args: &DevArgs) -> Exit {
     if args.server.print_config {
-        complain("--print-config shows the configuration of one node: leave --nodes out");
+        complain("--print-config shows the configuration of a single node; omit --nodes");
         return Exit::Usage;
     }
     let given = args
@@ -81,7 +81,7 @@ fn several(args: &DevArgs) -> Exit {
     let dir = match given {
         Some((_, dir)) => {
             if let Err(error) = std::fs::create_dir_all(dir) {
-                complain(format_args!("cannot make {dir}: {error}"));
+                complain(format_args!("cannot create {dir}: {error}"));
                 return Exit::Failed;
             }
             PathBuf::from(dir)
@@ -89,7 +89,7 @@ fn several(args: &DevArgs) -> Exit {
         None => match TemporaryDir::make() {
             Ok(made) => temporary.insert(made).path().to_owned(),
             Err(error) => {
-                complain(format_args!("cannot make a temporary directory: {error}"));
+                complain(format_args!("cannot create a temporary directory: {error}"));
                 return Exit::Failed;
             }
         },
@@ -104,24 +104,24 @@ fn several(args: &DevArgs) -> Exit {
     runtime.block_on(dev_cluster::run(args, &dir, temporary.is_none()))
 }
 
-/// What `mainstem dev` prints when it is ready.
+/// Returns the banner that `mainstem dev` prints when it is ready.
 fn welcome(config: &Config, ports: &Ports, ephemeral: bool, named: bool) -> String {
     let server = match ports.client.to_string().as_str() {
         "127.0.0.1:7411" if !named => String::new(),
         other => format!(" --server {other}"),
     };
-    let kept = if ephemeral { " (removed when this ends)" } else { "" };
+    let kept = if ephemeral { " (removed on exit)" } else { "" };
     format!(
         "Mainstem {version} is ready.\n\n\
          \x20 clients   {client}\n\
          \x20 monitor   http://{monitor}/v1/status\n\
          \x20 metrics   http://{metrics}/metrics\n\
          \x20 data      {data}{kept}\n\n\
-         Type next, in another terminal:\n\n\
+         Try these in another terminal:\n\n\
          \x20 mainstem stream create hello{server}\n\
          \x20 mainstem pub hello 'first message'{server}\n\
          \x20 mainstem sub hello --from beginning --follow{server}\n\n\
-         Ctrl-C stops it; what was acknowledged is on disk.",
+         Ctrl-C stops the node. Acknowledged messages are on disk.",
         version = env!("CARGO_PKG_VERSION"),
         client = ports.client,
         monitor = ports.monitor,
@@ -184,13 +184,13 @@ fn command(
         let stop = CancellationToken::new();
         let signals = Tasks::new("signals");
         if let Err(error) = watch_signals(&signals, &stop, !outlives_terminal, dev) {
-            complain(format_args!("cannot watch for signals: {error}"));
+            complain(format_args!("cannot install signal handlers: {error}"));
             return Exit::Failed;
         }
         let ready_config = config.clone();
         run(config, start::start, stop, move |ports| ready(&ready_config, ports)).await
     });
-    // Aborted connections and threads that hang at a broken disk must not delay the end.
+    // Do not let aborted connections or threads that are blocked on a failed disk delay the exit.
     runtime.shutdown_timeout(Duration::from_secs(1));
     exit
 }
@@ -203,7 +203,7 @@ fn usage(error: &dyn std::fmt::Display) -> Exit {
     Exit::Usage
 }
 
-/// The first signal starts a drain, the second ends the process immediately.
+/// Starts a drain on the first signal, and exits immediately on the second.
 fn watch_signals(
     tasks: &Tasks,
     stop: &CancellationToken,
@@ -216,7 +216,7 @@ fn watch_signals(
         ends.next().await;
         stop.cancel();
         ends.next().await;
-        complain("told twice to stop: ending at once");
+        complain("received a second signal: exiting immediately");
         if let Some(scratch) = dev.and_then(|dev| dev.scratch) {
             scratch::remove(&scratch);
         }
@@ -225,7 +225,8 @@ fn watch_signals(
     Ok(())
 }
 
-/// A store and many connections need more files than the 1,024 that shells often allow by default.
+/// Raises the soft limit on open files to the hard limit. The common default of 1,024 is too low for a store and its
+/// connections.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 fn raise_file_limit() {

@@ -1,5 +1,5 @@
-//! `mainstem dev --nodes N`: a cluster for trials on this machine, with one process for each node; with `--regions`
-//! several clusters that are linked.
+//! `mainstem dev --nodes N`: runs a local development cluster, with one process per node. With `--regions`, runs
+//! several linked clusters.
 
 mod regions;
 mod revived;
@@ -25,18 +25,18 @@ use crate::storage::IDENTITY_FILE;
 use crate::wire::v1;
 use v1::cluster_service_client::ClusterServiceClient;
 
-/// The first node's port for clients, if it is free. Each further node uses ports ten higher.
+/// Client port of the first node, if it is free. Each further node's ports are `PORTS_APART` higher.
 const FIRST_PORT: u16 = 7411;
 const PORTS_APART: u16 = 10;
-/// How long all nodes may take to be ready and to form a healthy cluster.
+/// Maximum time for all nodes to become ready and form a healthy cluster.
 const START_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How long a node may take to stop. Its own drain is shorter.
+/// Maximum time for a node to stop. It is longer than the node's drain timeout.
 const STOP_MAX: Duration = Duration::from_secs(30);
-/// How many lines of its log are shown when a node has ended.
+/// Number of log lines shown when a node exits.
 const LOG_LINES: usize = 8;
 
-/// Flags that are set for each node separately.
+/// Flags that are set per node, and so are not passed through.
 const OWN_FLAGS: [&str; 12] = [
     "data-dir",
     "name",
@@ -52,13 +52,13 @@ const OWN_FLAGS: [&str; 12] = [
     "gateway-advertise",
 ];
 
-/// The addresses of a node; port 0: any free one.
+/// The listen addresses of a node. Port 0 selects any free port.
 #[derive(Debug, Clone, Copy, serde::Serialize, serde::Deserialize)]
 struct Addresses {
     client: SocketAddr,
     monitor: SocketAddr,
     peer: SocketAddr,
-    /// Only in a region.
+    /// Set only with `--regions`.
     #[serde(default)]
     gateway: Option<SocketAddr>,
 }
@@ -83,25 +83,25 @@ struct Member {
     ports: Option<PortsFile>,
 }
 
-/// The value of a flag, if it was given.
+/// Returns the value of a server flag, if it was passed.
 fn given<'a>(args: &'a ServerArgs, flag: &str) -> Option<&'a str> {
     let found = args.settings.iter().find(|(setting, _)| setting.flag == flag);
     found.map(|(_, text)| text.as_str())
 }
 
-/// Runs the cluster until it is asked to stop or all its nodes have ended. `dir` holds everything; `kept` means that it
-/// existed before or is needed later.
+/// Runs the cluster in `dir` until a signal arrives or all nodes have exited. `kept` means that the directory is not
+/// temporary.
 pub(super) async fn run(args: &DevArgs, dir: &Path, kept: bool) -> Exit {
     let mut ends = match Ends::watch(!signals::ignore_others()) {
         Ok(ends) => ends,
         Err(error) => {
-            complain(format_args!("cannot watch for signals: {error}"));
+            complain(format_args!("cannot install signal handlers: {error}"));
             return Exit::Failed;
         }
     };
     let started = tokio::select! {
         started = regions::start(args, dir, kept) => started,
-        // Dropping the handles ends the processes.
+        // Dropping the child handles kills the processes.
         () = ends.next() => return Exit::Failed,
     };
     match started {
@@ -118,21 +118,21 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// Where the nodes listen: at the addresses of the last run; or else at the usual ports, if all of them are free; or
-/// else at any free ports.
+/// Chooses the nodes' addresses: those of the previous run, or the default ports if all are free, or else any free
+/// ports.
 fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
     let (nodes, dir) = (u16::from(args.nodes), region.dir.as_path());
     let saved = places_file(dir);
     if let Ok(text) = std::fs::read(&saved) {
         let places: Vec<Addresses> = serde_json::from_slice(&text).map_err(|e| {
             format!(
-                "{} cannot be read: {e}; remove it, or take another directory",
+                "cannot read {}: {e}; remove the file, or use another directory",
                 saved.display()
             )
         })?;
         if places.len() != usize::from(nodes) {
             return Err(format!(
-                "{} holds a cluster of {count} nodes: start it with --nodes {count}, or take another directory",
+                "{} holds a cluster of {count} nodes: start it with --nodes {count}, or use another directory",
                 dir.display(),
                 count = places.len()
             ));
@@ -141,8 +141,8 @@ fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
     }
     if holds_node(dir) {
         return Err(format!(
-            "{dir} holds the data of a single node, which a new cluster would not have: `mainstem dev --data-dir {dir}` starts it; take \
-             another directory for a cluster",
+            "{dir} holds the data of a single node: start it with `mainstem dev --data-dir {dir}`, or use another \
+             directory for a cluster",
             dir = dir.display()
         ));
     }
@@ -150,7 +150,7 @@ fn places(args: &DevArgs, region: &Region) -> Result<Vec<Addresses>, String> {
         None => loopback(FIRST_PORT),
         Some(text) => text
             .parse()
-            .map_err(|_| format!("--listen {text} is not ADDRESS:PORT, e.g. 127.0.0.1:7411"))?,
+            .map_err(|_| format!("--listen must be ADDRESS:PORT such as 127.0.0.1:7411, got {text}"))?,
     };
     let anywhere = vec![
         Addresses {
@@ -191,13 +191,13 @@ fn places_file(dir: &Path) -> PathBuf {
     dir.join("dev-cluster.json")
 }
 
-/// Whether this is the data directory of a node.
+/// Returns whether `dir` is the data directory of a node.
 fn holds_node(dir: &Path) -> bool {
     dir.join(IDENTITY_FILE).exists()
 }
 
-/// Why `mainstem dev` must not create a single node in this directory: it holds a whole cluster, whose data would seem
-/// to be gone.
+/// Returns an error message if `dir` holds a development cluster. A single node started there would appear to have lost
+/// the cluster's data.
 pub(super) fn refuse_one(dir: &Path) -> Option<String> {
     if let Err(text) = regions::check(dir, &[]) {
         return Some(text);
@@ -208,7 +208,8 @@ pub(super) fn refuse_one(dir: &Path) -> Option<String> {
     let text = std::fs::read(places_file(dir)).ok()?;
     let nodes = serde_json::from_slice::<Vec<Addresses>>(&text).ok()?.len();
     Some(format!(
-        "{dir} holds a cluster of {nodes} nodes: start it with `mainstem dev --nodes {nodes} --data-dir {dir}`, or take another directory",
+        "{dir} holds a cluster of {nodes} nodes: start it with `mainstem dev --nodes {nodes} --data-dir {dir}`, or \
+         use another directory",
         dir = dir.display()
     ))
 }
@@ -227,25 +228,22 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
         members.push(member);
     }
     let begun = Instant::now();
-    // A new cluster starts with one node, and the others join it. An existing one starts as a whole.
+    // In a new cluster, the first node bootstraps and the others join it. Existing nodes start in parallel.
     let first_peer = places.first().map(|place| place.peer).filter(|peer| peer.port() != 0);
     for i in 0..members.len() {
         let role = match (i, first_peer, members[0].ports.as_ref().and_then(|ports| ports.peer)) {
             (0, _, _) => vec!["--bootstrap".to_owned()],
             (_, Some(peer), _) | (_, None, Some(peer)) => vec!["--join".to_owned(), peer.to_string()],
             (_, None, None) => {
-                return Err((
-                    members,
-                    "the first node does not tell where its peers reach it".to_owned(),
-                ));
+                return Err((members, "the first node did not report its peer address".to_owned()));
             }
         };
         members[i].args.extend(role);
         if let Err(error) = members[i].launch() {
-            let text = format!("{} cannot be started: {error}", members[i].name);
+            let text = format!("cannot start {}: {error}", members[i].name);
             return Err((members, text));
         }
-        // One after the other, so that ids follow the order of names.
+        // Start new nodes one at a time, so that their ids follow the order of their names.
         if !again && let Err(text) = members[i].ready(begun).await {
             return Err((members, text));
         }
@@ -260,13 +258,13 @@ async fn start(args: &DevArgs, region: &Region, kept: bool) -> Started {
     }
     if let Err(text) = healthy(&members, begun).await {
         complain(format_args!(
-            "the nodes run, but the cluster is not healthy yet: {text}"
+            "the nodes are running, but the cluster is not healthy yet: {text}"
         ));
     }
     Ok(members)
 }
 
-/// Saves the addresses, by which the nodes find each other.
+/// Saves the nodes' addresses, so that they find each other after a restart.
 fn save(members: &[Member], dir: &Path) -> Result<(), String> {
     let addresses = members.iter().filter_map(|member| {
         let ports = member.ports.as_ref()?;
@@ -279,7 +277,7 @@ fn save(members: &[Member], dir: &Path) -> Result<(), String> {
     });
     let path = places_file(dir);
     let text = serde_json::to_vec_pretty(&addresses.collect::<Vec<_>>()).map_err(|e| e.to_string())?;
-    std::fs::write(&path, text).map_err(|e| format!("{} cannot be written: {e}", path.display()))
+    std::fs::write(&path, text).map_err(|e| format!("cannot write {}: {e}", path.display()))
 }
 
 impl Member {
@@ -334,7 +332,7 @@ impl Member {
     }
 
     fn launch(&mut self) -> std::io::Result<()> {
-        // A file of an earlier process is not valid for this one.
+        // Remove the previous process's ports file, so that it is not mistaken for this one's.
         match std::fs::remove_file(&self.ports_file) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
             Ok(()) | Err(_) => {}
@@ -346,7 +344,7 @@ impl Member {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C goes to this process only, which forwards it once.
+            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which forwards it once.
             .process_group(0)
             .kill_on_drop(true);
         end_with_parent(&mut command);
@@ -359,7 +357,7 @@ impl Member {
         loop {
             if let Ok(text) = std::fs::read(&self.ports_file) {
                 let ports = serde_json::from_slice(&text)
-                    .map_err(|e| format!("{} cannot be read: {e}", self.ports_file.display()))?;
+                    .map_err(|e| format!("cannot read {}: {e}", self.ports_file.display()))?;
                 self.ports = Some(ports);
                 return Ok(());
             }
@@ -382,7 +380,7 @@ impl Member {
 
     fn ended(&self, how: &str) -> String {
         format!(
-            "{} has ended by itself ({how}); the end of {}:\n{}",
+            "{} exited unexpectedly ({how}); last lines of {}:\n{}",
             self.name,
             self.log.display(),
             self.last_lines()
@@ -399,7 +397,7 @@ impl Member {
             .fold(String::new(), |all, line| all + "    " + line + "\n")
     }
 
-    /// The shell command that starts it again.
+    /// Returns the shell command that restarts the node.
     fn command_line(&self) -> String {
         let quoted = self.args.iter().map(|arg| {
             let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,%".contains(c);
@@ -413,27 +411,27 @@ impl Member {
     }
 }
 
-/// A node must not outlive the process that watches it, however that process ends.
+/// Makes the child receive SIGTERM when this process exits, even if this process is killed.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 fn end_with_parent(command: &mut Command) {
     let parent = std::process::id();
-    // SAFETY: between fork and exec only two system calls are made, which are safe there.
+    // SAFETY: the closure only makes two system calls, which are async-signal-safe.
     unsafe {
         command.pre_exec(move || {
             if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGTERM) != 0 {
                 return Err(std::io::Error::last_os_error());
             }
-            // It may be gone already.
+            // The parent may have exited before `prctl` took effect.
             if libc::getppid() as u32 != parent {
-                return Err(std::io::Error::other("the process that started it has ended"));
+                return Err(std::io::Error::other("the parent process has exited"));
             }
             Ok(())
         });
     }
 }
 
-/// The number of voters of the meta group for this many nodes: an odd number, up to five.
+/// Returns the number of catalog voters for this many nodes: an odd number, at most five.
 fn meta_voters(nodes: usize) -> u32 {
     match nodes {
         0..=2 => 1,
@@ -442,11 +440,11 @@ fn meta_voters(nodes: usize) -> u32 {
     }
 }
 
-/// Waits until every node is present, the catalog has its voters, and there are no problems.
+/// Waits until all nodes are online, the catalog has all its voters, and no problem is reported.
 async fn healthy(members: &[Member], begun: Instant) -> Result<(), String> {
     let address = match members.first().and_then(|member| member.ports.as_ref()) {
         Some(ports) => ports.client,
-        None => return Err("no node has reported where it listens".to_owned()),
+        None => return Err("no node has reported its address".to_owned()),
     };
     loop {
         let wrong = match look(address).await {
@@ -455,8 +453,8 @@ async fn healthy(members: &[Member], begun: Instant) -> Result<(), String> {
                 let voters = report.meta.as_ref().map_or(0, |meta| meta.voters);
                 match report.problems.first() {
                     Some(problem) => problem.text.clone(),
-                    None if live < members.len() => format!("{live} of {} nodes are there", members.len()),
-                    None if voters < meta_voters(members.len()) => format!("the meta group has {voters} voters so far"),
+                    None if live < members.len() => format!("{live} of {} nodes are online", members.len()),
+                    None if voters < meta_voters(members.len()) => format!("the catalog has only {voters} voters"),
                     None => return Ok(()),
                 }
             }
@@ -479,11 +477,11 @@ async fn look(address: SocketAddr) -> Result<v1::GetReportResponse, String> {
             .map(tonic::Response::into_inner)
             .map_err(|status| status.message().to_owned())
     };
-    let late = |_| format!("{address} does not answer");
+    let late = |_| format!("{address} does not respond");
     tokio::time::timeout(Duration::from_secs(5), look).await.map_err(late)?
 }
 
-/// Watches the nodes until a signal arrives or all have ended.
+/// Supervises the nodes until a signal arrives or all have exited.
 async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, mut ends: Ends) -> Exit {
     say(match args.regions.as_slice() {
         [] => tour(&members, dir, kept),
@@ -492,7 +490,7 @@ async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, 
     loop {
         if members.iter().all(|member| member.child.is_none()) {
             if revived::find(&members).is_empty() {
-                complain("no node is left");
+                complain("all nodes have exited");
                 return Exit::Failed;
             }
             tokio::select! {
@@ -513,15 +511,15 @@ async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, 
         members[i].child = None;
         let how = status.map_or_else(|e| e.to_string(), |status| status.to_string());
         let (ended, line) = (members[i].ended(&how), members[i].command_line());
-        complain(format_args!("{ended}  start it again with:\n    {line}"));
+        complain(format_args!("{ended}  restart it with:\n    {line}"));
     }
     complain(format_args!("stopping {} nodes", members.len()));
-    // Their directories may be removed next.
+    // Also stop the nodes that the user restarted, because their directories may be removed next.
     let revived = revived::find(&members);
     let exit = tokio::select! {
         ((), ()) = async { tokio::join!(stop(members), revived::stop(&revived)) } => Exit::Done,
         () = ends.next() => {
-            complain("told twice to stop: ending at once");
+            complain("received a second signal: exiting immediately");
             Exit::Failed
         }
     };
@@ -529,23 +527,23 @@ async fn live(args: &DevArgs, mut members: Vec<Member>, dir: &Path, kept: bool, 
     exit
 }
 
-/// Asks every node to stop, and waits. Dropping the handles then kills those that have not ended.
+/// Sends SIGTERM to every node and waits. Dropping the handles then kills any node that is still running.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 async fn stop(members: Vec<Member>) {
     let waits = members.into_iter().filter_map(|member| {
         let mut child = member.child?;
         let pid = i32::try_from(child.id()?).ok()?;
-        // SAFETY: takes numbers only; the child was not waited for, so the number is its own.
+        // SAFETY: `kill` takes no pointers. The child has not been reaped, so its pid is not reused.
         unsafe { libc::kill(pid, libc::SIGTERM) };
         Some(async move {
             if tokio::time::timeout(STOP_MAX, child.wait()).await.is_err() {
                 let name = member.name;
-                complain(format_args!("{name} does not stop within {STOP_MAX:?}: it is killed"));
+                complain(format_args!("{name} did not stop within {STOP_MAX:?}; killing it"));
             }
         })
     });
-    // All are signalled before any is waited for.
+    // Collect first, so that all nodes are signalled before any is awaited.
     let waits: Vec<_> = waits.collect();
     join_all(waits).await;
 }
@@ -583,7 +581,7 @@ mod tests {
         let refused = refuse_one(dir.path()).unwrap();
         assert!(refused.contains("--nodes 3"), "{refused}");
 
-        // The other way round; and if both exist, each can be started.
+        // A single node's directory is rejected for a cluster. A directory that holds both can start either.
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(IDENTITY_FILE), "").unwrap();
         let refused = places(&args(3), &Region::only(dir.path())).unwrap_err();

@@ -1,4 +1,4 @@
-//! The interface between the node's life cycle and the engine: everything between the store and the API.
+//! The interface between the node's lifecycle and the engine, which is everything from the store up to the API.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,70 +15,70 @@ use super::tls::Certificates;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
 use crate::monitor::StatusSource;
 
-/// The inputs of an engine.
+/// The resources that a node passes to its engine.
 #[derive(Clone)]
 pub struct Context {
     pub config: Arc<Config>,
     pub clock: Clock,
-    /// The engine must raise `Poisoned` when the store is poisoned, which stops the node; `Damaged`, `DiskLow` and
-    /// others are only shown.
+    /// The engine must raise `Poisoned` when the store is poisoned, which stops the node. Other alarms, such as
+    /// `Damaged` and `DiskLow`, are only reported.
     pub alarms: Alarms,
-    /// The engine's tasks belong in this group, or in a child of it. A panic, or the end of a vital task, stops the
-    /// node. They are cancelled after [`Engine::close`].
+    /// Parent of all the engine's tasks. A panic, or the exit of a vital task, stops the node. The tasks are cancelled
+    /// after [`Engine::close`].
     pub tasks: Tasks,
-    /// Becomes true when the node was asked to stop: sessions then ask their clients to leave, answer what they have
-    /// accepted, and end.
+    /// Becomes `true` when the node starts to drain. Sessions then ask their clients to reconnect elsewhere, finish the
+    /// requests that they have accepted, and end.
     pub draining: watch::Receiver<bool>,
-    /// Memory for publishes.
+    /// Memory budget for in-flight publishes.
     pub publish_memory: ByteBudget,
-    /// Memory for messages that were read and not yet sent.
+    /// Memory budget for messages that were read but not yet sent.
     pub read_memory: ByteBudget,
     /// When the node started, in microseconds since the Unix epoch.
     pub started_us: u64,
-    /// The address of this node for clients.
+    /// The bound address of the client listener.
     pub client_address: SocketAddr,
-    /// The node's certificate and trusted authorities, if it uses TLS.
+    /// The node's certificate and trusted CAs, if it uses TLS.
     pub certificates: Option<Arc<Certificates>>,
-    /// For a node with peers: its listener, to be taken, and the address in use.
+    /// The peer listener and its bound address, if the node has peers.
     pub peer_listener: Option<(PeerListener, SocketAddr)>,
-    /// For a node with gateways: their listener, to be taken, and the address in use.
+    /// The gateway listener and its bound address, if one is configured.
     pub gateway_listener: Option<(GatewayListener, SocketAddr)>,
-    /// Cancelled when the node is asked to stop, also while it starts.
+    /// Cancelled when the node is asked to stop, including during startup.
     pub stop: CancellationToken,
 }
 
-/// Why a node did not start.
+/// An error that prevents a node from starting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// Stored data is damaged: exit code 6. The text names the remedy.
+    /// Stored data is damaged (exit code 6). The message includes the remedy.
     #[error("{0}")]
     Damaged(String),
-    /// Anything else: exit code 1.
+    /// Any other error (exit code 1).
     #[error("{0}")]
     Failed(String),
 }
 
-/// A started store with everything above it.
+/// An open store and all the layers that run on it.
 pub trait Engine: Send + Sync + 'static {
-    /// The gRPC services.
+    /// Returns the gRPC services.
     fn routes(&self) -> Routes;
 
-    /// The source of the data's status.
+    /// Returns the status source for the monitor.
     fn status(&self) -> Arc<dyn StatusSource>;
 
-    /// Hands over everything that this node leads, within a bounded time. Called when the node was asked to stop,
-    /// before its clients are asked to leave, so that they see no election.
+    /// Transfers leadership of all groups to other nodes, within a bounded time. Called on shutdown before clients are
+    /// disconnected, so that they do not have to wait for an election.
     fn hand_over(&self) -> BoxFuture<'_, ()>;
 
-    /// Completes if the node must stop and start again: its data was found damaged, and the other nodes of its cluster
-    /// have agreed to rebuild it.
+    /// Completes when the node must restart to be rebuilt: its data is damaged, and the cluster has agreed to replace
+    /// it.
     fn given_up(&self) -> BoxFuture<'_, ()>;
 
-    /// Completes when every accepted publish is answered. Called when no more requests can arrive; abandoned after the
-    /// drain timeout.
+    /// Completes when every accepted publish has a response. Called when no more requests can arrive, and abandoned
+    /// after the drain timeout.
     fn drain(&self) -> BoxFuture<'_, ()>;
 
-    /// Stops groups, and flushes and closes the store. Called once, last. The text of an error is logged; then the node
-    /// exits with 1, but acknowledged messages are in the log anyway.
+    /// Stops the Raft groups, then flushes and closes the store. Called once, after everything else. On an error the
+    /// node logs it and exits with 1; acknowledged messages are still safe in the log.
     fn close(&self) -> BoxFuture<'_, Result<(), String>>;
 }

@@ -1,4 +1,4 @@
-//! The listener for nodes of other clusters, and the forwarding of clients' calls to other clusters.
+//! Serves the gateway listener for other clusters, and forwards client calls to them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,13 +34,13 @@ use crate::wire::{DESCRIPTOR_SET, v1};
 /// Enough for four connections from each node of each other cluster, and for reconnects before the old connections are
 /// closed.
 const CONNECTIONS_MAX: usize = 4_096;
-/// Requests under way on one of them.
+/// Maximum number of concurrent requests on one connection.
 const REQUESTS_MAX: u32 = 65_536;
-/// Pause between attempts to add a configured link: the first, doubling up to the last.
+/// Minimum and maximum backoff between attempts to add a configured link.
 const LINK_AGAIN_MIN: Duration = Duration::from_millis(250);
 const LINK_AGAIN_MAX: Duration = Duration::from_secs(30);
 
-/// A bound listener. It is taken out once, to be served.
+/// A bound gateway listener. The task that serves it takes it out of the option.
 pub type GatewayListener = Arc<Mutex<Option<BoundedListener>>>;
 
 /// Binds the gateway listener, if one is configured.
@@ -54,7 +54,7 @@ pub async fn bind(config: &Config) -> Result<Option<(GatewayListener, SocketAddr
     Ok(Some((Arc::new(Mutex::new(Some(listener))), address)))
 }
 
-/// Loads the node's certificate for other clusters, and the authorities that it trusts for theirs. `None`: links do not
+/// Loads the node's gateway certificate and the CAs that it trusts for other clusters. Returns `None` if links do not
 /// use TLS.
 pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>>, String> {
     let section = TlsSection {
@@ -67,7 +67,7 @@ pub fn certificates(section: &GatewaySection) -> Result<Option<Arc<Certificates>
     Certificates::load(&section).map_err(named_here)
 }
 
-/// Connects to other clusters with the certificates that are current at that time.
+/// Dials other clusters with the most recently loaded certificates.
 pub struct ClusterDial(pub Arc<Certificates>);
 
 impl Dial for ClusterDial {
@@ -80,7 +80,7 @@ impl Dial for ClusterDial {
     }
 }
 
-/// Corrects the names of settings in an error: the TLS code names those of the `tls` section.
+/// Rewrites the setting names in a TLS error from the `tls` section to the `gateway` section.
 fn named_here(error: String) -> String {
     error
         .replace("tls.client_ca", "gateway.ca")
@@ -88,7 +88,8 @@ fn named_here(error: String) -> String {
         .replace("tls.", "gateway.")
 }
 
-/// Serves other clusters until `stop`: the public protocol, within their rights, and the internal protocol of links.
+/// Serves other clusters until `stop` is cancelled: the public API, limited by their rights, and the internal link
+/// protocol.
 pub fn serve(
     (listener, config): (BoundedListener, &Config),
     certificates: Option<&Arc<Certificates>>,
@@ -101,16 +102,16 @@ pub fn serve(
     let admitted = routes
         .into_axum_router()
         .layer(from_fn_with_state(gateway.clone(), admit));
-    // Without a handshake it is not known which cluster calls.
+    // If the handshake fails, the caller's cluster is unknown, so record its IP address instead.
     let refused =
         move |caller: IpAddr, reason: &str| gateway.note_refused(&caller.to_string(), &named_here(reason.to_owned()));
     let incoming = Incoming::new(Arc::new(listener), acceptor).reporting(refused).stream();
     let server = tune(Server::builder(), &config.limits)
-        // Each mirrored shard is one.
+        // Each mirrored shard uses one stream.
         .max_concurrent_streams(Some(REQUESTS_MAX))
         .layer(RequestLayer::new(DESCRIPTOR_SET))
         .add_routes(Routes::from(admitted));
-    // The node may also end without a request to stop.
+    // Also stop when the task group is cancelled, because the node can exit without a stop request.
     let (asked, over) = (stop, tasks.token());
     tasks.spawn("gateway listener", async move {
         let ended = async move {
@@ -121,12 +122,12 @@ pub fn serve(
         };
         let served = server.serve_with_incoming_shutdown(incoming, ended);
         if let Err(error) = served.await {
-            tracing::error!(error = error_chain(&error), "the gateway listener ended");
+            tracing::error!(error = error_chain(&error), "the gateway listener failed");
         }
     });
 }
 
-/// Keeps the certificates current, like those of the `tls` section. `address`: where other clusters call this node.
+/// Reloads the gateway certificates when their files change. `address` is the address that other clusters dial.
 pub async fn renew(
     certificates: Arc<Certificates>,
     (gateway, address): (Arc<Gateway>, Option<String>),
@@ -143,18 +144,19 @@ pub async fn renew(
         },
         serves_clients: false,
     };
-    // Links that were refused for the former certificate need not wait for their next attempt.
+    // Retry immediately any links that were rejected because of the old certificate.
     watch(certificates, watched, alarms, || gateway.try_links_again(), stop).await;
 }
 
-/// Adds the links that the configuration names to the catalog, as soon as that can be done.
+/// Adds the links of `gateway.remotes` to the catalog, and retries until that succeeds.
 pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
     let known = control.view().cluster().unwrap_or_default();
     for link in &known.remotes {
         if known.configured_remotes.contains(&link.name) && remotes.iter().all(|remote| remote.name != link.name) {
             let name = &link.name;
             tracing::warn!(
-                "gateway.remotes no longer names {name:?}, whose link stays: `mainstem gateway rm {name}` removes it"
+                "gateway.remotes no longer lists {name:?}, but the link remains: remove it with `mainstem gateway rm \
+                 {name}`"
             );
         }
     }
@@ -164,7 +166,7 @@ pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
             match control.add_configured_remote(remote.clone()).await {
                 Ok(cluster) => break cluster,
                 Err(error) if pause == LINK_AGAIN_MAX => {
-                    tracing::warn!(cluster = remote.name, %error, "gateway.remotes: the link is not added yet");
+                    tracing::warn!(cluster = remote.name, %error, "gateway.remotes: cannot add the link yet");
                 }
                 // The catalog may have no leader yet.
                 Err(_) => {}
@@ -178,19 +180,19 @@ pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
         if !cluster.remotes.iter().any(is_same) {
             let name = remote.name;
             tracing::warn!(
-                "gateway.remotes differs from the cluster's link to {name:?}, which holds: see `mainstem gateway ls`, and change it \
-                 with `mainstem gateway add {name}`"
+                "gateway.remotes differs from the cluster's link to {name:?}, which takes precedence: see `mainstem \
+                 gateway ls`, and change it with `mainstem gateway add {name}`"
             );
         }
     }
 }
 
-/// The services of the client listener, with calls for other clusters forwarded.
+/// Wraps the client listener's services so that calls addressed to other clusters are forwarded.
 pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>) -> Routes {
     Routes::from(routes.into_axum_router().layer(from_fn_with_state(gateway, pass_on)))
 }
 
-/// What the node copies, for its monitor. Of several shards, the one that is furthest behind counts.
+/// Reports the lag of the node's mirrors and sources to the monitor. A mirror's lag is that of its slowest shard.
 pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
     let seconds = |us: u64| us as f64 / 1e6;
     let mut behind: BTreeMap<String, f64> = BTreeMap::new();
@@ -231,7 +233,7 @@ pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
     mirrors.chain(gathering).collect()
 }
 
-/// The status of the node's links, for its monitor.
+/// Reports the status of the node's links to the monitor.
 pub fn reports(gateway: &Gateway) -> Vec<LinkReport> {
     let (links, _) = gateway.status();
     let report = |(cluster, link): (String, v1::GatewayLink)| LinkReport {

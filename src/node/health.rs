@@ -1,4 +1,4 @@
-//! The gRPC health service: for the node as a whole (the empty name), and for each of its services.
+//! The gRPC health service. It reports on the whole node (the empty service name) and on each service.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -53,7 +53,7 @@ impl Health {
         }
     }
 
-    /// Ends the watches, so that they do not keep a stopping node from ending. Single requests are still answered.
+    /// Ends the `Watch` streams, so that they do not delay shutdown. `Check` requests are still served.
     pub fn end_watches(&self) {
         self.ended.cancel();
     }

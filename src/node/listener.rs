@@ -1,4 +1,4 @@
-//! The client listener: gRPC over HTTP/2, with or without TLS, health and reflection beside the services.
+//! The client listener. Serves the gRPC API, health checks and reflection over HTTP/2, with optional TLS.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -20,23 +20,24 @@ use crate::base::metric_names as names;
 use crate::base::net::BoundedListener;
 use crate::wire::DESCRIPTOR_SET;
 
-/// A frame may carry this much: fewer headers and calls for large batches.
+/// Maximum HTTP/2 frame size. Large frames reduce the overhead of large batches.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// A connection without traffic for this long is sent a keepalive ping …
+/// Idle time after which a keepalive ping is sent.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// … and closed if there is no answer within this time.
+/// Time to wait for the response to a keepalive ping before closing the connection.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Limit of a request's headers.
+/// Maximum size of a request's headers.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
 
-/// Connections beyond `limits.connections_max` that are accepted only to be refused with an error, and for how long.
+/// Number of connections beyond `limits.connections_max` that are accepted only to receive an error, and how long each
+/// stays open.
 const SURPLUS: usize = 64;
 const SURPLUS_FOR: Duration = Duration::from_secs(3);
-/// The HTTP/2 library counts small frames against the connection's window, and closes the connection if there are too
-/// many: with a smaller window, a session of many small batches would be closed.
+/// Minimum connection window. The HTTP/2 library limits the number of small frames in proportion to the window, so with
+/// a smaller one it would close a session that sends many small batches.
 const CONNECTION_WINDOW_MIN: u64 = 1 << 20;
 
-/// A client listener that is bound and does not serve yet.
+/// A client listener that is bound but not yet serving.
 pub struct ClientListener {
     listener: BoundedListener,
     tls: Option<Acceptor>,
@@ -45,7 +46,7 @@ pub struct ClientListener {
 }
 
 impl ClientListener {
-    /// Binds the listener. The text of an error names the problem.
+    /// Binds the listener.
     pub async fn bind(config: &Config, certificates: Option<&Arc<Certificates>>) -> Result<Self, String> {
         let server = tune(Server::builder(), &config.limits);
         let address = config.listen.client;
@@ -67,18 +68,18 @@ impl ClientListener {
         })
     }
 
-    /// The local address.
+    /// Returns the bound address.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// The gRPC health service's state.
+    /// Returns a handle to the health service.
     pub fn health(&self) -> Health {
         self.health.clone()
     }
 
-    /// Serves `routes` until `stop` completes; then asks the clients to leave (GOAWAY), accepts nothing new and returns
-    /// when the requests in flight have ended.
+    /// Serves `routes` until `stop` completes. Then sends GOAWAY, stops accepting, and returns when the in-flight
+    /// requests have finished.
     pub async fn serve(mut self, routes: Routes, stop: impl Future<Output = ()>) -> Result<(), String> {
         let health = HealthServer::new(self.health)
             .accept_compressed(CompressionEncoding::Gzip)
@@ -88,7 +89,7 @@ impl ClientListener {
                 .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let invalid = |error| format!("the protocol's own descriptors are invalid: {error}");
+        let invalid = |error| format!("invalid built-in protocol descriptors: {error}");
         let routes = routes
             .add_service(health)
             .add_service(reflection().build_v1().map_err(invalid)?)
@@ -98,7 +99,7 @@ impl ClientListener {
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, stop)
             .await
-            .map_err(|error| format!("the client listener ended: {}", error_chain(&error)))
+            .map_err(|error| format!("the client listener failed: {}", error_chain(&error)))
     }
 }
 
@@ -114,15 +115,18 @@ pub(super) fn tune(server: Server, limits: &LimitsSection) -> Server {
         .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
 }
 
-/// The error text for an address that cannot be used.
+/// Formats a bind error, with a hint.
 pub fn cannot_listen(what: &str, flag: &str, address: SocketAddr, error: &std::io::Error) -> String {
     let kind = error.kind();
     let hint = if kind == ErrorKind::AddrInUse {
-        format!("another process has it; stop that one, or choose another address with {flag} (port 0: any free one)")
+        format!(
+            "the address is in use; stop the other process, or choose another address with {flag} (port 0 \
+            selects a free port)"
+        )
     } else if kind == ErrorKind::AddrNotAvailable {
         format!("this machine has no such address; choose one with {flag}")
     } else if kind == ErrorKind::PermissionDenied {
-        format!("ports below 1024 need a privilege; choose another with {flag}")
+        format!("ports below 1024 require privileges; choose another with {flag}")
     } else {
         error.to_string()
     };

@@ -1,4 +1,4 @@
-//! Log lines, to standard error.
+//! Sets up logging to standard error.
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
@@ -8,10 +8,10 @@ use tracing_subscriber::fmt::format::FmtSpan;
 
 use super::config::{LogFormat, LogSection};
 
-/// Installs the process's log. Only once per process; further calls (in tests) change nothing.
+/// Installs the global log subscriber. Later calls, as in tests, have no effect.
 pub fn install(log: &LogSection) {
     let directives = directives(&log.level.0);
-    // The module of a line matters only to people who know the code.
+    // Show module paths only with debug levels or custom filters; operators do not need them.
     let is_plain = ["off", "error", "warn", "info"].contains(&log.level.0.trim());
     let filter = EnvFilter::try_new(&directives).unwrap_or_else(|_| EnvFilter::new("info"));
     let builder = tracing_subscriber::fmt()
@@ -20,7 +20,7 @@ pub fn install(log: &LogSection) {
         .with_target(!is_plain)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal() && wants_colour(|name| std::env::var_os(name)));
-    // An error means that a log is already installed.
+    // An error means that a subscriber is already installed.
     let _ = match log.format {
         LogFormat::Text => builder.try_init(),
         LogFormat::Json => builder
@@ -32,13 +32,13 @@ pub fn install(log: &LogSection) {
     };
 }
 
-/// See no-color.org: any value turns colours off.
+/// Returns whether to use colours. Any non-empty `NO_COLOR` disables them; see no-color.org.
 fn wants_colour(env: impl Fn(&str) -> Option<OsString>) -> bool {
     env("NO_COLOR").is_none_or(|text| text.is_empty()) && env("TERM").is_none_or(|term| term != "dumb")
 }
 
-/// A level alone applies to this program. The consensus library warns about every call to a node that is down; the
-/// layers that use it report the important part once, and the rest is for those who ask for that module.
+/// Builds the filter directives, and silences openraft unless the filter names it. openraft warns about every call to
+/// an offline node, whereas this crate reports such a node once.
 fn directives(level: &str) -> String {
     if level.contains("openraft") {
         level.to_owned()

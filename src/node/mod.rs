@@ -1,4 +1,5 @@
-//! The composition of a node: configuration → start → serve → drain. Everything below is behind [`Engine`].
+//! The server process: loads the configuration, starts the layers, serves, and drains on shutdown. The layers between
+//! storage and the API are behind the [`Engine`] trait.
 
 mod accept;
 pub mod cluster;

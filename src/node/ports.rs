@@ -1,4 +1,4 @@
-//! The ports file: the addresses of a node, for scripts that let it choose its ports.
+//! The ports file, which tells scripts the addresses that a node has bound.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The addresses in use.
+/// The bound addresses of a node, and its process id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
     pub client: SocketAddr,
@@ -21,7 +21,8 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Whether the node that has written these still runs, next to one that has bound `ours`.
+    /// Returns whether the node that wrote these ports is still running. `ours` are the ports that this process has
+    /// bound.
     fn is_in_use(self, ours: Ports) -> bool {
         let is_bound = |address| {
             std::net::TcpListener::bind(address).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
@@ -34,7 +35,7 @@ fn read(path: &Path) -> Option<Ports> {
     serde_json::from_slice(&std::fs::read(path).ok()?).ok()
 }
 
-/// A ports file that exists while the node serves.
+/// A ports file, which is removed on drop.
 #[derive(Debug)]
 pub struct PortsFile {
     path: PathBuf,
@@ -42,8 +43,8 @@ pub struct PortsFile {
 }
 
 impl PortsFile {
-    /// Removes the file of an earlier node, so that its ports are not taken for `ours`, which are bound already. The
-    /// file of a running node stays: this start will fail, or overwrite it when this node is ready.
+    /// Removes a stale ports file, so that scripts do not mistake its ports for `ours`. The file of a running node is
+    /// kept: this node will either fail to start or overwrite it when ready.
     pub fn clear(path: &Path, ours: Ports) -> Result<(), String> {
         if read(path).is_some_and(|theirs| theirs.is_in_use(ours)) {
             return Ok(());
@@ -79,7 +80,7 @@ impl PortsFile {
 
 impl Drop for PortsFile {
     fn drop(&mut self) {
-        // Another node may have been given the same file since.
+        // Another node may have overwritten the file since.
         if read(&self.path).is_some_and(|now| now != self.ports) {
             return;
         }

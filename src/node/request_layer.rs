@@ -1,5 +1,5 @@
-//! The first layer for every gRPC request: sets its principal and span, enforces its deadline, and counts it. And the
-//! last layer for every response: adds details to errors without any.
+//! The outermost gRPC middleware. For each request, it sets the principal and tracing span, enforces the deadline, and
+//! records metrics. It also adds error details to failed responses that have none.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -24,14 +24,15 @@ use crate::base::metric_names as names;
 use crate::service::Refusal;
 use crate::wire::code_name;
 
-/// The layer; one for a listener.
+/// The tower layer. Each listener has one.
 #[derive(Clone)]
 pub struct RequestLayer {
     methods: Arc<Methods>,
 }
 
 impl RequestLayer {
-    /// Counts by the methods of these descriptors (an encoded `FileDescriptorSet`), and everything else as "other".
+    /// Creates a layer that labels metrics with the methods in an encoded `FileDescriptorSet`. Other paths count as
+    /// `other`.
     pub fn new(descriptors: &[u8]) -> Self {
         Self {
             methods: Arc::new(Methods::new(descriptors)),
@@ -57,7 +58,7 @@ struct Methods {
 }
 
 struct Method {
-    /// "PublishService/Publish".
+    /// Metric label, such as `PublishService/Publish`.
     label: String,
     open: metrics::Gauge,
     duration: metrics::Histogram,
@@ -94,7 +95,7 @@ impl Methods {
     }
 }
 
-/// One request, from its arrival until its response ends or is abandoned.
+/// Records the metrics of one request, from its arrival until its response ends or is dropped.
 struct Observed {
     method: Arc<Method>,
     began: Instant,
@@ -128,7 +129,7 @@ impl Observed {
 
 impl Drop for Observed {
     fn drop(&mut self) {
-        // The client went away before the end.
+        // If no status was recorded, the client disconnected first.
         self.end(Code::Cancelled);
         self.method.open.decrement(1.0);
     }
@@ -164,7 +165,7 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let method = self.methods.of(request.uri().path());
         let mut observed = Observed::begin(Arc::clone(&method));
-        // Started before the library's own timer, which would report CANCELLED.
+        // Start this timer before tonic's own, which would report CANCELLED instead of DEADLINE_EXCEEDED.
         let deadline = timeout_of(request.headers()).map(tokio::time::sleep);
         let caller = request.extensions().get::<Caller>();
         let refusal = match (caller.and_then(|caller| caller.surplus_to), principal_of(&request)) {
@@ -186,7 +187,7 @@ where
         };
         let span = span_of(&method.label, &principal, &request);
         request.extensions_mut().insert(principal);
-        // The clone that is ready must be the one that is called.
+        // Call the service that `poll_ready` was called on, and keep the clone.
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
         let answering = async move {
@@ -223,7 +224,7 @@ fn principal_of(request: &Request<Body>) -> Option<Principal> {
     }
 }
 
-/// The timeout that the client has sent.
+/// Parses the `grpc-timeout` header.
 fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     let timeout = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = timeout.split_at_checked(timeout.len().checked_sub(1)?)?;
@@ -251,7 +252,7 @@ fn span_of(method: &str, principal: &Principal, request: &Request<Body>) -> trac
     span
 }
 
-/// The trace id of a W3C `traceparent`.
+/// Extracts the trace id from a W3C `traceparent` header.
 fn trace_id(header: &str) -> Option<&str> {
     let mut parts = header.split('-');
     let (version, id) = (parts.next()?, parts.next()?);
@@ -260,11 +261,11 @@ fn trace_id(header: &str) -> Option<&str> {
         .then_some(id)
 }
 
-/// A response's body that reports its end.
+/// A response body that records the final status of its request.
 pub struct Counted {
     body: Body,
     observed: Observed,
-    /// Memory of the response: the transport drops the body when all of it was sent.
+    /// Memory reserved for the response. It is released when the transport drops the body after sending it.
     _held: Option<Held>,
 }
 

@@ -1,5 +1,5 @@
-//! `mainstem rescue`: restores the catalog of a cluster that has lost most of its voting nodes, from the data of one
-//! node.
+//! `mainstem rescue`: restores the catalog from one node's data, after the cluster has lost a majority of the catalog's
+//! voters.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,29 +18,29 @@ use crate::raft::Left;
 use crate::storage::{ClusterHints, Store, StoreOptions, last_time_us};
 use crate::wire::internal as pb;
 
-/// Recover the cluster's catalog from a stopped node, when most of the catalog's voters are permanently lost
+/// Recover the catalog from a stopped node, after a majority of its voters is permanently lost
 #[derive(Debug, Args)]
 pub struct RescueArgs {
-    /// The data directory of the node, which must not run
+    /// Data directory of a surviving node, which must be stopped
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// The permanently lost nodes: their names or ids, separated by commas. They must never be started again with the
-    /// data that they had
+    /// Names or ids of the permanently lost nodes, separated by commas. Never start them again with their old data
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     gone: Vec<String>,
-    /// Do it; without this, only say what would be done
+    /// Perform the rescue; without this flag, only show this node's log position
     #[arg(long, short = 'y')]
     yes: bool,
 }
 
-/// The nodes that this one knows, with their names as far as its catalog has them.
+/// The nodes in the local catalog and hints: id, name (empty if unknown), and whether the node was removed.
 struct Nodes(Vec<(NodeId, String, bool)>);
 
 impl Nodes {
     fn read(store: &Store, hints: &ClusterHints) -> Result<Self, String> {
         let mut nodes = Vec::new();
         for (_, record) in store.state().meta_records(MetaKind::Node).map_err(|e| e.to_string())? {
-            let record = pb::NodeRecord::decode(record).map_err(|e| format!("the catalog's record of a node: {e}"))?;
+            let record =
+                pb::NodeRecord::decode(record).map_err(|e| format!("invalid node record in the catalog: {e}"))?;
             let removed = record.state() == pb::NodeState::Removed;
             nodes.push((NodeId::new(record.node_id), record.name, removed));
         }
@@ -61,13 +61,13 @@ impl Nodes {
         let there = || self.0.iter().filter(|(_, _, removed)| !removed);
         node_name::find(name_or_id.trim(), known).ok_or_else(|| {
             format!(
-                "there is no node {name_or_id:?}; there are: {}",
+                "node {name_or_id:?} was not found; the nodes are: {}",
                 self.list(there().map(|(id, _, _)| *id))
             )
         })
     }
 
-    /// "node-1 (#1), node-2 (#2)".
+    /// Formats nodes as `node-1 (#1), node-2 (#2)`.
     fn list(&self, ids: impl Iterator<Item = NodeId>) -> String {
         let names = ids.map(
             |id| match self.0.iter().find(|(known, name, _)| *known == id && !name.is_empty()) {
@@ -79,7 +79,7 @@ impl Nodes {
     }
 }
 
-/// `mainstem rescue`.
+/// Runs `mainstem rescue`.
 pub fn rescue(args: &RescueArgs) -> Exit {
     let failed = |why: String| {
         complain(why);
@@ -91,30 +91,31 @@ pub fn rescue(args: &RescueArgs) -> Exit {
     };
     let (term, leader, index) = left.end();
     let found = format!(
-        "Gone for good: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader {leader}",
+        "Permanently lost: {gone}.\nThis node's copy of the catalog ends with entry {index} of term {}, leader \
+         {leader}",
         term.get()
     );
     if !args.yes {
         say(format_args!(
-            "{found}.\nRun this on every node that is left, and then, with --yes, only where the term is the highest, of those the \
-             leader, and of those the entry. Streams that were made, changed or removed after that, and replicas that were moved, are forgotten; \
-             messages are not touched.\nNothing was changed."
+            "{found}.\nRun this command on every surviving node. Then repeat it with --yes on the node with the \
+             highest term; break ties by leader, then by entry. Later changes to streams and replicas are lost from \
+             the catalog; messages are not modified.\nNothing was changed."
         ));
         return Exit::Done;
     }
     let kept = match keep_copy(&args.data_dir) {
         Ok(kept) => kept,
-        Err(e) => return failed(format!("the log cannot be copied: {e}; nothing was changed")),
+        Err(e) => return failed(format!("cannot back up the log: {e}; nothing was changed")),
     };
     let kept = kept.display();
     if let Err(why) = carry_out(args, &left, hints.meta_replica) {
         return failed(format!(
-            "{why}; this may be half done: do it again. What the log was is in {kept}"
+            "{why}; the rescue may be incomplete, so run it again. A backup of the log is in {kept}"
         ));
     }
     say(format_args!(
-        "{found}, and is the cluster's now. What the log was is in {kept}.\nStart this node, then the others that are left. Then take \
-         out those that are gone: `mainstem node remove NODE --force --accept-loss`."
+        "{found}, and is now the cluster's catalog. A backup of the log is in {kept}.\nStart this node, then the \
+         other surviving nodes. Then remove each lost node with `mainstem node remove NODE --force --accept-loss`."
     ));
     Exit::Done
 }
@@ -122,7 +123,7 @@ pub fn rescue(args: &RescueArgs) -> Exit {
 fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
     let dir = &args.data_dir;
     let hints = ClusterHints::load(dir).map_err(|e| e.to_string())?;
-    let hints = hints.ok_or_else(|| format!("{} is not the data of a node with peers", dir.display()))?;
+    let hints = hints.ok_or_else(|| format!("{} is not the data directory of a cluster member", dir.display()))?;
     check_owner(dir)?;
     let store = open(dir)?;
     let left = Left::read(&store, GroupId::META).map_err(|e| e.to_string());
@@ -146,7 +147,8 @@ fn look(args: &RescueArgs) -> Result<(Left, ClusterHints, String), String> {
     Ok((left, hints, gone_names))
 }
 
-/// Opening a store writes files, which the node could not open if they were another user's.
+/// Checks that this process runs as the owner of the data. Opening a store creates files, which the node could not open
+/// if they belonged to another user.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 fn check_owner(dir: &Path) -> Result<(), String> {
@@ -157,15 +159,15 @@ fn check_owner(dir: &Path) -> Result<(), String> {
     match owner.ok().filter(|owner| *owner != user) {
         None => Ok(()),
         Some(owner) => Err(format!(
-            "the files in {} belong to user {owner}, and the node could not open those of user {user}: run this as the node's user, \
-             such as with `sudo -u '#{owner}' mainstem rescue …`",
+            "the files in {} belong to user {owner}, but this command runs as user {user}: run it as the node's \
+             user, such as with `sudo -u '#{owner}' mainstem rescue …`",
             dir.display()
         )),
     }
 }
 
-/// The hints with the replica of the catalog that this node has. The catalog may have assigned it another one, which was not
-/// started yet.
+/// Updates the hints to the catalog replica that owns the local log. The catalog may have assigned the node a new
+/// replica that has not started yet.
 fn with_own(mut hints: ClusterHints, replica: ReplicaId) -> ClusterHints {
     let assigned = std::mem::replace(&mut hints.meta_replica, replica);
     let own = hints
@@ -184,14 +186,17 @@ fn carry_out(args: &RescueArgs, left: &Left, replica: ReplicaId) -> Result<(), S
     made
 }
 
-/// The command that tells the catalog of its loss. `None`: there may be nodes of cluster version 1, which do not know it.
+/// Builds the command that records the rescue in the catalog. Returns `None` at cluster version 1, whose nodes do not
+/// support it.
 fn note_of_rescue(store: &Store, left: &Left, replica: ReplicaId) -> Result<Option<pb::GroupCommand>, String> {
     let record = store.state().meta_record(MetaKind::Cluster, b"");
     let record = record.map_err(|e| e.to_string())?.unwrap_or_default();
-    let cluster = pb::ClusterRecord::decode(record).map_err(|e| format!("the catalog's record of the cluster: {e}"))?;
+    let cluster =
+        pb::ClusterRecord::decode(record).map_err(|e| format!("invalid cluster record in the catalog: {e}"))?;
     let feature_level = cluster.cluster_version.max(left.version());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Removed streams get their week from this time, and the machine may have started with a clock that is far behind.
+    // The one-week grace period of removed streams starts at this time, and the machine's clock may be far behind after
+    // a restart.
     let last_ran = last_time_us(&store.options().dir).unwrap_or(0);
     let command = pb::MetaCommand {
         window_us: 0,
@@ -210,14 +215,14 @@ fn open(dir: &Path) -> Result<std::sync::Arc<Store>, String> {
     Store::open(StoreOptions::new(dir), None).map_err(|e| e.to_string())
 }
 
-/// Allowed only if the remaining nodes can never be a majority again.
+/// Checks that the surviving nodes can never form a majority again, which is the precondition for a rescue.
 fn may_be_given_up(
     sets: &[BTreeSet<ReplicaId>],
     hints: &ClusterHints,
     nodes: &Nodes,
     gone: &[NodeId],
 ) -> Result<(), String> {
-    // Removed nodes are no longer known, and not counted.
+    // Removed nodes have no hints, so they do not count as survivors.
     let host = |id: &ReplicaId| {
         let mut peers = hints.peers.iter();
         peers.find(|peer| peer.meta_replica == Some(*id)).map(|peer| peer.node)
@@ -225,7 +230,7 @@ fn may_be_given_up(
     let is_left = |node: &NodeId| !gone.contains(node);
     let own = host(&hints.meta_replica);
     if own.is_some_and(|own| !is_left(&own)) {
-        return Err("this node is named as gone".into());
+        return Err("--gone lists this node".into());
     }
     for set in sets {
         let left: Vec<NodeId> = set.iter().filter_map(host).filter(is_left).collect();
@@ -235,13 +240,13 @@ fn may_be_given_up(
     }
     let all: BTreeSet<NodeId> = sets.iter().flatten().filter_map(host).filter(is_left).collect();
     Err(format!(
-        "the catalog is not lost: {} are most of those that vote on it. Start them, and it goes on by itself; name those that are gone \
-         for good with --gone",
+        "the catalog is not lost: {} are a majority of its voters. Start them, and the cluster recovers \
+         automatically; list any permanently lost nodes with --gone",
         nodes.list(all.into_iter())
     ))
 }
 
-/// Copies the log to a directory beside it.
+/// Backs up the log directory below `aside/`, and returns the backup's path.
 fn keep_copy(dir: &Path) -> std::io::Result<PathBuf> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let to = dir.join("aside").join(format!("log-before-rescue-{}", now.as_secs()));
@@ -265,8 +270,8 @@ mod tests {
     use crate::raft::Groups;
     use crate::storage::PeerHint;
 
-    /// The catalog has assigned this node another replica, which does not run yet: its log is that of the former one, which
-    /// votes until then.
+    /// The catalog has assigned this node a new replica that has not started. The log belongs to the old replica, which
+    /// is still a voter.
     #[tokio::test(flavor = "multi_thread")]
     async fn the_replica_that_has_the_log_counts() {
         let dir = tempfile::tempdir().unwrap();
@@ -322,11 +327,11 @@ mod tests {
             may_be_given_up(sets, &hints, &nodes, &gone)
         };
         let refused = given_up(&three, &["n2"]).unwrap_err();
-        assert!(refused.contains("n3 (#1), n1 (#2) are most"), "{refused}");
+        assert!(refused.contains("n3 (#1), n1 (#2) are a majority"), "{refused}");
         assert_eq!(given_up(&three, &["n1", "n2"]), Ok(()));
         assert_eq!(given_up(&three, &["2", "3"]), Ok(()));
-        assert!(given_up(&three, &["n1", "n3"]).is_err(), "it is this one");
-        // No node has hints about removed ones.
+        assert!(given_up(&three, &["n1", "n3"]).is_err(), "n3 is the local node");
+        // Removed nodes have no hints.
         assert_eq!(given_up(&[set(&[1, 2, 4, 5, 6])], &[]), Ok(()));
         assert_eq!(given_up(&[set(&[1, 2, 3]), set(&[1, 5])], &[]), Ok(()));
     }

@@ -1,4 +1,4 @@
-//! The life cycle of a node, from its configuration to its end.
+//! The lifecycle of a node: bind, start, serve, drain and close.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -26,21 +26,21 @@ use crate::base::{AlarmKind, Alarms, ByteBudget, Clock, Tasks, clock};
 use crate::monitor::{self, Monitor, Phase, Recorder, recorder};
 use crate::storage::{last_time_us, load_past};
 
-/// How long a node that must stop because of a fault waits for its clients.
+/// Maximum drain time when a node stops because of a fault.
 const BROKEN_DRAIN_MAX: Duration = Duration::from_secs(3);
-/// How long the store may take to flush and close. Acknowledged messages do not depend on it.
+/// Maximum time for the store to flush and close. Acknowledged messages are durable regardless.
 const CLOSE_MAX: Duration = Duration::from_secs(60);
-/// How long tasks may take to end when all work is done.
+/// Maximum time for tasks to exit after they are cancelled.
 const TASKS_MAX: Duration = Duration::from_secs(5);
 
-/// How a node ended. The numbers are the exit codes of the command line.
+/// The exit code of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// It was asked to stop, and did.
+    /// The node stopped on request.
     Done = 0,
-    /// It could not start, or could not continue. A supervisor may restart it.
+    /// The node could not start or continue. A supervisor may restart it.
     Failed = 1,
-    /// The configuration is wrong. A restart does not help.
+    /// The configuration is invalid. A restart does not help.
     Usage = 2,
     /// Stored data is damaged. A restart does not help.
     Damaged = 6,
@@ -52,11 +52,11 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Starts an engine.
+/// A function that starts an engine.
 pub type Start = fn(Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>>;
 
-/// Runs a node until `stop` is cancelled or it cannot continue. `ready` is called when it serves. The configuration
-/// must have been checked. The caller installs the log.
+/// Runs a node until `stop` is cancelled or the node fails. Calls `ready` once the node is serving. The caller must
+/// validate the configuration and install logging.
 pub async fn run(
     config: Config,
     start: impl FnOnce(Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>>,
@@ -72,7 +72,7 @@ pub async fn run(
     }
 }
 
-/// Why the node stopped serving.
+/// The reason why the node stopped serving.
 enum End {
     Requested,
     /// Its data is damaged, and the node must be rebuilt.
@@ -87,7 +87,7 @@ struct Node {
     monitor: Monitor,
     /// The tasks of the engine and of the listener.
     tasks: Tasks,
-    /// The last to end: the monitor and the clock.
+    /// Tasks that stop last, such as the monitor and the clock check.
     edge: Tasks,
     health: Health,
     ports: Ports,
@@ -98,7 +98,7 @@ struct Node {
 }
 
 impl Node {
-    /// Binds every address before the store is opened, and serves the monitor, so that the start can be observed.
+    /// Binds all listeners before the store is opened, and starts the monitor so that startup can be observed.
     async fn prepare(config: Config) -> Result<(Self, ClientListener), String> {
         tracing::info!(
             version = env!("CARGO_PKG_VERSION"),
@@ -247,7 +247,7 @@ impl Node {
         };
         self.monitor.set_source(engine.status());
 
-        // The answer arrives when the last request has ended; if the listener panicked, the sender is dropped.
+        // `served` resolves when the last request has finished, or with an error if the listener task panicked.
         let (served_tx, mut served) = oneshot::channel();
         let (leave, cut) = (CancellationToken::new(), CancellationToken::new());
         let serving = client.serve(engine.routes(), leave.clone().cancelled_owned());
@@ -299,11 +299,11 @@ impl Node {
         };
         let (drain_timeout, exit) = match &end {
             End::Requested => {
-                tracing::info!("told to stop: draining");
+                tracing::info!("received a stop signal: draining");
                 (self.config.node.drain_timeout, Exit::Done)
             }
             End::GivenUp => {
-                tracing::warn!("the others rebuild this node: it ends, and starts again");
+                tracing::warn!("the cluster agreed to rebuild this node: restarting");
                 (self.config.node.drain_timeout.min(BROKEN_DRAIN_MAX), Exit::Failed)
             }
             End::Broken(reason) => {
@@ -311,13 +311,13 @@ impl Node {
                     self.alarms.raise(AlarmKind::TaskFailed, reason.clone());
                 }
                 report_error(&format!(
-                    "the node cannot go on: {reason}; it stops, and may be restarted"
+                    "the node cannot continue: {reason}; it is stopping and can be restarted"
                 ));
                 (self.config.node.drain_timeout.min(BROKEN_DRAIN_MAX), Exit::Failed)
             }
         };
 
-        // Not ready from here on; the sessions ask their clients to leave, the listener asks the others.
+        // Report not ready from here on. Sessions tell their clients to reconnect elsewhere; other clients get GOAWAY.
         drop(ports_file);
         self.monitor.set_phase(Phase::Draining);
         self.health.set(false).await;
@@ -330,10 +330,10 @@ impl Node {
         let deadline = Instant::now() + drain_timeout;
         if served_early.is_none() {
             match timeout_at(deadline, &mut served).await {
-                Ok(Ok(Ok(()))) => tracing::info!("every client has left"),
+                Ok(Ok(Ok(()))) => tracing::info!("all clients have disconnected"),
                 Ok(result) => tracing::warn!(reason = served_reason(result), "the listener failed while draining"),
                 Err(_) => {
-                    tracing::warn!(timeout = ?drain_timeout, "clients did not leave in time; their connections are cut")
+                    tracing::warn!(timeout = ?drain_timeout, "clients did not disconnect in time; closing their connections")
                 }
             }
         }
@@ -341,7 +341,7 @@ impl Node {
         if timeout_at(deadline, engine.drain()).await.is_err() {
             tracing::warn!(
                 timeout = ?drain_timeout,
-                "some publishes were not acknowledged in time; their outcome is unknown to their clients"
+                "some publishes were not acknowledged in time; their clients do not know the outcome"
             );
         }
         let closed = match timeout(CLOSE_MAX, engine.close()).await {
@@ -349,10 +349,10 @@ impl Node {
             Err(_) => Err(format!("the store did not close within {CLOSE_MAX:?}")),
         };
         self.end_tasks().await;
-        // Damage may also be found by a write, which closes the store permanently: the next start asks the other nodes.
+        // A write that finds damage closes the store permanently, so restart and request the rebuild at startup.
         let is_damaged = self.peer.is_some() && self.alarms.is_on(AlarmKind::Damaged);
         let again = matches!(end, End::GivenUp) || (is_damaged && matches!(end, End::Broken(_)));
-        // If the node was asked to stop meanwhile, it stops: the next start continues.
+        // If a stop was requested in the meantime, stop. The next start resumes the rebuild.
         if again && !stop.is_cancelled() {
             if let Err(error) = closed {
                 tracing::warn!(error, "closing failed");
@@ -367,15 +367,15 @@ impl Node {
             }
             Err(error) => {
                 report_error(&format!(
-                    "closing failed: {error}; what was acknowledged is on disk and is checked at the next start"
+                    "closing failed: {error}; acknowledged messages are on disk and are verified at the next start"
                 ));
                 Exit::Failed
             }
         }
     }
 
-    /// Once the node was removed from its cluster it reports that it does not serve, and sends clients to other nodes.
-    /// It keeps running, because a restart would not help.
+    /// Waits until the node is removed from its cluster, then reports it as not serving and sends clients to other
+    /// nodes. The process keeps running, because a restart would not help.
     async fn leave_removed(&self, draining: &watch::Sender<bool>) -> std::convert::Infallible {
         self.alarms.watch().any_of(&[AlarmKind::Removed]).await;
         self.health.set(false).await;
@@ -384,7 +384,7 @@ impl Node {
     }
 
     async fn end_tasks(&self) {
-        // Tasks that do not end are named in the log.
+        // `drain` logs the tasks that do not exit in time.
         let _ = self.tasks.drain(TASKS_MAX).await;
         let _ = self.edge.drain(TASKS_MAX).await;
     }
@@ -392,13 +392,13 @@ impl Node {
 
 fn served_reason(result: Result<Result<(), String>, oneshot::error::RecvError>) -> String {
     match result {
-        Ok(Ok(())) => "the client listener ended by itself".into(),
+        Ok(Ok(())) => "the client listener stopped unexpectedly".into(),
         Ok(Err(error)) => error,
         Err(_) => "the client listener was dropped".into(),
     }
 }
 
-/// The clock, continuing from the time when the node last ran.
+/// Creates the node's clock, which is checked against the time when the node last ran.
 fn node_clock(config: &Config) -> Clock {
     let clock = match last_time_us(&config.node.data_dir) {
         Some(last_us) if !config.clock.accept => Clock::system_after(last_us, config.clock.max_offline),
@@ -411,7 +411,7 @@ fn node_clock(config: &Config) -> Clock {
     }
 }
 
-/// Turns the alarm about the clock on and off.
+/// Raises and clears the clock alarm.
 async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
     let mut ticks = interval(clock::CHECK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -421,7 +421,7 @@ async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
             _ = ticks.tick() => {}
         }
         match clock.check().reason() {
-            // The deviation of a clock with another speed changes every second; the alarm shows the first one.
+            // A drifting clock's offset changes on every check, so keep the first reason.
             Some(reason) if !alarms.is_on(AlarmKind::ClockJump) => alarms.raise(AlarmKind::ClockJump, reason),
             Some(_) => {}
             None => alarms.clear(AlarmKind::ClockJump),
@@ -440,7 +440,7 @@ async fn tend(recorder: Recorder, stop: CancellationToken) {
     }
 }
 
-/// Logs the reason why the process ends; if the log is off, prints it to standard error.
+/// Logs the reason for an exit, or prints it to standard error if logging is off.
 fn report_error(error: &str) {
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!("{error}");

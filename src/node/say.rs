@@ -1,15 +1,16 @@
-//! Messages to the person who started a node. Write errors are ignored: a closed pipe or terminal is no reason to end.
+//! Console output for the user who started a node. Write errors are ignored, so that a closed pipe or terminal does not
+//! stop the node.
 
 use std::fmt::Display;
 use std::io::Write as _;
 
-/// To standard output.
+/// Prints a line to standard output.
 pub fn say(text: impl Display) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// To standard error, with the program's name in front.
+/// Prints a line to standard error, prefixed with `mainstem:`.
 pub fn complain(text: impl Display) {
     let _ = writeln!(std::io::stderr().lock(), "mainstem: {text}");
 }

@@ -1,5 +1,5 @@
-//! The temporary directory of `mainstem dev`: removed at the end or, if the process is killed, when the next one is
-//! created.
+//! The temporary directory of `mainstem dev`. It is removed on exit or, if the process is killed, by the next
+//! `mainstem dev`.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::MetadataExt as _;
@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PREFIX: &str = "mainstem-dev-";
-/// Locked for as long as the directory is needed.
+/// Lock file that is held while the directory is in use.
 const LOCK: &str = "dev.lock";
-/// A process that is ending may still write there.
+/// Removal is retried because an exiting node may still be writing to the directory.
 const REMOVE_TRIES: u32 = 20;
 const REMOVE_AGAIN: Duration = Duration::from_millis(50);
 
-/// A directory that is removed at the end.
+/// A directory that is removed on drop.
 pub struct TemporaryDir {
     path: PathBuf,
     _lock: File,
@@ -44,7 +44,7 @@ impl Drop for TemporaryDir {
     }
 }
 
-/// Removes such a directory now, before the process ends immediately.
+/// Removes a temporary directory. Used directly when the process exits without running destructors.
 pub fn remove(path: &Path) {
     for tried in 1.. {
         match std::fs::remove_dir_all(path) {
@@ -59,7 +59,7 @@ pub fn remove(path: &Path) {
     }
 }
 
-/// Removes the directories of this user's processes that could not do it themselves.
+/// Removes the directories left behind by this user's killed processes.
 fn sweep(parent: &Path, uid: u32) {
     let Ok(entries) = std::fs::read_dir(parent) else {
         return;

@@ -1,5 +1,5 @@
-//! Signals: TERM, INT and QUIT end a node, the first one with a drain. HUP renews its certificates. All others are
-//! ignored.
+//! Signal handling. SIGTERM, SIGINT and SIGQUIT stop a node, starting with a drain. SIGHUP reloads its certificates.
+//! Other signals are ignored.
 
 use std::fs::File;
 use std::future::pending;
@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// How long after a HUP from a shell its terminal may still exist.
+/// Time for which a terminal may still exist after its shell sent SIGHUP.
 const TERMINAL_CLOSES: Duration = Duration::from_secs(1);
 
-/// Signals that end a process by default; HUP is the first.
+/// Signals that would terminate the process by default. SIGHUP must be first.
 const IGNORED: [i32; 9] = [
     libc::SIGHUP,
     libc::SIGUSR1,
@@ -19,29 +19,29 @@ const IGNORED: [i32; 9] = [
     libc::SIGVTALRM,
     libc::SIGIO,
     libc::SIGPWR,
-    // A file that is too large is reported as an error of the write.
+    // The write that exceeds the file size limit returns an error instead.
     libc::SIGXFSZ,
     libc::SIGXCPU,
 ];
 
-/// Ignores these signals; to be called first. A task that waits for one of them later still receives it. Returns
-/// whether the process should outlive its terminal, as when it was started with `nohup`.
+/// Ignores the signals in [`IGNORED`]. Call this first; a handler that is installed later still receives its signal.
+/// Returns whether SIGHUP was already ignored, as under `nohup`, in which case the process should outlive its terminal.
 // There is no safe wrapper in `std`.
 #[allow(unsafe_code)]
 pub fn ignore_others() -> bool {
-    // SAFETY: takes numbers only; no handler runs.
+    // SAFETY: `SIG_IGN` installs no handler, and the call takes no pointers.
     let before = IGNORED.map(|number| unsafe { libc::signal(number, libc::SIG_IGN) });
     before[0] == libc::SIG_IGN
 }
 
-/// The signals that end a process.
+/// Listens for the signals that stop the process.
 pub struct Ends {
     signals: [Signal; 3],
     terminal: Option<Terminal>,
 }
 
 impl Ends {
-    /// `with_terminal`: also the closing of the terminal in which the process was started.
+    /// Installs the handlers. If `with_terminal` is set, closing the controlling terminal also counts as a signal.
     pub fn watch(with_terminal: bool) -> std::io::Result<Self> {
         let signals = [
             signal(SignalKind::terminate())?,
@@ -57,7 +57,7 @@ impl Ends {
         Ok(Self { signals, terminal })
     }
 
-    /// Completes at the next signal. Safe to cancel.
+    /// Waits for the next signal. Cancel safe.
     pub async fn next(&mut self) {
         let [term, int, quit] = &mut self.signals;
         let closed = async {
@@ -93,7 +93,7 @@ impl Terminal {
     }
 }
 
-/// Whether the process belongs to a terminal that is open.
+/// Returns whether the process has an open controlling terminal.
 fn has_terminal() -> bool {
     File::open("/dev/tty").is_ok()
 }

@@ -1,4 +1,4 @@
-//! Starts everything between the store and the API. The only place that knows every layer.
+//! Builds the engine: opens the store and starts every layer on it. This is the only module that knows all the layers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,18 +28,18 @@ use crate::raft::{Groups, GroupsOptions, LogKeep, RaftTimings, leave_stuck_disk}
 use crate::service::{Bounds, ServerFacts, Service};
 use crate::storage::{ClockFile, ClusterHints, Identity, OpenError, Store, StoreOptions, load_past, store_past};
 
-/// Memory for recent batches, which readers at the tail get without a disk read.
+/// Size of the cache of recent batches, which serves tail readers without disk reads.
 const RECENT_BYTES: usize = 32 << 20;
-/// How often the state of the store is checked.
+/// Interval between checks of the store's health.
 pub(super) const WATCH_EVERY: Duration = Duration::from_millis(250);
-/// How often the time is recorded.
+/// Interval at which the current time is written to the clock file.
 const NOTE_EVERY: Duration = Duration::from_secs(10);
-/// How long a stopping node may take to hand over what it leads.
+/// Maximum time that a stopping node spends on leadership transfers.
 pub(super) const HAND_OVER_MAX: Duration = Duration::from_secs(2);
-/// How long replicas may take to end.
+/// Maximum time for replica tasks to exit.
 const TASKS_MAX: Duration = Duration::from_secs(5);
 
-/// Opens the store and starts raft, control, broker and API on it.
+/// Opens the store, and starts Raft, the control plane, the broker and the API on it.
 pub fn start(context: Context) -> BoxFuture<'static, Result<Arc<dyn Engine>, StartError>> {
     Box::pin(async move {
         let engine = Running::start(context).await?;
@@ -80,35 +80,36 @@ async fn open_store(options: StoreOptions) -> Result<Arc<Store>, (StartError, Fo
     })
 }
 
-/// When damage was found.
+/// The startup phase in which damage was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
-    /// On opening the store: nothing runs yet.
+    /// While opening the store, before any task runs.
     Opening,
-    /// On starting the groups.
+    /// While starting the Raft groups.
     Running,
-    /// There is no damage, or none for which this node could be rebuilt.
+    /// No damage was found, or a rebuild cannot repair it.
     Nothing,
 }
 
-/// Everything that runs on one store. Clones share it.
+/// The running engine. Clones share the same state.
 #[derive(Clone)]
 struct Running {
     store: Arc<Store>,
     groups: Arc<Groups>,
     control: Arc<Control>,
-    /// Only for a node with peers.
+    /// `None` for a standalone node.
     peers: Option<Peers>,
     view: Arc<View>,
     service: Arc<Service>,
     gateway: Arc<Gateway>,
-    /// Sessions: they end by themselves once the node drains.
+    /// Client sessions. They end automatically when the node drains.
     sessions: Tasks,
-    /// Ingest, expiry, reconciler, upkeep.
+    /// Background tasks: ingest, expiry, reconciliation and maintenance.
     work: Tasks,
-    /// Its task group is the parent of `sessions` and `work`: a group is cancelled when its last handle is dropped.
+    /// Keeps the parent task group of `sessions` and `work` alive; a group is cancelled when its last handle is
+    /// dropped.
     context: Context,
-    /// Damage that an earlier run has found.
+    /// Damage recorded by an earlier run.
     known_damage: Option<String>,
 }
 
@@ -152,7 +153,7 @@ impl Running {
                 Ok(running)
             }
             Err(e) => {
-                // Errors that a group finds in stored records are damage, not a failed start.
+                // If a group failed because of a corrupt record, report damage rather than a generic startup failure.
                 let error = match store.first_damage() {
                     Some(note) => (
                         StartError::Damaged(format!(
@@ -174,7 +175,7 @@ impl Running {
 
     async fn start_on(store: Arc<Store>, context: &Context) -> Result<Self, String> {
         let config = &context.config;
-        // First: a wrong file must not wait for the cluster to be found.
+        // Load the certificates first, so that an invalid file fails without waiting for the cluster.
         let certificates = gateway::certificates(&config.gateway)?;
         let view = Arc::new(View::default());
         let mut facts = facts(context, &store.identity());
@@ -213,7 +214,7 @@ impl Running {
         work.spawn_vital("clock file", note_time(&store, context.clock.clone(), work.token())?);
         work.spawn_vital("upkeep", groups.clone().upkeep(work.token()));
         work.spawn_vital("stuck disk", leave_stuck_disk(groups.clone(), work.token()));
-        // Before the groups run: peers may send calls as soon as this node leads one.
+        // Start the broker before the groups, because peers may forward calls as soon as this node leads a group.
         let broker = Broker::start(
             view.clone(),
             groups.clone(),
@@ -258,7 +259,7 @@ impl Running {
         {
             store
                 .set_cluster(&cluster.cluster_id)
-                .map_err(|e| format!("the cluster id could not be noted: {e}"))?;
+                .map_err(|e| format!("cannot store the cluster id: {e}"))?;
         }
         let operations = Operations::start(
             control.clone(),
@@ -368,14 +369,14 @@ impl Running {
     }
 }
 
-/// The address that others are given for a listener on `used`.
+/// Returns the advertised address if one is configured, and otherwise the bound address.
 fn advertised_or(advertised: &Option<Addresses>, used: SocketAddr) -> String {
     advertised
         .as_ref()
         .map_or(used.to_string(), |addresses| addresses.first().to_owned())
 }
 
-/// The facts that this node reports about itself.
+/// Collects the facts that this node reports to its cluster.
 pub(super) fn facts(context: &Context, identity: &Identity) -> NodeFacts {
     let config = &context.config;
     let listen = &config.listen;
@@ -385,7 +386,7 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeFacts {
         name: config.node.name.clone(),
         incarnation: identity.incarnation,
         client_address: match context.client_address.ip().is_unspecified() && listen.advertise_client.is_none() {
-            // Only a node without peers may leave this out: its clients already have an address of it.
+            // Only a standalone node may advertise no address: its clients already know how to reach it.
             true => String::new(),
             false => advertised_or(&listen.advertise_client, context.client_address),
         },
@@ -403,14 +404,14 @@ pub(super) fn facts(context: &Context, identity: &Identity) -> NodeFacts {
     }
 }
 
-/// Records the time once, and returns a task that continues to record it, so that a restart with a wall clock that is
-/// far off is detected.
+/// Writes the time to the clock file, and returns a task that keeps the file up to date. The next start uses the file
+/// to detect a wall clock that is far off.
 fn note_time(
     store: &Store,
     clock: Clock,
     token: CancellationToken,
 ) -> Result<impl Future<Output = ()> + Send + 'static, String> {
-    let unwritten = |e: std::io::Error| format!("the time cannot be noted in the clock file: {e}");
+    let unwritten = |e: std::io::Error| format!("cannot write the clock file: {e}");
     let dir = store.options().dir.clone();
     let mut file = ClockFile::open(&dir).map_err(unwritten)?;
     let mut written = load_past(&dir);
@@ -441,7 +442,7 @@ fn note_time(
                 Ok((back, result)) => {
                     record = back;
                     if let Err(error) = result {
-                        tracing::warn!(%error, "the time cannot be noted in the clock file");
+                        tracing::warn!(%error, "cannot write the clock file");
                     }
                 }
                 // The runtime is shutting down.
@@ -452,7 +453,7 @@ fn note_time(
     })
 }
 
-/// Turns problems of the store into alarms.
+/// Raises and clears the alarms about the store.
 async fn watch(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
     let mut poisoned = store.poisoned();
     let mut tick = tokio::time::interval(WATCH_EVERY);
@@ -473,7 +474,8 @@ async fn watch(store: Arc<Store>, alarms: Alarms, token: CancellationToken) {
             alarms.raise(
                 AlarmKind::DiskLow,
                 format!(
-                    "{} bytes are free, {} must be: publishes to what this node leads are refused until then",
+                    "{} bytes are free, but {} are required: publishes to shards that this node leads are rejected \
+                     until space is freed",
                     space.free, space.needed
                 ),
             );
@@ -517,7 +519,7 @@ impl StatusSource for Running {
 
     fn unready(&self) -> Option<String> {
         let knows_nothing = self.peers.is_some() && self.view.cluster().is_none();
-        knows_nothing.then(|| "starting: this node has heard nothing of its cluster yet".into())
+        knows_nothing.then(|| "starting: this node has not received its cluster's catalog yet".into())
     }
 }
 
@@ -534,10 +536,11 @@ impl Engine for Running {
         Box::pin(async {
             let begun = std::time::Instant::now();
             match self.control.hand_over(HAND_OVER_MAX).await {
-                0 => tracing::info!(took = ?begun.elapsed(), "leads nothing that others can lead"),
+                0 => tracing::info!(took = ?begun.elapsed(), "transferred all leaderships that other nodes can take"),
                 left => tracing::warn!(
                     left,
-                    "groups were not handed over within {HAND_OVER_MAX:?}: others elect a leader"
+                    "some leadership transfers did not finish within {HAND_OVER_MAX:?}; those groups will elect a \
+                     new leader"
                 ),
             }
         })
@@ -554,7 +557,7 @@ impl Engine for Running {
 
     fn drain(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            // Sessions end by themselves; unary publishes are answered when no batch holds memory any more.
+            // Sessions end automatically. All unary publishes have a response once no batch holds publish memory.
             let _ = self.sessions.finish(Duration::from_secs(3600)).await;
             while self.context.publish_memory.used() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;

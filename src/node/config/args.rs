@@ -8,14 +8,14 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
 use super::human::Kind;
 use super::table::{SETTINGS, Setting};
 
-/// The flags of `mainstem server`. The environment and the file are read later, by [`super::Effective::load`].
+/// The flags of `mainstem server`. [`super::Effective::load`] merges them with the environment and the file.
 #[derive(Debug, Clone, Default)]
 pub struct ServerArgs {
     /// `--config`.
     pub config: Option<PathBuf>,
     /// `--print-config`.
     pub print_config: bool,
-    /// One for each setting given as a flag.
+    /// The settings that were given as flags, with their unparsed values.
     pub settings: Vec<(&'static Setting, String)>,
 }
 
@@ -28,13 +28,13 @@ impl Args for ServerArgs {
                     .short('c')
                     .value_name("FILE")
                     .value_parser(clap::value_parser!(PathBuf))
-                    .help("The configuration file: TOML [env: MAINSTEM_CONFIG]"),
+                    .help("TOML configuration file [env: MAINSTEM_CONFIG]"),
             )
             .arg(
                 Arg::new("print-config")
                     .long("print-config")
                     .action(ArgAction::SetTrue)
-                    .help("Print the configuration in effect, with the origin of each value, and exit"),
+                    .help("Print the effective configuration and the origin of each value, then exit"),
             );
         SETTINGS.iter().fold(cmd, |cmd, setting| cmd.arg(flag(setting)))
     }
@@ -59,7 +59,7 @@ fn flag(setting: &'static Setting) -> Arg {
         .help_heading(setting.section)
         .help(help);
     if setting.kind == Kind::Switch {
-        // `--insecure` alone means true; `--insecure true` and `--insecure=true` do as well.
+        // Accept `--insecure`, `--insecure true` and `--insecure=true`.
         return arg.num_args(0..=1).default_missing_value("true");
     }
     arg
@@ -85,19 +85,19 @@ impl FromArgMatches for ServerArgs {
     }
 }
 
-/// What `mainstem dev` was given: everything `mainstem server` takes, with other defaults.
+/// The flags of `mainstem dev`: all flags of `mainstem server`, with different defaults.
 #[derive(Debug, Clone, Default, Args)]
 pub struct DevArgs {
-    /// Start a cluster of so many nodes, one process each; with --data-dir DIR their data is kept in DIR/n1 and so on,
-    /// otherwise it is removed at the end.
+    /// Start a cluster of N nodes, one process each. With --data-dir DIR, their data is kept in DIR/n1, DIR/n2 and so
+    /// on; otherwise it is removed on exit
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     pub nodes: u8,
 
-    /// Start a cluster of --nodes nodes for each of these names, and link them to each other: `--regions eu,us`.
+    /// Start one cluster of --nodes nodes for each name, and link the clusters, e.g. `--regions eu,us`
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub regions: Vec<String>,
 
-    /// Keep the data in a temporary directory that is removed at the end.
+    /// Keep the data in a temporary directory that is removed on exit
     #[arg(long, conflicts_with = "data-dir")]
     pub ephemeral: bool,
 

@@ -1,28 +1,28 @@
-//! The configuration file: TOML, checked against the table of settings, each error with its line.
+//! Parses the TOML configuration file and checks it against the table of settings. Errors carry their line numbers.
 
 use toml::de::{DeTable, DeValue};
 
 use super::human::Kind;
 use super::table::{SECTIONS, SETTINGS, Setting, find};
 
-/// A value of the file, as text.
+/// A setting found in the file, with its value as text.
 #[derive(Debug)]
 pub struct Found {
     pub setting: &'static Setting,
     pub text: String,
-    /// From 1.
+    /// Line number, starting at 1.
     pub line: usize,
 }
 
-/// An error and its place.
+/// An error in the file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Complaint {
-    /// From 1; none if it is not known.
+    /// Line number, starting at 1, if known.
     pub line: Option<usize>,
     pub message: String,
 }
 
-/// Reads a file; all errors are returned together.
+/// Parses a configuration file, and reports all errors together.
 pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
     let line = |at: usize| input[..at.min(input.len())].matches('\n').count() + 1;
     let root = match DeTable::parse(input) {
@@ -31,7 +31,7 @@ pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
             let line = error.span().map(|span| line(span.start));
             return Err(vec![Complaint {
                 line,
-                message: format!("not TOML: {}", error.message()),
+                message: format!("invalid TOML: {}", error.message()),
             }]);
         }
     };
@@ -78,7 +78,7 @@ pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
             }
         }
     }
-    // The parser returns the keys sorted; people read from top to bottom.
+    // The parser returns keys in alphabetical order, so restore the order of the file.
     complaints.sort_by_key(|complaint| complaint.line);
     if complaints.is_empty() {
         Ok(found)
@@ -87,7 +87,7 @@ pub fn read(input: &str) -> Result<Vec<Found>, Vec<Complaint>> {
     }
 }
 
-/// The value as the text that a flag would have; none if it has another type in TOML.
+/// Converts a TOML value to the text that the equivalent flag takes. Returns `None` if the value has the wrong type.
 fn text_of(kind: Kind, value: &DeValue<'_>) -> Option<String> {
     match (kind, value) {
         (
@@ -143,7 +143,7 @@ fn string(value: &DeValue<'_>) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-/// Joins the items of an array or table; none if an item is missing or contains the separator.
+/// Joins the items of an array or table. Returns `None` if an item is invalid or contains the separator.
 fn join(items: impl Iterator<Item = Option<String>>, separator: char) -> Option<String> {
     let items = items.map(|item| item.filter(|item| !item.contains(separator)));
     Some(items.collect::<Option<Vec<_>>>()?.join(&separator.to_string()))
@@ -163,7 +163,7 @@ fn unknown_section(section: &str) -> String {
     match nearest(section, names.clone()) {
         Some(name) => format!("unknown section [{section}]; did you mean [{name}]?"),
         None => format!(
-            "unknown section [{section}]; there are {}",
+            "unknown section [{section}]; the sections are {}",
             names.collect::<Vec<_>>().join(", ")
         ),
     }
@@ -203,11 +203,11 @@ fn unknown_key(section: &str, field: &str) -> String {
             format!("unknown key \"{field}\" {place}; did you mean \"{name}\" in [{section}]?")
         }
         (None, None, None) if here.is_empty() => format!("unknown key \"{field}\" {place}"),
-        (None, None, None) => format!("unknown key \"{field}\" {place}; there are {}", here.join(", ")),
+        (None, None, None) => format!("unknown key \"{field}\" {place}; the keys are {}", here.join(", ")),
     }
 }
 
-/// The candidate with the fewest typing errors, if there are only few.
+/// Returns the candidate with the smallest edit distance, if it is close enough to be a typo.
 pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
         .map(|candidate| (slips(word, candidate), candidate))
@@ -216,7 +216,7 @@ pub fn nearest<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
         .map(|(_, candidate)| candidate)
 }
 
-/// The number of letters to add, drop, change or swap with their neighbour to get from one word to the other.
+/// Returns the number of insertions, deletions, substitutions and transpositions that turn one word into the other.
 fn slips(one: &str, other: &str) -> usize {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     let mut rows = vec![vec![0; other.len() + 1]; one.len() + 1];
@@ -297,7 +297,7 @@ mod tests {
             ),
             (
                 "[raft]\nzzz = 1",
-                "2: unknown key \"zzz\" in [raft]; there are pool_groups, heartbeat, election_min, election_max, snapshot_rate, log_keep",
+                "2: unknown key \"zzz\" in [raft]; the keys are pool_groups, heartbeat, election_min, election_max, snapshot_rate, log_keep",
             ),
             (
                 "node.data_dri = \"x\"",
@@ -316,8 +316,8 @@ mod tests {
         );
         assert!(complaint("[limits]\nsessions_max = 1.5").contains("a whole number, without quotes"));
         assert!(complaint("[log]\nlevel = 3").contains("in quotes"));
-        assert!(complaint("[node]\nname = \"a\"\nname = \"b\"").starts_with("3: not TOML: duplicate key"));
-        assert!(complaint("[node\n").starts_with("1: not TOML"));
+        assert!(complaint("[node]\nname = \"a\"\nname = \"b\"").starts_with("3: invalid TOML: duplicate key"));
+        assert!(complaint("[node\n").starts_with("1: invalid TOML"));
     }
 
     #[test]

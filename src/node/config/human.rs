@@ -1,4 +1,5 @@
-//! Values in the notation of people: "128MiB", "5s", "127.0.0.1:7411". Printed values can be read again.
+//! Parses and formats setting values, such as `128MiB`, `5s` and `127.0.0.1:7411`. Formatted values parse back to the
+//! same value.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::limits::PLACEMENT_TAGS_MAX;
 use crate::wire::spec::check_label;
 
-/// The notation of a kind of value.
+/// The type of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Text,
@@ -28,7 +29,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Its placeholder in the help of flags and in the reference.
+    /// Returns the value placeholder for help texts.
     pub fn placeholder(self) -> &'static str {
         match self {
             Kind::Text => "TEXT",
@@ -46,22 +47,19 @@ impl Kind {
         }
     }
 
-    /// What is allowed, for errors and the reference.
+    /// Describes the accepted values, for errors and the reference page.
     pub fn allowed(self) -> String {
         match self {
-            Kind::Text => "a text".into(),
+            Kind::Text => "a string".into(),
             Kind::Path => "a path".into(),
             Kind::Address => {
-                "an address with a port, such as 127.0.0.1:7411 or [::1]:7411 (port 0: any free one)".into()
+                "an address with a port, such as 127.0.0.1:7411 or [::1]:7411 (port 0 selects a free port)".into()
             }
-            Kind::Hosts => {
-                "HOST:PORT, such as node-1.example:7412; several with commas between where that makes sense".into()
-            }
-            Kind::Pairs => {
-                "KEY=VALUE, several with commas between, each key once; letters, digits, '_', '-' and '.'".into()
-            }
-            Kind::Remotes => "a cluster's name, its addresses and its rights, such as \"us us1:7414 allow=read,mirror\"; several with \
-                              semicolons between, each name once. Rights: read, publish, admin, mirror, take-over"
+            Kind::Hosts => "HOST:PORT, such as node-1.example:7412; a list is comma-separated".into(),
+            Kind::Pairs => "comma-separated KEY=VALUE pairs with unique keys; letters, digits, '_', '-' and '.'".into(),
+            Kind::Remotes => "a cluster's name, addresses and rights, such as \"us us1:7414 allow=read,mirror\"; \
+                separate clusters with semicolons, and list each once. Rights: read, publish, admin, mirror, \
+                take-over"
                 .into(),
             Kind::Size => "bytes, with or without a unit: 65536, 64KiB, 128MiB, 2GiB, 10GB".into(),
             Kind::Duration => "a number with a unit: 250ms, 5s, 2m, 1h, 1m 30s".into(),
@@ -89,25 +87,25 @@ impl Kind {
     }
 }
 
-/// A value of a setting.
+/// A type that can be the value of a setting.
 pub trait Human: Sized {
     const KIND: Kind;
 
-    /// Parses a value; none if it is not of this kind.
+    /// Parses a value, or returns `None` if it is invalid.
     fn parse(text: &str) -> Option<Self>;
 
-    /// The value in a form that [`Human::parse`] reads; none if it is not set.
+    /// Formats the value so that [`SettingValue::parse`] accepts it. Returns `None` if the value is not set.
     fn show(&self) -> Option<String>;
 
-    /// The value by which ranges are compared; none if a range makes no sense.
+    /// Returns the number used for range checks, or `None` if the type has no order.
     fn magnitude(&self) -> Option<f64> {
         None
     }
 
-    /// Parses a value and checks that it is within a range in the same notation.
+    /// Parses a value and checks it against an inclusive range, whose bounds use the same syntax.
     fn read(text: &str, range: Option<(&str, &str)>) -> Result<Self, String> {
-        let value = Self::parse(text)
-            .ok_or_else(|| format!("\"{text}\" cannot be used here; allowed: {}", Self::KIND.allowed()))?;
+        let value =
+            Self::parse(text).ok_or_else(|| format!("\"{text}\" is not valid; allowed: {}", Self::KIND.allowed()))?;
         if let Some((low, high)) = range {
             let at = |bound: &str| Self::parse(bound).and_then(|bound| bound.magnitude());
             let within = match (at(low), value.magnitude(), at(high)) {
@@ -127,12 +125,12 @@ pub trait Human: Sized {
 pub struct ByteSize(pub u64);
 
 impl ByteSize {
-    /// This many mebibytes.
+    /// Creates a size of `count` MiB.
     pub const fn mib(count: u64) -> Self {
         Self(count << 20)
     }
 
-    /// As the type of lengths in memory; clamped on a 32-bit machine.
+    /// Converts to `usize`, saturating on 32-bit targets.
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -243,12 +241,12 @@ impl Human for SocketAddr {
     }
 }
 
-/// Addresses of nodes: `HOST:PORT`, one or several.
+/// A non-empty list of `HOST:PORT` addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addresses(pub Vec<String>);
 
 impl Addresses {
-    /// The first address; there is always one.
+    /// Returns the first address.
     pub fn first(&self) -> &str {
         self.0.first().map_or("", String::as_str)
     }
@@ -274,7 +272,7 @@ impl Human for Addresses {
     }
 }
 
-/// Tags of a node that placement may require: keys with values.
+/// A node's key-value tags, which stream placement can select.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags(pub BTreeMap<String, String>);
 
@@ -286,7 +284,7 @@ impl Human for Tags {
         for pair in text.split(',') {
             let (key, value) = pair.trim().split_once('=')?;
             let is_label = |text: &str| check_label("tags", text).is_ok();
-            // A repeated key is a mistake, whichever value is meant.
+            // Reject repeated keys rather than guess which value was meant.
             if !is_label(key) || !is_label(value) || tags.insert(key.to_owned(), value.to_owned()).is_some() {
                 return None;
             }
@@ -349,7 +347,7 @@ impl Human for f64 {
     }
 }
 
-/// Optional; "" and "none" remove the value of a lower layer.
+/// An optional value. The empty string and `none` unset a value from a lower-priority source.
 impl<T: Human> Human for Option<T> {
     const KIND: Kind = T::KIND;
 
@@ -393,24 +391,24 @@ macro_rules! choice {
 choice! {
     /// The format of log lines.
     LogFormat {
-        /// For people.
+        /// Human-readable text.
         Text = "text",
-        /// One JSON object a line.
+        /// One JSON object per line.
         Json = "json"
     }
 }
 
 choice! {
-    /// Whether clients must show a certificate, where `tls.client_ca` is set.
+    /// Whether clients must present a certificate when `tls.client_ca` is set.
     ClientAuth {
-        /// Clients without one are anonymous.
+        /// Clients without a certificate are anonymous.
         Optional = "optional",
-        /// Clients without one are refused.
+        /// Clients without a certificate are rejected.
         Required = "required"
     }
 }
 
-/// Which log lines are written: a level, or directives such as `info,mainstem::raft=debug`.
+/// A log filter: a level, or directives such as `info,mainstem::raft=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter(pub String);
 
@@ -423,7 +421,7 @@ impl Human for LogFilter {
                 .iter()
                 .any(|level| level.eq_ignore_ascii_case(word))
         };
-        // A bare word that is not a level would be taken for the name of a module, and turn everything off.
+        // `EnvFilter` would treat a misspelt level as a module name, which would disable all logging.
         let words_ok = text.split(',').all(|part| {
             if part.contains(['=', '[', ':']) {
                 true

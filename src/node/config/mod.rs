@@ -1,5 +1,5 @@
-//! Configuration: defaults, a TOML file, the environment, flags. Each overrides those before it, and the origin of each
-//! value is known.
+//! The node's configuration, merged from defaults, a TOML file, the environment and flags. Each source overrides the
+//! previous ones, and the origin of each value is recorded.
 
 pub mod args;
 pub mod file;
@@ -21,11 +21,11 @@ use table::{SECTIONS, SETTINGS, Setting};
 
 use crate::raft::RaftTimings;
 
-/// The default address for peers, and the default data directory, of a node in a cluster.
+/// The default peer address and data directory of a node that bootstraps or joins a cluster.
 const PEER_DEFAULT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7412);
 const DATA_DIR_DEFAULT: &str = "mainstem-data";
 
-/// The configuration of a node. Every field is in [`table::SETTINGS`], with its meaning.
+/// The configuration of a node. Each field is documented in [`table::SETTINGS`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
     pub node: NodeSection,
@@ -62,7 +62,7 @@ pub struct ClusterSection {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ListenSection {
     pub client: SocketAddr,
-    /// Not set for a node without peers.
+    /// `None` for a standalone node.
     pub peer: Option<SocketAddr>,
     pub advertise_client: Option<Addresses>,
     pub advertise_peer: Option<Addresses>,
@@ -74,7 +74,7 @@ pub struct ListenSection {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct GatewaySection {
-    /// Not set: nodes of other clusters do not reach this one.
+    /// If `None`, the node accepts no connections from other clusters.
     pub listen: Option<SocketAddr>,
     pub advertise: Option<Addresses>,
     pub cert: Option<PathBuf>,
@@ -264,7 +264,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// All errors of the configuration, one per line.
+/// All configuration errors, displayed one per line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .0.join("\n"))]
 pub struct ConfigError(pub Vec<String>);
@@ -273,15 +273,16 @@ pub struct ConfigError(pub Vec<String>);
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effective {
     pub config: Config,
-    /// By key; settings that are not listed have their default.
+    /// Origins by setting key. Settings that are not listed have their default value.
     pub origins: BTreeMap<String, Origin>,
     /// Warnings about possible mistakes.
     pub warnings: Vec<String>,
 }
 
 impl Effective {
-    /// Reads file, environment and flags, which override `presets`: values that a command sets. `env` returns a
-    /// variable's value. The result is well-formed, but not yet checked as a whole: see [`Effective::check`].
+    /// Loads the configuration from the file, the environment and the flags, on top of a command's `presets`. `env`
+    /// looks up an environment variable. Validates each value on its own; [`Effective::check`] validates their
+    /// combination.
     pub fn load(
         args: &ServerArgs,
         env: &dyn Fn(&str) -> Option<String>,
@@ -321,14 +322,13 @@ impl Effective {
         }
     }
 
-    /// Sets what a node that founds or joins a cluster needs but the user may leave out, so that the command stays
-    /// short.
+    /// Applies the defaults for the peer address and data directory of a node that bootstraps or joins a cluster.
     fn complete(&mut self) {
         let cluster = &self.config.cluster;
         if !cluster.bootstrap && cluster.join.is_none() {
             return;
         }
-        // It may have been set to "none".
+        // Respect an explicit `none`.
         if self.config.listen.peer.is_none() && !self.origins.contains_key("listen.peer") {
             self.config.listen.peer = Some(PEER_DEFAULT);
         }
@@ -336,8 +336,8 @@ impl Effective {
             let dir = PathBuf::from(DATA_DIR_DEFAULT);
             let dir = std::path::absolute(&dir).unwrap_or(dir);
             self.warnings.push(format!(
-                "no data directory was given: the data is in {}, and found again only by a node that is started in the same \
-                 folder; give --data-dir where it is to last",
+                "no data directory was given, so the data is in {}, which depends on the working directory; pass \
+                 --data-dir for a permanent location",
                 dir.display()
             ));
             self.config.node.data_dir = dir;
@@ -394,7 +394,7 @@ impl Effective {
         }
     }
 
-    /// Expands a leading `~` in a path, which no shell does for a file or for `--flag=~/path`.
+    /// Expands a leading `~` in a path. Shells do not expand it in a file or in `--flag=~/path`.
     fn expand_home(&mut self, setting: &Setting, text: &str, home: Option<&str>) -> Result<String, String> {
         let rest = text
             .strip_prefix('~')
@@ -415,11 +415,11 @@ impl Effective {
         Ok(format!("{home}{rest}"))
     }
 
-    /// Warns about variables that look like misspelt ones of ours. They are not refused, because the command line has
-    /// variables of its own.
+    /// Warns about environment variables that look like misspelt settings. They are not errors, because client commands
+    /// have their own `MAINSTEM_` variables.
     pub fn note_misspelt(&mut self, names: impl Iterator<Item = String>) {
         for name in names.filter(|name| name.starts_with("MAINSTEM_")) {
-            // Variables of the command line, and those of the test libraries.
+            // Valid variables that are not settings.
             let others = [
                 "MAINSTEM_CONFIG",
                 "MAINSTEM_SERVER",
@@ -443,7 +443,7 @@ impl Effective {
         }
     }
 
-    /// Checks the rules that concern several settings.
+    /// Checks the rules that involve several settings.
     pub fn check(&self) -> Result<(), ConfigError> {
         let wrong = rules::check(&self.config);
         if wrong.is_empty() {
@@ -453,12 +453,12 @@ impl Effective {
         }
     }
 
-    /// The origin of a setting's value.
+    /// Returns the origin of a setting's value.
     pub fn origin(&self, setting: &Setting) -> Origin {
         self.origins.get(&setting.key()).cloned().unwrap_or(Origin::Default)
     }
 
-    /// The configuration as a TOML file, with the origin of each value.
+    /// Formats the configuration as a TOML file, with the origin of each value in a comment.
     pub fn print(&self) -> String {
         let mut page = String::new();
         for (section, _) in SECTIONS {

@@ -1,11 +1,11 @@
-//! Links to other clusters in the configuration: `us us1:7414,us2:7414 allow=read,mirror; ap ap1:7414`.
+//! Parses `gateway.remotes`, such as `us us1:7414,us2:7414 allow=read,mirror; ap ap1:7414`.
 
 use super::human::{Addresses, Human, Kind};
 use crate::machine::meta::normalise_remote;
 use crate::model::limits::REMOTES_MAX;
 use crate::wire::v1::{Remote, RemoteRight};
 
-/// Each name once.
+/// The configured links to other clusters, with unique names.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Remotes(pub Vec<Remote>);
 
@@ -22,15 +22,15 @@ fn remote(text: &str) -> Result<Remote, String> {
     if let Some(rights) = words.next_if(|word| word.starts_with("allow=")) {
         for word in rights.trim_start_matches("allow=").split(',') {
             let right = RemoteRight::of_word(word).ok_or_else(|| match word {
-                "" => "no space may follow a comma".to_owned(),
-                word => format!("there is no right {word:?}"),
+                "" => "a comma must not be followed by a space".to_owned(),
+                word => format!("unknown right {word:?}"),
             })?;
             remote.rights.push(right.into());
         }
     }
     normalise_remote(&mut remote, "")?;
     match words.next() {
-        Some(word) => Err(format!("{word:?} is out of place")),
+        Some(word) => Err(format!("unexpected {word:?}")),
         None => Ok(remote),
     }
 }
@@ -40,7 +40,7 @@ fn remotes(text: &str) -> Result<Remotes, String> {
     for entry in text.split(';').filter(|entry| !entry.trim().is_empty()) {
         let one = remote(entry)?;
         if all.iter().any(|other| other.name == one.name) {
-            return Err(format!("{:?} is named twice", one.name));
+            return Err(format!("{:?} is listed twice", one.name));
         }
         all.push(one);
     }
@@ -89,12 +89,12 @@ mod tests {
         assert_eq!(remotes.0[0].addresses.len(), 2);
         for (bad, why) in [
             ("us us1", "\"us1\" is not HOST:PORT"),
-            ("us us1:1 allow=all", "no right \"all\""),
-            ("us allow=read, mirror", "no space"),
-            ("us allow=read us1:1", "\"us1:1\" is out of place"),
+            ("us us1:1 allow=all", "unknown right \"all\""),
+            ("us allow=read, mirror", "followed by a space"),
+            ("us allow=read us1:1", "unexpected \"us1:1\""),
             ("us; us", "twice"),
             ("us=us1:7414", "name"),
-            ("us a:1 b:1", "\"b:1\" is out of place"),
+            ("us a:1 b:1", "unexpected \"b:1\""),
         ] {
             let said = Remotes::read(bad, None).expect_err(bad);
             assert!(

@@ -1,16 +1,15 @@
-//! Rules that concern several settings.
+//! Validation rules that involve several settings.
 
 use std::net::SocketAddr;
 
 use super::Config;
 
-/// All errors, one sentence each, with a remedy.
+/// Returns a message for each violated rule, including its remedy.
 pub fn check(config: &Config) -> Vec<String> {
     let mut wrong = Vec::new();
     if config.node.data_dir.as_os_str().is_empty() {
         wrong.push(
-            "node.data_dir is not set: say where the data is with --data-dir DIR, MAINSTEM_DATA_DIR or data_dir in [node]"
-                .into(),
+            "node.data_dir is not set: set it with --data-dir DIR, MAINSTEM_DATA_DIR or data_dir in [node]".into(),
         );
     }
     tls(config, &mut wrong);
@@ -36,7 +35,8 @@ fn tls(config: &Config, wrong: &mut Vec<String>) {
     }
     if tls.client_ca.is_none() && tls.client_auth == super::ClientAuth::Required {
         wrong.push(
-            "tls.client_auth is \"required\" but tls.client_ca is not set: say which authority signs client certificates"
+            "tls.client_auth is \"required\" but tls.client_ca is not set: set it to the CA that signs client \
+             certificates"
                 .into(),
         );
     }
@@ -47,8 +47,8 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
     let has_tls = config.tls.cert.is_some();
     if !listen.insecure && !has_tls && !is_private(listen.client) {
         wrong.push(format!(
-            "listen.client is {}, which others can reach, and TLS is not configured: give --tls-cert and --tls-key, or \
-             listen on 127.0.0.1, or allow it with --insecure",
+            "listen.client is {}, which other machines can reach, but TLS is not configured: set --tls-cert and \
+             --tls-key, listen on 127.0.0.1, or pass --insecure",
             listen.client
         ));
     }
@@ -62,8 +62,8 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
         };
         if !listen.insecure {
             wrong.push(format!(
-                "{key} is {address}, which others can reach, and it serves plain HTTP (TLS is for the client listener): \
-                 listen on 127.0.0.1, or allow it with --insecure"
+                "{key} is {address}, which other machines can reach, but it serves plain HTTP and does not support \
+                 TLS: listen on 127.0.0.1, or pass --insecure"
             ));
         }
     }
@@ -85,18 +85,18 @@ fn listeners(config: &Config, wrong: &mut Vec<String>) {
     }
 }
 
-/// Checks the settings about the other nodes.
+/// Checks the settings for cluster membership.
 fn cluster(config: &Config, wrong: &mut Vec<String>) {
     let (cluster, listen, tls) = (&config.cluster, &config.listen, &config.tls);
     if tls.peer_ca.is_some() && tls.cert.is_none() {
-        wrong.push("tls.peer_ca is set but tls.cert and tls.key are not: nodes show each other a certificate".into());
+        wrong.push("tls.peer_ca is set but tls.cert and tls.key are not: TLS between nodes needs a certificate".into());
     }
     for (key, advertised) in [
         ("listen.advertise_client", &listen.advertise_client),
         ("listen.advertise_peer", &listen.advertise_peer),
     ] {
         if advertised.as_ref().is_some_and(|advertised| advertised.0.len() != 1) {
-            wrong.push(format!("{key} names several addresses; allowed: one HOST:PORT"));
+            wrong.push(format!("{key} lists several addresses; allowed: one HOST:PORT"));
         }
     }
     timings(config, wrong);
@@ -108,7 +108,7 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
         ] {
             if set {
                 wrong.push(format!(
-                    "{key} is set but listen.peer is not: say where the other nodes reach this one with --peer-listen ADDR"
+                    "{key} is set but listen.peer is not: set the address for other nodes with --peer-listen ADDR"
                 ));
             }
         }
@@ -116,8 +116,8 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
     };
     if !is_private(peer) && tls.peer_ca.is_none() && !listen.insecure {
         wrong.push(format!(
-            "listen.peer is {peer}, which others can reach, and TLS between nodes is not configured: give --tls-cert, \
-             --tls-key and --tls-peer-ca, or listen on 127.0.0.1, or allow it with --insecure"
+            "listen.peer is {peer}, which other machines can reach, but TLS between nodes is not configured: set \
+             --tls-cert, --tls-key and --tls-peer-ca, listen on 127.0.0.1, or pass --insecure"
         ));
     }
     let far = |address: &&String| {
@@ -130,9 +130,9 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
         && listen.advertise_peer.is_none()
     {
         wrong.push(format!(
-            "cluster.join names {other}, and listen.peer is {peer}, which only this machine can reach: say where the other \
-             nodes reach this one with --peer-listen ADDR; nodes that are all on this machine are called 127.0.0.1 or \
-             localhost"
+            "cluster.join lists {other}, but listen.peer is {peer}, which only this machine can reach: set a \
+             reachable address with --peer-listen ADDR, or use 127.0.0.1 or localhost in --join if all nodes run on \
+             this machine"
         ));
     }
     if cluster.token_file.is_none() {
@@ -141,59 +141,58 @@ fn cluster(config: &Config, wrong: &mut Vec<String>) {
             .find(far);
         if !is_private(peer) || far_away.is_some() {
             wrong.push(
-                "cluster.token_file is not set: nodes that others can reach prove to each other that they hold the \
-                 cluster's token; write the same secret to a file on every node and give it with --token-file (only \
-                 nodes that all listen on 127.0.0.1 may go without)"
+                "cluster.token_file is not set: nodes authenticate each other with a shared token unless they all \
+                 listen on 127.0.0.1; write the same secret to a file on every node, and pass it with --token-file"
                     .into(),
             );
         }
     }
     if peer.ip().is_unspecified() && listen.advertise_peer.is_none() {
         wrong.push(format!(
-            "listen.peer is {peer}, which is no address that others can connect to: say where they find this node with \
+            "listen.peer is the wildcard address {peer}: set the address that other nodes connect to with \
              --advertise-peer HOST:PORT"
         ));
     }
     if listen.client.ip().is_unspecified() && listen.advertise_client.is_none() {
         wrong.push(format!(
-            "listen.client is {}, which is no address that others can connect to: in a cluster, say where clients find \
-             this node with --advertise-client HOST:PORT",
+            "listen.client is the wildcard address {}: in a cluster, set the address that clients connect to with \
+             --advertise-client HOST:PORT",
             listen.client
         ));
     }
 }
 
-/// What concerns other clusters.
+/// Checks the settings for links to other clusters.
 fn gateway(config: &Config, wrong: &mut Vec<String>) {
     let gateway = &config.gateway;
     let files = [&gateway.cert, &gateway.key, &gateway.ca];
     let given = files.iter().filter(|file| file.is_some()).count();
     if given != 0 && given != files.len() {
-        wrong.push("gateway.cert, gateway.key and gateway.ca belong together: give all three, or none".into());
+        wrong.push("gateway.cert, gateway.key and gateway.ca must be set together: set all three, or none".into());
     }
     if gateway
         .advertise
         .as_ref()
         .is_some_and(|advertised| advertised.0.len() != 1)
     {
-        wrong.push("gateway.advertise names several addresses; allowed: one HOST:PORT".into());
+        wrong.push("gateway.advertise lists several addresses; allowed: one HOST:PORT".into());
     }
     let Some(listen) = gateway.listen else {
         if gateway.advertise.is_some() {
-            wrong.push("gateway.advertise is set but gateway.listen is not: give --gateway-listen ADDR".into());
+            wrong.push("gateway.advertise is set but gateway.listen is not: set --gateway-listen ADDR".into());
         }
         return;
     };
     if !is_private(listen) && given == 0 && !config.listen.insecure {
         wrong.push(format!(
-            "gateway.listen is {listen}, which others can reach, and its certificates are not set: give --gateway-cert, \
-             --gateway-key and --gateway-ca, or listen on 127.0.0.1, or allow it with --insecure"
+            "gateway.listen is {listen}, which other machines can reach, but its certificates are not set: set \
+             --gateway-cert, --gateway-key and --gateway-ca, listen on 127.0.0.1, or pass --insecure"
         ));
     }
     if listen.ip().is_unspecified() && gateway.advertise.is_none() {
         wrong.push(format!(
-            "gateway.listen is {listen}, which is no address that others can connect to: say where other clusters find this \
-             node with --gateway-advertise HOST:PORT"
+            "gateway.listen is the wildcard address {listen}: set the address that other clusters connect to with \
+             --gateway-advertise HOST:PORT"
         ));
     }
 }
@@ -202,14 +201,14 @@ fn timings(config: &Config, wrong: &mut Vec<String>) {
     let raft = &config.raft;
     if raft.election_min <= raft.heartbeat || raft.election_max <= raft.election_min {
         wrong.push(format!(
-            "raft.heartbeat, raft.election_min and raft.election_max are {:?}, {:?} and {:?}; allowed: each longer than \
-             the one before, best by half or more",
+            "raft.heartbeat, raft.election_min and raft.election_max are {:?}, {:?} and {:?}; each must be longer \
+             than the previous one, preferably by 50% or more",
             raft.heartbeat, raft.election_min, raft.election_max
         ));
     }
 }
 
-/// Whether only this machine can reach the address.
+/// Returns whether the address is a loopback address.
 pub fn is_private(address: SocketAddr) -> bool {
     match address {
         SocketAddr::V4(v4) => v4.ip().is_loopback(),
@@ -230,19 +229,20 @@ fn names(config: &Config, wrong: &mut Vec<String>) {
 fn windows(config: &Config, wrong: &mut Vec<String>) {
     let limits = &config.limits;
     if limits.connection_window < limits.stream_window {
-        wrong.push("limits.connection_window is smaller than limits.stream_window; allowed: at least as large".into());
+        wrong
+            .push("limits.connection_window is smaller than limits.stream_window; it must be at least as large".into());
     }
 }
 
-/// A chunk of a snapshot has up to 2 MiB: at a lower rate the transfer would seem to have stopped.
+/// Minimum snapshot rate. A chunk has up to 2 MiB, so at a lower rate the transfer would appear stalled.
 const SNAPSHOT_RATE_MIN: u64 = 1 << 20;
 
 fn raft(config: &Config, wrong: &mut Vec<String>) {
     let rate = config.raft.snapshot_rate.0;
     if rate > 0 && rate < SNAPSHOT_RATE_MIN {
         wrong.push(format!(
-            "raft.snapshot_rate is {rate} bytes a second: a replica would hardly ever be rebuilt; give at least 1MiB, or 0 \
-             for as fast as it goes"
+            "raft.snapshot_rate is {rate} bytes per second, which is too slow to rebuild a replica; use at least \
+             1MiB, or 0 for no limit"
         ));
     }
 }
@@ -251,12 +251,12 @@ fn storage(config: &Config, wrong: &mut Vec<String>) {
     let storage = &config.storage;
     if storage.log_write_buffer < storage.state_write_buffer {
         wrong.push(
-            "storage.log_write_buffer is smaller than storage.state_write_buffer: then every entry is written to disk \
-             twice; allowed: at least as large, best four times"
+            "storage.log_write_buffer is smaller than storage.state_write_buffer, so every entry would be written to \
+             disk twice; it must be at least as large, preferably four times as large"
                 .into(),
         );
     }
     if storage.blob_file < storage.min_blob {
-        wrong.push("storage.blob_file is smaller than storage.min_blob; allowed: at least as large".into());
+        wrong.push("storage.blob_file is smaller than storage.min_blob; it must be at least as large".into());
     }
 }

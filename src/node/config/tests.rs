@@ -115,7 +115,7 @@ fn all_errors_are_reported_at_once_each_with_its_place() {
         "environment MAINSTEM_READ_MEMORY: limits.read_memory: \"1MiB\" is out of range; allowed: 16MiB to 3GiB"
     );
     assert!(
-        flag.starts_with("flag --listen: listen.client: \"nowhere\" cannot be used here; allowed: an address"),
+        flag.starts_with("flag --listen: listen.client: \"nowhere\" is not valid; allowed: an address"),
         "{flag}"
     );
 }
@@ -175,7 +175,7 @@ fn print_says_where_each_value_came_from() {
 #[test]
 fn switches_can_be_given_bare_and_taken_back() {
     assert!(load(&["--insecure"], &[]).unwrap().config.listen.insecure);
-    // In the form of the reference.
+    // The form that the reference page shows.
     let flags = [
         "--insecure",
         "true",
@@ -227,7 +227,7 @@ fn misspelt_variables_cause_warnings_and_foreign_ones_do_not() {
     );
 }
 
-/// The result of [`Effective::check`], joined; empty if there are no errors.
+/// Returns the errors of [`Effective::check`] as one string, which is empty if there are none.
 fn check(list: &[&str]) -> String {
     let with_dir: Vec<&str> = ["--data-dir", "d"].iter().chain(list).copied().collect();
     load(&with_dir, &[])
@@ -261,7 +261,7 @@ fn only_this_machine_is_served_without_tls() {
     ] {
         let error = check(&["--listen", refused]);
         assert!(
-            error.starts_with("listen.client is ") && error.contains("which others can reach"),
+            error.starts_with("listen.client is ") && error.contains("which other machines can reach"),
             "{error}"
         );
         assert!(error.contains("--tls-cert") && error.contains("--insecure"), "{error}");
@@ -298,7 +298,7 @@ fn settings_that_contradict_each_other_are_refused() {
     assert_eq!(
         check(&["--listen=127.0.0.1:0", "--monitor-listen=127.0.0.1:0"]),
         "",
-        "port 0 is any free one"
+        "port 0 selects a free port"
     );
     let error = load(&[], &[]).unwrap().check().unwrap_err().to_string();
     assert!(error.contains("--data-dir DIR, MAINSTEM_DATA_DIR"), "{error}");
@@ -314,7 +314,7 @@ fn the_rate_of_snapshots_has_its_edges() {
         assert_eq!(refused(rate), "", "{rate}");
     }
     assert!(refused("1048575").contains("at least 1MiB"));
-    assert!(refused("1").contains("0 for as fast as it goes"));
+    assert!(refused("1").contains("0 for no limit"));
     assert!(load(&["--raft-snapshot-rate", "2TiB"], &[]).is_err());
 }
 
@@ -327,7 +327,7 @@ fn a_cluster_can_be_founded_and_joined_by_what_people_type() {
     assert!(config.node.data_dir.is_absolute() && config.node.data_dir.ends_with("mainstem-data"));
     assert!(
         founder.warnings.iter().any(|text| text.contains("--data-dir")),
-        "it is told where the data is: {:?}",
+        "a warning names the data directory: {:?}",
         founder.warnings
     );
     founder.check().unwrap();
@@ -340,7 +340,7 @@ fn a_cluster_can_be_founded_and_joined_by_what_people_type() {
     assert_eq!(joiner.config.node.data_dir, Path::new("d"));
     assert!(joiner.warnings.is_empty());
     joiner.check().unwrap();
-    // Where other nodes could not reach this one again, a join is refused.
+    // Joining a remote node is rejected if that node could not connect back.
     let error = check(&["--join", "n1.example:7412", "--token-file", "t"]);
     assert!(
         error.contains("only this machine can reach") && error.contains("--peer-listen"),
@@ -351,7 +351,7 @@ fn a_cluster_can_be_founded_and_joined_by_what_people_type() {
         check(&[&["--join", "n1.example:7412", "--token-file", "t"][..], &reached].concat()),
         ""
     );
-    // Explicit settings stay, also that there are no peers.
+    // An explicit `--peer-listen=none` is not overridden by the default.
     assert!(check(&["--bootstrap", "--peer-listen=none"]).contains("listen.peer is not"));
     assert_eq!(load(&[], &[]).unwrap().config.listen.peer, None);
 }

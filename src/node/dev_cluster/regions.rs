@@ -1,4 +1,4 @@
-//! `mainstem dev --regions`: several clusters, each linked to the others.
+//! `mainstem dev --regions`: runs several local clusters and links them to each other.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ const PORTS_APART: u16 = 100;
 
 /// A cluster to start.
 pub(super) struct Region {
-    /// The cluster's name. `None`: it is the only cluster.
+    /// The cluster's name, or `None` without `--regions`.
     pub name: Option<String>,
     pub dir: PathBuf,
     /// Offset that is added to every port.
@@ -37,7 +37,7 @@ fn file(dir: &Path) -> PathBuf {
     dir.join("dev-regions.json")
 }
 
-/// Checks that a directory does not hold other regions than these. Without regions, it must not hold any.
+/// Checks that `dir` holds either no regions or exactly these.
 pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), String> {
     let Ok(text) = std::fs::read(file(dir)) else {
         return Ok(());
@@ -46,7 +46,7 @@ pub(super) fn check(dir: &Path, regions: &[String]) -> Result<(), String> {
     match known == regions {
         true => Ok(()),
         false => Err(format!(
-            "{} holds the regions {known}: start it with --regions {known}, or take another directory",
+            "{} holds the regions {known}: start it with --regions {known}, or use another directory",
             dir.display(),
             known = known.join(",")
         )),
@@ -77,7 +77,7 @@ pub(super) async fn start(args: &DevArgs, dir: &Path, kept: bool) -> Started {
         }
     }
     if let Err(text) = link(&args.regions, &members).await {
-        complain(format_args!("the clusters run, but are not linked: {text}"));
+        complain(format_args!("the clusters are running, but are not linked: {text}"));
     }
     Ok(members)
 }
@@ -87,11 +87,11 @@ fn prepare(dir: &Path, regions: &[String]) -> Result<(), String> {
     names.sort();
     names.dedup();
     if names.len() != regions.len() || regions.len() < 2 {
-        return Err("--regions takes at least two different names: --regions eu,us".into());
+        return Err("--regions needs at least two different names, as in --regions eu,us".into());
     }
     if super::holds_node(dir) || super::places_file(dir).exists() {
         return Err(format!(
-            "{} holds a cluster without regions: take another directory",
+            "{} holds a cluster without regions: use another directory",
             dir.display()
         ));
     }
@@ -99,12 +99,12 @@ fn prepare(dir: &Path, regions: &[String]) -> Result<(), String> {
     std::fs::write(file(dir), written).map_err(|e| format!("cannot write {}: {e}", file(dir).display()))?;
     for region in regions {
         let dir = dir.join(region);
-        std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+        std::fs::create_dir_all(&dir).map_err(|e| format!("cannot create {}: {e}", dir.display()))?;
     }
     Ok(())
 }
 
-/// The nodes of a region.
+/// Returns the nodes of a region.
 fn nodes<'a>(region: &'a str, members: &'a [Member]) -> impl Iterator<Item = &'a Member> {
     let is_of = move |member: &&Member| member.dir.parent().is_some_and(|dir| dir.ends_with(region));
     members.iter().filter(is_of)
@@ -120,7 +120,7 @@ async fn link(regions: &[String], members: &[Member]) -> Result<(), String> {
     let begun = Instant::now();
     for region in regions {
         let Some(address) = clients(region, members).into_iter().next() else {
-            return Err(format!("no node of {region} has reported where it listens"));
+            return Err(format!("no node of {region} has reported its address"));
         };
         let connected = GatewayServiceClient::connect(format!("http://{address}")).await;
         let mut client = connected.map_err(|e| format!("{address}: {e}"))?;
@@ -178,7 +178,7 @@ async fn is_linked(address: &str) -> Result<(), String> {
     }
 }
 
-/// The text that is printed when the clusters are ready.
+/// Returns the banner that is printed when the clusters are ready.
 pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: {} linked clusters are ready.\n\n",
@@ -189,10 +189,10 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
         // Writing to a string cannot fail.
         let _ = writeln!(text, "  {region:8} clients {}", clients(region, members).join(","));
     }
-    let kept = if kept { "" } else { " (removed when this ends)" };
+    let kept = if kept { "" } else { " (removed on exit)" };
     let _ = write!(
         text,
-        "\n  data in {}{kept}\n\nType next, in another terminal:\n\n",
+        "\n  data in {}{kept}\n\nTry these in another terminal:\n\n",
         dir.display()
     );
     let (Some(here), Some(there)) = (regions.first(), regions.get(1)) else {
@@ -214,7 +214,7 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
     lines.extend([
         (
             format!("export MAINSTEM_SERVER=${at_here}"),
-            format!("everything is asked of {here}"),
+            format!("commands go to {here}"),
         ),
         ("mainstem gateway ls".to_owned(), String::new()),
         (
@@ -223,15 +223,15 @@ pub(super) fn tour(regions: &[String], members: &[Member], dir: &Path, kept: boo
         ),
         (
             format!("mainstem -s ${at_there} pub orders hello --cluster {here}"),
-            format!("a node of {there} passes it on"),
+            format!("{there} forwards it"),
         ),
         (
             format!("mainstem -s ${at_there} mirror create orders --from {here}"),
-            format!("a copy in {there}"),
+            format!("a mirror in {there}"),
         ),
         (
             format!("mainstem -s ${at_there} mirror status orders"),
-            "docs/guides/regions.md goes on from here".to_owned(),
+            "see docs/operate/multi-region.md".to_owned(),
         ),
     ]);
     type_next(&mut text, &lines, 58);

@@ -1,5 +1,5 @@
-//! Nodes that the user has restarted by hand, with the command that is printed when one has ended. They are not
-//! children of this process, but must end with it as well.
+//! Finds and stops nodes that the user restarted manually, with the command that is printed when a node exits. They are
+//! not children of this process, but must stop with it.
 
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use crate::node::say::complain;
 #[derive(Debug)]
 pub(super) struct Revived {
     name: String,
-    /// Unique to this node.
+    /// Identifies the node's process, because the path is in its arguments.
     ports_file: PathBuf,
     pid: i32,
 }
@@ -25,20 +25,20 @@ impl Revived {
     #[allow(unsafe_code)]
     fn signal(&self, signal: i32) {
         if self.runs() {
-            // SAFETY: takes numbers only.
+            // SAFETY: `kill` takes no pointers.
             unsafe { libc::kill(self.pid, signal) };
         }
     }
 }
 
-/// Whether the process runs and was started with this ports file. A process that has ended has no arguments.
+/// Returns whether the process is running and was started with this ports file. A zombie process has no arguments.
 fn has_ports_file(pid: i32, ports_file: &std::path::Path) -> bool {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let mut args = line.split(|byte| *byte == 0);
     args.any(|arg| arg == ports_file.as_os_str().as_bytes())
 }
 
-/// The nodes that this process does not run (any more).
+/// Finds running processes for the members whose child process has exited.
 pub(super) fn find(members: &[Member]) -> Vec<Revived> {
     let gone: Vec<_> = members.iter().filter(|member| member.child.is_none()).collect();
     if gone.is_empty() {
@@ -60,7 +60,7 @@ pub(super) fn find(members: &[Member]) -> Vec<Revived> {
     gone.iter().flat_map(of).collect()
 }
 
-/// Asks them to stop, and waits.
+/// Sends SIGTERM to the nodes and waits for them to exit.
 pub(super) async fn stop(revived: &[Revived]) {
     for node in revived {
         node.signal(libc::SIGTERM);
@@ -71,11 +71,11 @@ pub(super) async fn stop(revived: &[Revived]) {
     }
 }
 
-/// Kills those that have not ended.
+/// Kills the nodes that are still running.
 pub(super) fn kill(revived: &[Revived]) {
     for node in revived.iter().filter(|node| node.runs()) {
         complain(format_args!(
-            "{} (process {}) has not stopped: it is killed",
+            "{} (process {}) did not stop; killing it",
             node.name, node.pid
         ));
         node.signal(libc::SIGKILL);

@@ -1,11 +1,11 @@
-//! The commands that `mainstem dev --nodes N` suggests.
+//! The banner of `mainstem dev --nodes N`, with example commands.
 
 use std::fmt::Write as _;
 use std::path::Path;
 
 use super::Member;
 
-/// The text that is printed when the cluster is ready.
+/// Returns the banner that is printed when the cluster is ready.
 pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
     let mut text = format!(
         "Mainstem {}: a cluster of {} nodes is ready.\n\n",
@@ -30,7 +30,7 @@ pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
             victim = ports.pid;
         }
     }
-    let kept = if kept { "" } else { " (removed when this ends)" };
+    let kept = if kept { "" } else { " (removed on exit)" };
     let servers = servers.join(",");
     let replicas = members.len().min(3);
     let last = members.last().map_or_else(String::new, |member| {
@@ -38,7 +38,7 @@ pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
     });
     let _ = write!(
         text,
-        "\n  data in {}{kept}\n\nType next, in another terminal:\n\n",
+        "\n  data in {}{kept}\n\nTry these in another terminal:\n\n",
         dir.display()
     );
     let lines = [
@@ -52,24 +52,21 @@ pub(super) fn tour(members: &[Member], dir: &Path, kept: bool) -> String {
         ("mainstem shard ls demo".into(), "n1* leads, n3! is not current".into()),
         (
             "mainstem shard leader step-down demo/0".into(),
-            "another one leads".into(),
+            "transfers leadership".into(),
         ),
-        (
-            "mainstem cluster events".into(),
-            "in a terminal of its own, then:".into(),
-        ),
-        (format!("kill -9 {victim}"), format!("{last} is gone")),
+        ("mainstem cluster events".into(), "in a separate terminal, then:".into()),
+        (format!("kill -9 {victim}"), format!("kills {last}")),
         (
             "mainstem cluster health".into(),
-            "says what is wrong, and exits with 10".into(),
+            "lists the problems, and exits with 10".into(),
         ),
     ];
     type_next(&mut text, &lines, 42);
-    text.push_str("\nCtrl-C stops all nodes; what was acknowledged is on the disks of a quorum.");
+    text.push_str("\nCtrl-C stops all nodes. Acknowledged messages are on disk on a quorum.");
     text
 }
 
-/// Adds commands, each with what it is about if that is not empty. `width` aligns the comments.
+/// Appends example commands, each with an optional comment. The comments are aligned at column `width`.
 pub(super) fn type_next(text: &mut String, lines: &[(String, String)], width: usize) {
     for (line, about) in lines {
         // Writing to a string cannot fail.

@@ -19,12 +19,12 @@ use super::{Callers, Certificates, fault, principal};
 use crate::base::Principal;
 use crate::raft::transport::{Dial, PeerStream};
 
-/// How long one address of a name may delay the next ones.
+/// Connect timeout for each resolved address except the last.
 const NEXT_ADDRESS: Duration = Duration::from_millis(400);
-/// More than a node sends before it gets a request.
+/// Buffer size for the bytes that a server sends before it receives a request.
 const FIRST_BYTES: usize = 1_024;
 
-/// Connects to peers with the certificates that are current at that time.
+/// Dials peers with the most recently loaded certificates.
 #[derive(Debug)]
 pub struct TlsDial(pub Arc<Certificates>);
 
@@ -46,11 +46,11 @@ impl Dial for TlsDial {
     }
 }
 
-/// Connects to the first address that answers.
+/// Resolves `address` and connects to the first result that accepts.
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let mut all: Vec<_> = lookup_host(address).await?.collect();
     let last = all.pop();
-    let last = last.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no address"))?;
+    let last = last.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))?;
     for at in all {
         if let Ok(Ok(stream)) = tokio::time::timeout(NEXT_ADDRESS, TcpStream::connect(at)).await {
             return Ok(stream);
@@ -59,7 +59,7 @@ async fn connect(address: &str) -> io::Result<TcpStream> {
     TcpStream::connect(last).await
 }
 
-/// Connects to a node of another cluster. Its certificate must name the cluster by this URI.
+/// Connects to a node of another cluster, and checks that its certificate contains `uri`.
 pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str) -> io::Result<Box<dyn PeerStream>> {
     let stream = connect(address).await?;
     let stream = speak_tls(certificates, address, stream).await?;
@@ -71,11 +71,11 @@ pub async fn dial_cluster(certificates: &Certificates, address: &str, uri: &str)
     };
     match names.iter().any(|name| name == uri) {
         true => Ok(Box::new(stream)),
-        // Of the same kind as the errors of a handshake.
+        // Use the same error kind as a failed handshake.
         false => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!(
-                "the certificate there is for {}, and lacks the URI {uri}",
+                "the remote certificate is for {}, and does not contain the URI {uri}",
                 names.join(", ")
             ),
         )),
@@ -96,8 +96,8 @@ async fn speak_tls(certificates: &Certificates, address: &str, stream: TcpStream
         .connect(name, stream)
         .await
         .map_err(explained)?;
-    // The handshake ends here before the other side has checked this node's certificate. It sends the first bytes if it
-    // accepts it.
+    // In TLS 1.3, the client's handshake finishes before the server has verified the client certificate. Wait for the
+    // server's first bytes to confirm that it accepted the certificate.
     let mut first = Vec::with_capacity(FIRST_BYTES);
     if stream.read_buf(&mut first).await.map_err(explained)? == 0 {
         return Err(explained(io::ErrorKind::UnexpectedEof.into()));
@@ -105,7 +105,7 @@ async fn speak_tls(certificates: &Certificates, address: &str, stream: TcpStream
     Ok(Opened { first, at: 0, stream })
 }
 
-/// A connection of which some bytes were already read.
+/// A TLS stream that first replays the bytes that were already read from it.
 struct Opened {
     first: Vec<u8>,
     at: usize,

@@ -1,4 +1,4 @@
-//! The PEM files of certificates, keys and authorities, and the TLS configurations made from them.
+//! Reads the PEM files of certificates, keys and CAs, and builds the TLS configurations from them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// Blocks for a moment.
+    /// Reads the files with blocking I/O.
     pub fn read(section: &TlsSection) -> Result<Self, String> {
         let needed = |key: &str, path: &Option<PathBuf>| match path {
             Some(path) => pem(key, path),
@@ -54,34 +54,34 @@ fn certificates(key: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, S
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.map_err(|error| format!("{key}: {error}"))?;
     match all.is_empty() {
-        true => Err(format!("{key}: there is no certificate in it")),
+        true => Err(format!("{key}: the file contains no certificate")),
         false => Ok(all),
     }
 }
 
-/// Every authority in the file is trusted: during a replacement, both are in it.
+/// Trusts every CA in the file, so that the old and new CA can overlap during a rotation.
 fn authorities(key: &str, pem: &[u8]) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     let (taken, _) = roots.add_parsable_certificates(certificates(key, pem)?);
     match taken {
-        0 => Err(format!("{key}: none of its certificates is one of an authority")),
+        0 => Err(format!("{key}: the file contains no usable CA certificate")),
         _ => Ok(Arc::new(roots)),
     }
 }
 
-/// Between nodes, each side shows its certificate.
+/// The configurations for mutual TLS between nodes.
 pub struct ForPeers {
     pub called: Arc<ServerConfig>,
     pub calling: Arc<ClientConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// The addresses at which other sides connect to a node, HOST:PORT.
+/// The `HOST:PORT` addresses that the node's certificate must be valid for.
 #[derive(Debug, Clone, Default)]
 pub struct CalledAt {
-    /// For the other nodes.
+    /// The address that other nodes dial.
     pub peers: Option<String>,
-    /// For clients, if the node advertises an address of its own to them.
+    /// The address that clients dial, if one is advertised.
     pub clients: Option<String>,
 }
 
@@ -146,7 +146,7 @@ impl Loaded {
         })
     }
 
-    /// Why the other nodes refuse the node's certificate, if they do. They trust the same authorities as this node.
+    /// Returns why the other nodes would reject this node's certificate, assuming that they trust the same CAs.
     pub fn refused_by_peers(&self, called: &CalledAt) -> Option<String> {
         let (peers, address) = (self.for_peers.as_ref()?, called.peers.as_ref()?);
         if let Some(unfit) = self.own.unfit_for_peers(address) {
@@ -156,33 +156,35 @@ impl Loaded {
         match peers.verifier.verify_client_cert(own, others, UnixTime::now()) {
             Ok(_) => None,
             Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-                Some("tls.cert is signed by an authority that is not in tls.peer_ca: the other nodes refuse it".into())
+                Some("tls.cert is signed by a CA that is not in tls.peer_ca, so the other nodes reject it".into())
             }
             Err(error) => Some(format!("tls.cert {}", fault::of_certificate(&error))),
         }
     }
 
-    /// Why nodes or clients refuse the node's certificate, as far as this node can check.
+    /// Returns why nodes or clients would reject this node's certificate, as far as it can be checked locally.
     pub fn refused(&self, called: &CalledAt) -> Option<String> {
         if let Some(refused) = self.refused_by_peers(called) {
             return Some(refused);
         }
         if self.own.validity.1 < SystemTime::now() {
             let date = humantime::format_rfc3339_seconds(self.own.validity.1);
-            return Some(format!("tls.cert has expired, on {date}"));
+            return Some(format!("tls.cert expired on {date}"));
         }
         let address = called.clients.as_ref()?;
         let misnamed = self.own.misnamed(address)?;
-        Some(format!("tls.cert {misnamed}: clients call this node at {address}"))
+        Some(format!(
+            "tls.cert {misnamed}; clients connect to this node at {address}"
+        ))
     }
 }
 
 /// The node's own certificate.
 pub struct Own {
-    /// The certificate, and those between it and the authority.
+    /// The leaf certificate, followed by its intermediates.
     chain: Vec<CertificateDer<'static>>,
     pub validity: (SystemTime, SystemTime),
-    /// Whether it is valid for servers, and for clients.
+    /// Whether the extended key usage allows server and client authentication.
     purposes: (bool, bool),
     /// Whether its key is an Ed25519 key, which the Python client cannot use.
     pub is_ed25519: bool,
@@ -205,7 +207,7 @@ impl Own {
         })
     }
 
-    /// See [`Certificates::unfit_for_peers`](super::Certificates::unfit_for_peers).
+    /// See [`Certificates::peer_incompatibility`](super::Certificates::peer_incompatibility).
     pub fn unfit_for_peers(&self, address: &str) -> Option<String> {
         let lacks = match self.purposes {
             (true, true) => None,
@@ -215,18 +217,18 @@ impl Own {
         };
         if let Some(lacks) = lacks {
             return Some(format!(
-                "tls.cert lacks {lacks} in its extended key usage: nodes call each other, so the certificate of a node is for \
-                 servers and for clients; have it signed with extendedKeyUsage=serverAuth,clientAuth, or without that extension"
+                "tls.cert is missing {lacks} in its extended key usage: a node acts as both TLS server and client; \
+                 issue the certificate with extendedKeyUsage=serverAuth,clientAuth, or without that extension"
             ));
         }
         let misnamed = self.misnamed(address)?;
         Some(format!(
-            "tls.cert {misnamed}: the other nodes call this one at {address}; have the certificate signed with that name, or give \
-             one that it has with --advertise-peer HOST:PORT"
+            "tls.cert {misnamed}; other nodes connect to this node at {address}: issue the certificate for that \
+             name, or advertise one of its names with --advertise-peer HOST:PORT"
         ))
     }
 
-    /// The end of an error sentence if the certificate is not valid for the host of an address.
+    /// Describes the mismatch if the certificate is not valid for the host of `address`.
     fn misnamed(&self, address: &str) -> Option<String> {
         let name = ServerName::try_from(host(address).to_owned()).ok()?;
         let parsed = ParsedCertificate::try_from(&self.chain[0]).ok()?;
@@ -235,7 +237,7 @@ impl Own {
     }
 }
 
-/// The host of HOST:PORT.
+/// Returns the host part of `HOST:PORT`, without IPv6 brackets.
 pub fn host(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')

@@ -1,5 +1,5 @@
-//! TLS of a node: its certificate for clients and other nodes, and the authorities that it trusts. They are read again
-//! while it runs; open connections stay as they are.
+//! A node's TLS certificate and trusted CAs, for clients and peers. The files are reloaded at run time; a reload does
+//! not affect open connections.
 
 mod dial;
 mod fault;
@@ -26,7 +26,7 @@ use files::{Files, Loaded};
 pub use principal::principal;
 pub use renewal::{Watched, watch};
 
-/// The kind of clients of a listener.
+/// The kind of caller that a listener accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
     Clients,
@@ -34,7 +34,7 @@ pub enum Callers {
 }
 
 impl Callers {
-    /// The setting with the authorities that are trusted for them.
+    /// Returns the name of the setting that holds the CAs for these callers.
     fn trust(self) -> &'static str {
         match self {
             Callers::Clients => "tls.client_ca",
@@ -43,7 +43,7 @@ impl Callers {
     }
 }
 
-/// The node's certificate and trusted authorities.
+/// The node's certificate and trusted CAs.
 pub struct Certificates {
     section: TlsSection,
     current: RwLock<Arc<Loaded>>,
@@ -58,13 +58,13 @@ impl std::fmt::Debug for Certificates {
 }
 
 impl Certificates {
-    /// Reads certificates and key; none if TLS is not configured. The text of an error names the file.
+    /// Loads the certificates and key. Returns `None` if TLS is not configured. Errors name the offending file.
     pub fn load(section: &TlsSection) -> Result<Option<Arc<Self>>, String> {
         if section.cert.is_none() || section.key.is_none() {
             return Ok(None);
         }
-        // One process-wide choice, so that no other crate's default interferes. If it is already set, it is the same
-        // one.
+        // Install the process-wide crypto provider, so that no other crate's default interferes. An error means that it
+        // is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let loaded = Loaded::new(section, Files::read(section)?)?;
         Ok(Some(Arc::new(Self {
@@ -77,8 +77,8 @@ impl Certificates {
         self.current.read().clone()
     }
 
-    /// Uses the present files for new connections. An error leaves everything unchanged, also if other sides would
-    /// refuse the new certificate but accept the one in use.
+    /// Uses `files` for new connections. Keeps the current certificate if the files are invalid, or if peers or clients
+    /// would reject the new certificate but accept the current one.
     fn renew(&self, files: Files, called: &CalledAt) -> Result<(), String> {
         let loaded = Loaded::new(&self.section, files)?;
         if let Some(refused) = loaded.refused(called)
@@ -90,12 +90,13 @@ impl Certificates {
         Ok(())
     }
 
-    /// The start and end of the validity of the node's own certificate.
+    /// Returns the validity period of the node's certificate.
     pub fn validity(&self) -> (SystemTime, SystemTime) {
         self.current().own.validity
     }
 
-    /// A permanent fault of the node's own certificate, if other nodes connect to it at `address`, HOST:PORT.
+    /// Returns why the node's certificate cannot work for peers that connect to `address` (`HOST:PORT`): a wrong name
+    /// or key usage.
     pub fn unfit_for_peers(&self, address: &str) -> Option<String> {
         self.current().own.unfit_for_peers(address)
     }
@@ -112,13 +113,13 @@ impl Certificates {
         self.current().for_peers.as_ref().map(|peers| peers.calling.clone())
     }
 
-    /// How to connect to peers, if nodes use TLS with each other.
+    /// Returns the dialer for peer connections, if they use TLS.
     pub fn dial(self: &Arc<Self>) -> Option<Arc<dyn Dial>> {
         self.client()?;
         Some(Arc::new(dial::TlsDial(self.clone())))
     }
 
-    /// The acceptor for a listener; none if its clients do not use TLS.
+    /// Returns the acceptor for a listener, or `None` if the listener does not use TLS.
     pub fn acceptor(self: &Arc<Self>, callers: Callers) -> Option<Acceptor> {
         self.server(callers)?;
         Some(Acceptor {
@@ -128,7 +129,7 @@ impl Certificates {
     }
 }
 
-/// Performs handshakes with the clients of a listener.
+/// Performs the server side of TLS handshakes for a listener.
 #[derive(Debug, Clone)]
 pub struct Acceptor {
     certificates: Arc<Certificates>,
@@ -136,7 +137,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// The text of an error names the fault of the client or of this node.
+    /// Performs a handshake. An error explains the cause and which side must fix it.
     pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, stream: S) -> Result<TlsStream<S>, String> {
         let config = self.certificates.server(self.callers);
         let config = config.ok_or("TLS is not configured")?;

@@ -1,10 +1,10 @@
-//! The identity in a client's certificate.
+//! Extracts a principal from a client certificate.
 
 use x509_parser::extensions::GeneralName;
 
 use crate::base::Principal;
 
-/// The identity in a verified client certificate (DER); none if it has no name.
+/// Returns the principal of a verified DER certificate, or `None` if the certificate has no usable name.
 pub fn principal(certificate: &[u8]) -> Option<Principal> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let names: Vec<String> = certificate
@@ -36,8 +36,8 @@ fn name(name: &GeneralName<'_>) -> Option<String> {
     is_plain(text).then(|| text.to_owned())
 }
 
-/// Names are written to logs and may be used in rules later: an empty one, or one with control characters, is not
-/// accepted.
+/// Returns whether a name is safe to log and to match against: not empty, at most 255 bytes, and without control
+/// characters.
 fn is_plain(text: &str) -> bool {
     !text.is_empty() && text.len() <= 255 && !text.chars().any(char::is_control)
 }

@@ -1,4 +1,4 @@
-//! Renews certificates while the node runs: the files are read again on SIGHUP, and when they have changed.
+//! Reloads certificates at run time, on SIGHUP and when their files change.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,28 +12,27 @@ use super::{CalledAt, Certificates};
 use crate::base::metric_names as names;
 use crate::base::{AlarmKind, Alarms};
 
-/// How often the files are checked. Changed files are used at the next check, if they are still the same: they may have
-/// been incomplete.
+/// Interval between checks of the files. Changed files are loaded only if they are unchanged at the next check, because
+/// they may have been half written.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// A certificate that is still in use when a fifth of its lifetime is left, but at most this much, was probably not
-/// renewed.
+/// The expiry warning starts when a fifth of the certificate's lifetime remains, but no earlier than this.
 const LATE_MAX: Duration = Duration::from_secs(14 * 24 * 3_600);
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Which of a node's certificates are watched.
+/// Describes the set of certificates to watch: those of the `tls` or the `gateway` section.
 pub struct Watched {
-    /// Of their alarm.
+    /// Subject of the `certificate` alarm.
     pub subject: &'static str,
-    /// Puts the names of their settings into a text that has those of the `tls` section.
+    /// Rewrites the `tls.*` setting names in a message to those of the watched section.
     pub named: fn(String) -> String,
     pub expiry_metric: &'static str,
     pub called: CalledAt,
-    /// Whether clients are shown the certificate, and not only other nodes.
+    /// Whether the certificate is presented to clients, and not only to other nodes.
     pub serves_clients: bool,
 }
 
 impl Watched {
-    /// Those of the `tls` section.
+    /// Watches the certificates of the `tls` section.
     pub fn tls(called: CalledAt) -> Self {
         Self {
             subject: "",
@@ -45,7 +44,7 @@ impl Watched {
     }
 }
 
-/// Keeps the certificates in use the same as in the files, until `stop`. Calls `renewed` when new ones are in use.
+/// Reloads the certificates when their files change, until `stop` is cancelled. Calls `renewed` after each reload.
 pub async fn watch(
     certificates: Arc<Certificates>,
     watched: Watched,
@@ -56,7 +55,7 @@ pub async fn watch(
     let mut hangups = match signal(SignalKind::hangup()) {
         Ok(hangups) => hangups,
         Err(error) => {
-            tracing::error!(%error, "SIGHUP cannot be watched for: certificates are not renewed");
+            tracing::error!(%error, "cannot install the SIGHUP handler: certificates will not be reloaded");
             return;
         }
     };
@@ -102,11 +101,11 @@ fn warn_of_key_type(certificates: &Certificates, watched: &Watched) {
 
 #[derive(Default)]
 struct Renewal {
-    /// The contents of the files at the last check, if they are not in use.
+    /// The contents of the files at the previous check, if they differ from the loaded ones.
     before: Option<Result<Files, String>>,
-    /// Whether they cannot be used.
+    /// Whether loading those contents has already been attempted.
     tried: bool,
-    /// Why the contents of the files are not used.
+    /// The reason why the files could not be loaded.
     trouble: Option<String>,
     warned: Option<SystemTime>,
 }
@@ -115,7 +114,7 @@ impl Renewal {
     fn look(&mut self, certificates: &Certificates, watched: &Watched, seen: Result<Files, String>, requested: bool) {
         if seen.as_ref().is_ok_and(|files| *files == certificates.current().files) {
             if requested {
-                tracing::info!("told to reload: the certificates are the same as before");
+                tracing::info!("received SIGHUP: the certificates are unchanged");
             }
             (self.before, self.trouble) = (None, None);
             return;
@@ -131,21 +130,18 @@ impl Renewal {
             Ok(()) => {
                 let (_, until) = certificates.validity();
                 let until = humantime::format_rfc3339_seconds(until);
-                tracing::info!(%until, "the certificates were read again, and are used for new connections");
+                tracing::info!(%until, "reloaded the certificates; new connections use them");
                 (self.before, self.trouble) = (None, None);
             }
             Err(error) => {
-                let reason = format!("{error}; what was read before stays in use");
-                tracing::error!(
-                    "the certificates cannot be renewed: {}",
-                    (watched.named)(reason.clone())
-                );
+                let reason = format!("{error}; the previous certificates stay in use");
+                tracing::error!("cannot reload the certificates: {}", (watched.named)(reason.clone()));
                 self.trouble = Some(reason);
             }
         }
     }
 
-    /// Warns when the node's certificate is about to expire; returns the alarm text once it has.
+    /// Warns when the node's certificate is about to expire. Returns an alarm message if it has expired.
     fn expiry(&mut self, certificates: &Certificates, watched: &Watched) -> Option<String> {
         let (from, until) = certificates.validity();
         let since_epoch = until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -153,7 +149,7 @@ impl Renewal {
         let (now, date) = (SystemTime::now(), humantime::format_rfc3339_seconds(until));
         let Ok(left) = until.duration_since(now) else {
             return Some(format!(
-                "tls.cert has expired, on {date}: whoever checks it refuses this node. Renew it, and send the process SIGHUP"
+                "tls.cert expired on {date}, so clients and nodes reject it. Renew it, and send the process SIGHUP"
             ));
         };
         let lifetime = until.duration_since(from).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Nodes that connect to each other over TLS, and the errors on each side.
+//! Tests of TLS between nodes, and of the errors that each side reports.
 #![allow(clippy::unwrap_used)]
 
 use std::net::SocketAddr;
@@ -47,7 +47,7 @@ fn section(dir: &Path) -> TlsSection {
     }
 }
 
-/// A node whose certificate is signed by `signer`, after `change`.
+/// Creates a node whose certificate is modified by `change` and signed by `signer`.
 fn node(
     signer: &Authority,
     trusted: &[&Authority],
@@ -69,7 +69,7 @@ async fn call(calling: &Arc<Certificates>, called: &Arc<Certificates>) -> (Resul
         let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await?;
         stream.write_all(b"settings").await.unwrap();
         stream.flush().await.unwrap();
-        // An alert of the other side may arrive after the handshake.
+        // The other side's alert may arrive after the handshake.
         let _ = stream.read(&mut [0; 1]).await;
         Ok(())
     };
@@ -82,7 +82,10 @@ async fn call(calling: &Arc<Certificates>, called: &Arc<Certificates>) -> (Resul
             .map_err(|e| e.to_string())?;
         let mut received = [0; 8];
         stream.read_exact(&mut received).await.unwrap();
-        assert_eq!(&received, b"settings", "nothing that was read is lost");
+        assert_eq!(
+            &received, b"settings",
+            "the bytes read during the handshake are replayed"
+        );
         Ok(())
     };
     tokio::join!(ask, answer)
@@ -111,25 +114,25 @@ async fn both_sides_say_what_is_wrong() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
     let (_good, good) = node(&ours, &[&ours], fine);
     assert_eq!(call(&good, &good).await, (Ok(()), Ok(())));
-    // Faults of the calling node: its own error, and that of the called node.
+    // The dialing node has the bad certificate.
     for (signer, change, caller_error, called_error) in [
         (
             &ours,
             expired as fn(&mut CertificateParams),
             "this node's certificate: it has expired",
-            "its certificate has expired, on 2021-02-03",
+            "the remote certificate expired on 2021-02-03",
         ),
         (
             &ours,
             for_servers,
-            "extended key usage must allow serverAuth and clientAuth",
-            "lacks client authentication",
+            "extended key usage must include serverAuth and clientAuth",
+            "does not include client authentication",
         ),
         (
             &other,
             fine,
-            "the authority that signed it is not among those",
-            "signed by an authority that is not in tls.peer_ca",
+            "its CA is not trusted there",
+            "signed by a CA that is not in tls.peer_ca",
         ),
     ] {
         let (_dir, bad) = node(signer, &[&ours], change);
@@ -143,32 +146,27 @@ async fn both_sides_say_what_is_wrong() {
             "{called:?}"
         );
     }
-    // Faults of the called node.
+    // The accepting node has the bad certificate.
     for (signer, change, caller_error, called_error) in [
         (
             &ours,
             expired as fn(&mut CertificateParams),
-            "its certificate has expired, on 2021-02-03",
+            "the remote certificate expired on 2021-02-03",
             "it has expired",
         ),
         (
             &ours,
             for_clients,
-            "lacks server authentication",
-            "extended key usage must allow",
+            "does not include server authentication",
+            "extended key usage must include",
         ),
         (
             &ours,
             elsewhere,
-            "does not name localhost, but only",
-            "does not name the address that was called",
+            "is not valid for localhost: it is valid only for",
+            "is not valid for the dialed address",
         ),
-        (
-            &other,
-            fine,
-            "not in tls.peer_ca",
-            "not among those that are trusted there",
-        ),
+        (&other, fine, "not in tls.peer_ca", "its CA is not trusted there"),
     ] {
         let (_dir, bad) = node(signer, &[&ours], change);
         let (calling, called) = call(&good, &bad).await;
@@ -197,7 +195,7 @@ async fn a_client_without_tls_is_reported() {
     let dial = node.dial().unwrap();
     let (failed, ()) = tokio::join!(dial.dial_at("localhost:1", address), plain);
     let error = failed.err().unwrap().to_string();
-    assert!(error.contains("it speaks no TLS"), "{error}");
+    assert!(error.contains("speaks no TLS"), "{error}");
 }
 
 #[test]
@@ -205,10 +203,10 @@ fn a_certificate_that_peers_cannot_use_is_found_at_the_start() {
     let ours = Authority::new("ours");
     for (change, address, unfit) in [
         (fine as fn(&mut CertificateParams), "localhost:7412", None),
-        (fine, "n1:7412", Some("does not name n1")),
-        (fine, "[::1]:7412", Some("does not name ::1")),
-        (for_servers, "localhost:7412", Some("lacks clientAuth")),
-        (for_clients, "localhost:7412", Some("lacks serverAuth")),
+        (fine, "n1:7412", Some("is not valid for n1")),
+        (fine, "[::1]:7412", Some("is not valid for ::1")),
+        (for_servers, "localhost:7412", Some("is missing clientAuth")),
+        (for_clients, "localhost:7412", Some("is missing serverAuth")),
     ] {
         let (_dir, node) = node(&ours, &[&ours], change);
         let found = node.unfit_for_peers(address);
@@ -226,7 +224,7 @@ fn called() -> CalledAt {
     }
 }
 
-/// A certificate that others would refuse does not replace one that they accept.
+/// A certificate that peers would reject must not replace one that they accept.
 #[test]
 fn a_certificate_that_peers_refuse_is_not_used() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
@@ -239,9 +237,9 @@ fn a_certificate_that_peers_refuse_is_not_used() {
     };
     for (signer, change, reason) in [
         (&other, fine as fn(&mut CertificateParams), "not in tls.peer_ca"),
-        (&ours, expired, "has expired, on 2021-02-03"),
-        (&ours, elsewhere, "does not name localhost"),
-        (&ours, for_servers, "lacks clientAuth"),
+        (&ours, expired, "expired on 2021-02-03"),
+        (&ours, elsewhere, "is not valid for localhost"),
+        (&ours, for_servers, "is missing clientAuth"),
     ] {
         let refused = renew(signer, change).unwrap_err();
         assert!(refused.contains(reason), "{refused}");
@@ -249,7 +247,7 @@ fn a_certificate_that_peers_refuse_is_not_used() {
     assert_eq!(renew(&ours, fine), Ok(()));
 }
 
-/// Follows docs/guides/cluster.md: nodes can connect to each other after each step on each of them.
+/// Follows the CA rotation in `docs/operate/security.md`. The nodes must be able to connect after every step.
 #[tokio::test]
 async fn an_authority_is_replaced_step_by_step() {
     let (old, new) = (Authority::new("old"), Authority::new("new"));
@@ -270,9 +268,9 @@ async fn an_authority_is_replaced_step_by_step() {
     let (_dir, former) = node(&old, &[&old, &new], fine);
     assert!(
         call(&former, &nodes[0].1).await.1.is_err(),
-        "the old authority counts no more"
+        "the old CA is no longer trusted"
     );
-    // A partial renewal is refused, and changes nothing.
+    // A certificate without its matching key is rejected, and the old pair stays in use.
     let dir = nodes[0].0.path();
     let key = std::fs::read(dir.join("key")).unwrap();
     new.sign(dir, fine);
