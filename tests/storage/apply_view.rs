@@ -1,4 +1,4 @@
-//! The view that an apply uses shares iterators between lookups, and must return what single lookups return.
+//! `ApplyView` shares iterators between lookups, and must return the same results as individual lookups.
 
 use mainstem::machine::port::{Location, ShardSink, ShardView};
 use rand::rngs::StdRng;

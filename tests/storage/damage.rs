@@ -1,5 +1,5 @@
-//! Flipped bits, truncations and missing files, in every kind of file of a data directory: found at open or at read,
-//! never served, never silently forgotten.
+//! Corrupts every kind of file in a data directory by flipping bits, truncating it or deleting it. The corruption must
+//! be detected at open or on read. Corrupt data must never be served or silently dropped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -42,7 +42,7 @@ pub fn content(seed: u64, bytes: usize) -> Bytes {
     Bytes::from(content)
 }
 
-/// Everything the log holds.
+/// The vote, purge marker and entries of each group.
 type LogContent = BTreeMap<u64, (Option<Bytes>, Option<u64>, Vec<(u64, Bytes)>)>;
 
 fn log_content(store: &Store) -> Result<LogContent, StorageError> {
@@ -62,7 +62,7 @@ fn log_content(store: &Store) -> Result<LogContent, StorageError> {
     Ok(all)
 }
 
-/// Everything the state holds, as text; an error if any of it cannot be read.
+/// Dumps the whole state as text. Fails if any part is unreadable.
 fn state_content(store: &Store) -> Result<Vec<String>, String> {
     let state = store.state();
     let mut out = Vec::new();
@@ -93,10 +93,10 @@ fn state_content(store: &Store) -> Result<Vec<String>, String> {
     Ok(out)
 }
 
-/// A directory with tables, several WAL files and blob files, ended by a kill.
+/// Creates a data directory with tables, blob files and several WAL files, and drops the store without closing it.
 fn make(dir: &Path) -> (LogContent, Vec<String>) {
     {
-        // Two runs, so that WAL files of both are there.
+        // Open the store twice, so that both runs leave WAL files.
         let store = open(dir).unwrap();
         for n in 0..60u64 {
             for group in 1..=3 {
@@ -190,7 +190,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     out
 }
 
-/// What may be damaged without anyone losing anything: texts for people, and a lock.
+/// Returns `false` for files that hold no data, such as RocksDB's text logs and the lock files.
 fn is_data(relative: &Path) -> bool {
     let name = relative.file_name().unwrap().to_str().unwrap();
     let place = relative.parent().unwrap().to_str().unwrap();
@@ -213,7 +213,7 @@ fn log_has_the_rest(store: &Store, log: &LogContent) -> bool {
     })
 }
 
-/// Opens a damaged copy. Whatever is served must be what was written.
+/// Opens a corrupted copy and asserts that any data it serves is what was written.
 fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: &str) {
     let data = || {
         let mut all = files(&dir.join("state"));
@@ -225,26 +225,29 @@ fn judge(dir: &Path, want: &(LogContent, Vec<String>), tally: &mut Tally, case: 
         Ok(store) => store,
         Err(error) => {
             assert!(error.is_damage(), "{case}: {error}");
-            assert_eq!(data(), before, "{case}: a refused start has deleted files");
+            assert_eq!(data(), before, "{case}: a failed open deleted files");
             tally.at_open += 1;
             return;
         }
     };
     match log_content(&store) {
         Ok(log) => assert!(log == want.0, "{case}: the log is not what was written"),
-        Err(error) => panic!("{case}: damage in log/ is found at open, not later: {error}"),
+        Err(error) => panic!("{case}: corruption in log/ must be detected at open: {error}"),
     }
     match state_content(&store) {
         Ok(state) => {
-            // The last record of a manifest may be one that a power failure has torn before it counted: then the state is that of the
-            // flush before, and is brought up to date from the log.
+            // A corrupt last manifest record is treated as a torn write. The state then reverts to the previous flush
+            // and is replayed from the log.
             let is_older = case.starts_with("state/MANIFEST") && log_has_the_rest(&store, &want.0);
             assert!(state == want.1 || is_older, "{case}: the state is not what was written");
             tally.harmless += 1;
         }
         Err(error) => {
             assert!(error.contains("damaged data"), "{case}: {error}");
-            assert!(store.first_damage().is_some(), "{case}: it is reported");
+            assert!(
+                store.first_damage().is_some(),
+                "{case}: the corruption must be recorded"
+            );
             tally.at_read += 1;
         }
     }
@@ -299,7 +302,7 @@ fn every_file_with_a_flipped_bit_cut_short_or_missing() {
             } else if length == 0 {
                 continue;
             } else if round % 2 == 0 {
-                // The ends are where checks are forgotten.
+                // Always test the end of the file, where checks are most easily missed.
                 let at = match round {
                     0 => length - 1,
                     2 => length - 1 - rng.random_range(0..length.min(64)),
@@ -343,11 +346,11 @@ fn every_file_with_a_flipped_bit_cut_short_or_missing() {
         let tally = kinds
             .get(kind)
             .unwrap_or_else(|| panic!("no {kind} among {:?}", kinds.keys()));
-        assert!(tally.at_open + tally.at_read > 0, "{kind}: nothing was ever found");
+        assert!(tally.at_open + tally.at_read > 0, "{kind}: no corruption was detected");
     }
 }
 
-/// The last WAL file that has anything in it.
+/// Returns the last WAL file that is not empty.
 pub fn last_wal(dir: &Path) -> PathBuf {
     files(&dir.join("log"))
         .into_iter()
@@ -355,7 +358,8 @@ pub fn last_wal(dir: &Path) -> PathBuf {
         .unwrap()
 }
 
-/// Makes a log of `before` writes, keeps its witness, and adds one large write. Returns where that begins.
+/// Writes `before` small entries and then one large batch. Returns the witness from before the large write, and that
+/// write's offset in the WAL.
 pub fn with_last_write(dir: &Path, before: u64) -> (Vec<u8>, u64) {
     let store = open(dir).unwrap();
     for n in 0..before {
@@ -390,7 +394,8 @@ fn a_write_whose_sync_never_returned_may_be_torn_in_any_way() {
         let wal = last_wal(&work);
         let mut bytes = fs::read(&wal).unwrap();
         let end = bytes.len() as u64;
-        // A power failure: each page of the last write may be missing or half there, the length may be anything.
+        // Simulate a power failure: any page of the last write may be missing or partial, and the file may have any
+        // length.
         let mut hit = false;
         let mut at = begin;
         while at < end {
@@ -413,14 +418,14 @@ fn a_write_whose_sync_never_returned_may_be_torn_in_any_way() {
         }
         fs::write(&wal, &bytes).unwrap();
         if hit {
-            // With a witness that saw it, it was synced, and this is damage.
+            // If the witness recorded the write, it was fsynced, so this is corruption.
             let error = last_index(&work).expect_err("a synced write is missing");
             assert!(matches!(error, OpenError::LogDamaged { .. }), "{error}");
         }
         fs::write(work.join("witness"), &older_witness).unwrap();
         let last = last_index(&work).unwrap_or_else(|e| panic!("round {round}: {e}"));
         assert_eq!(last, Some(if hit { 29 } else { 49 }), "round {round}");
-        // It goes on, and what it then writes is kept.
+        // The recovered log must accept and keep new writes.
         {
             let store = open(&work).unwrap();
             let next = last.unwrap() + 1;
@@ -468,7 +473,7 @@ fn a_write_that_was_never_finished_is_cut_and_kept_aside() {
     let (_, begin) = with_last_write(&golden, 10);
     let wal = last_wal(&golden);
     let bytes = fs::read(&wal).unwrap();
-    // A kill in the middle of the next write: the beginning of something.
+    // Simulate a crash in the middle of the next write.
     let mut longer = bytes.clone();
     longer.extend_from_slice(&bytes[begin as usize..begin as usize + 3000]);
     fs::write(&wal, &longer).unwrap();
@@ -477,7 +482,7 @@ fn a_write_that_was_never_finished_is_cut_and_kept_aside() {
     assert_eq!(aside.len(), 1);
     let kept = fs::read(&aside[0]).unwrap();
     assert_eq!(fs::read(&wal).unwrap().len() + kept.len(), longer.len());
-    // A missing write in the middle is not the same thing.
+    // Trailing zeros must not be mistaken for a missing write.
     let mut gap = fs::read(&wal).unwrap();
     gap.extend_from_slice(&[0; 40_000]);
     fs::write(&wal, &gap).unwrap();
@@ -492,9 +497,9 @@ fn a_write_that_vanished_whole_is_missed() {
     let wal = last_wal(&golden);
     let file = fs::OpenOptions::new().write(true).open(&wal).unwrap();
     file.set_len(begin).unwrap();
-    let error = last_index(&golden).expect_err("the witness saw more");
+    let error = last_index(&golden).expect_err("the witness recorded a later write");
     assert!(error.to_string().contains("was synced"), "{error}");
-    // Refusing changed nothing: the same again, and well again with the old witness.
+    // The failed open changed nothing: it fails again, and succeeds with the older witness.
     assert!(last_index(&golden).is_err());
     fs::write(golden.join("witness"), older_witness).unwrap();
     assert_eq!(last_index(&golden).unwrap(), Some(9));
@@ -528,7 +533,7 @@ fn a_state_that_lost_what_the_log_has_purged_is_refused() {
         Err(OpenError::StateDamaged { .. }) => {}
         other => panic!("{other:?}"),
     }
-    // An empty one of another store.
+    // Substitute the empty state of another store.
     let other = dir.path().join("other");
     drop(open(&other).unwrap());
     copy_dir(&other.join("state"), &golden.join("state"));
@@ -538,7 +543,7 @@ fn a_state_that_lost_what_the_log_has_purged_is_refused() {
     }
 }
 
-/// The kind of a record tells where its content begins, and is read before its checksum: RocksDB would read for ever.
+/// RocksDB interprets a record's type before verifying its checksum, and would loop forever on this corruption.
 #[test]
 fn a_manifest_with_a_changed_kind_of_record_is_refused() {
     for area in ["log", "state"] {
@@ -557,7 +562,7 @@ fn a_manifest_with_a_changed_kind_of_record_is_refused() {
             kinds.len() > 1 && kinds.iter().all(|kind| bytes[*kind] == 1),
             "{kinds:?}"
         );
-        // The last record of a manifest may have been torn by a power failure: it is cut off.
+        // Skip the last record, which would be truncated as a torn write.
         kinds.pop();
         for kind in kinds {
             let mut changed = bytes.clone();

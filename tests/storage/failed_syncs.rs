@@ -1,4 +1,4 @@
-//! Syncs and writes that fail, under the preload library (`tests/faults`), in a process of their own.
+//! Injects fsync and write failures. Each scenario runs in a child process under the fault library in `tests/faults`.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::ExitStatusExt;
@@ -16,7 +16,7 @@ use mainstem_harness::faults;
 
 const GROUP: GroupId = GroupId::new(7);
 
-/// Where things are: `data` is watched by the library, `from` is another store.
+/// A test directory. The fault library watches `data`, and `from` holds the snapshot sender's store.
 struct ExportPosition(PathBuf);
 
 impl ExportPosition {
@@ -33,7 +33,7 @@ impl ExportPosition {
         assert!(matches!(answer, Some(Ok(_))), "{line}: {answer:?}");
     }
 
-    /// Runs a role in a process under the library, and gives what it says.
+    /// Runs a role in a child process under the fault library. Returns its output and the result that it printed.
     fn run(&self, role: &str, fault: &str) -> (Output, String) {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
@@ -59,7 +59,7 @@ impl ExportPosition {
 }
 
 #[test]
-#[ignore = "a role in the other tests"]
+#[ignore = "run as a child process by the other tests"]
 fn a_role() {
     let Ok(role) = std::env::var("STORAGE_ROLE") else {
         return;
@@ -84,7 +84,7 @@ fn a_role() {
     println!("\n@{said}");
 }
 
-/// Appends until it fails, and ends.
+/// Appends entries until a write fails.
 fn append(place: &ExportPosition, fault: &str) -> String {
     let store = open(&place.data()).unwrap();
     for n in 0..20 {
@@ -106,19 +106,20 @@ fn last(store: &Store) -> u64 {
     store.log().meta(GROUP).unwrap().last.unwrap().get()
 }
 
-/// Says what there is, goes on with it, and loses power.
+/// Prints the last index, appends one more entry, and then triggers a power failure.
 fn look(place: &ExportPosition, fault: &str) -> String {
     let store = open(&place.data()).unwrap();
     let last = last(&store);
     println!("\n@{last}");
     let next = vec![(LogIndex::new(last + 1), content(last + 1, 3_000))];
     wait(|done| store.log().append(GROUP, next, done));
-    // No answer: the process is gone.
+    // This never returns, because the process is killed.
     faults::command(&place.0.join("socket"), fault);
     "the power is on".to_owned()
 }
 
-/// After a failed sync Linux takes the pages for clean. What they hold is read at the next start, and relied upon.
+/// After a failed fsync, Linux marks the pages clean. The next start can read them, and must make them durable before
+/// relying on them.
 #[test]
 fn what_a_failed_sync_has_left_is_stored_before_it_counts() {
     for seed in 0..6 {
@@ -129,7 +130,7 @@ fn what_a_failed_sync_has_left_is_stored_before_it_counts() {
         assert_eq!(said, "failed at 10", "{output:?}");
         let (output, said) = place.run("look", &format!("power-fail {seed}"));
         assert_eq!(output.status.signal(), Some(9), "{output:?}");
-        assert_eq!(said, "10", "what was written can be read");
+        assert_eq!(said, "10", "the unsynced write is readable");
         let store = open(&place.data()).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         assert_eq!(last(&store), 11, "seed {seed}");
         let read = store.log().read(GROUP, LogIndex::new(0), LogIndex::new(12), usize::MAX);
@@ -173,7 +174,7 @@ fn chunks(store: &Store) -> Vec<Bytes> {
     all
 }
 
-/// Puts what `from` has in the place of what there is.
+/// Replaces the state in `data` with a snapshot from `from`.
 fn install(place: &ExportPosition, fault: &str) -> String {
     let (from, to) = (open(&place.from()).unwrap(), open(&place.data()).unwrap());
     let shards = from.state().view_group(GROUP, |view| Ok(view.shards().clone()));
@@ -189,7 +190,7 @@ fn install(place: &ExportPosition, fault: &str) -> String {
     }
 }
 
-/// Opens, and writes more than the buffers hold, until something fails. Says how many entries were acknowledged.
+/// Writes more than the buffers hold, until something fails. Returns the number of acknowledged entries.
 fn work(place: &ExportPosition, fault: &str) -> String {
     place.command(fault);
     let mut acknowledged = 0;
@@ -208,7 +209,7 @@ fn work(place: &ExportPosition, fault: &str) -> String {
     acknowledged.to_string()
 }
 
-/// Whichever sync of the engine's manifests fails, what it has named and what it has removed fit together.
+/// Whichever manifest fsync fails, the manifest must stay consistent with the files on disk.
 #[test]
 fn a_manifest_that_could_not_be_synced_shuts_nobody_out() {
     let mut failed = 0;
@@ -225,15 +226,15 @@ fn a_manifest_that_could_not_be_synced_shuts_nobody_out() {
             assert!(end >= acknowledged, "{area} {nth}: {end} of {acknowledged}");
         }
     }
-    assert!(failed > 2, "only {failed} of them hit anything");
+    assert!(failed > 2, "only {failed} faults took effect");
 }
 
 fn is_begun(data: &Path) -> bool {
     data.join("incoming").join(GROUP.to_string()).join("INSTALL").exists()
 }
 
-/// Whichever sync or write of the engine's manifest fails while a snapshot is taken over: the next start finishes it, if it can;
-/// if it cannot now, that is no damage.
+/// Fails each manifest write or fsync of a snapshot installation in turn. The next start must complete the
+/// installation, or fail with an I/O error rather than report corruption.
 #[test]
 fn an_install_is_finished_whatever_has_failed_in_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -247,7 +248,7 @@ fn an_install_is_finished_whatever_has_failed_in_it() {
     let mut begun = 0;
     for kind in ["fail-sync", "fail-write"] {
         for nth in 1.. {
-            assert!(nth < 40, "{kind}: there is no end");
+            assert!(nth < 40, "{kind}: the installation never succeeded");
             let case = format!("{kind} {nth}");
             let place = ExportPosition(golden.0.with_file_name(format!("{kind}-{nth}")));
             copy_dir(&golden.0, &place.0);
@@ -272,5 +273,5 @@ fn an_install_is_finished_whatever_has_failed_in_it() {
             }
         }
     }
-    assert!(begun > 3, "only {begun} installs were cut short");
+    assert!(begun > 3, "only {begun} installations were interrupted");
 }

@@ -1,4 +1,4 @@
-//! The log database: order, durability, purge, truncation, holes, quarantine.
+//! Tests of `LogDb`: ordering, durability, purging, truncation, gaps and quarantine.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -145,7 +145,7 @@ fn purged_entries_are_gone_at_once_and_stay_gone() {
     // A lower marker changes nothing.
     wait(|d| log.purge(g(7), i(10), Bytes::from_static(b"id10"), d)).unwrap();
     assert_eq!(log.meta(g(7)).unwrap(), meta);
-    // A marker beyond the end: the log goes on after it.
+    // If the marker is beyond the last entry, the log continues after the marker.
     wait(|d| log.purge(g(7), i(500), Bytes::from_static(b"id500"), d)).unwrap();
     let meta = log.meta(g(7)).unwrap();
     assert_eq!((meta.first, meta.last), (None, Some(i(500))));
@@ -158,7 +158,7 @@ fn purged_entries_are_gone_at_once_and_stay_gone() {
         Err(StorageError::Gap { .. })
     ));
     append(log, g(7), 501, 502, "b").unwrap();
-    // State/ knows nothing of this group, so what was purged is nowhere any more.
+    // state/ never applied this group's entries, so the purged entries are lost.
     drop(store);
     match Store::open(options(dir.path()), None).map(|_| ()) {
         Err(OpenError::StateDamaged { groups, .. }) => assert_eq!(groups, vec![g(7)]),
@@ -305,7 +305,11 @@ fn one_process_one_node_one_format() {
     }
     let store = open(dir.path());
     assert_eq!(store.identity().cluster_id.as_deref(), Some("c1"));
-    assert_eq!(store.identity().incarnation, 2, "a refused open raises nothing");
+    assert_eq!(
+        store.identity().incarnation,
+        2,
+        "a failed open must not increment the incarnation"
+    );
     drop(store);
     let body = "mainstem-data 2\n";
     let text = format!("{body}crc {:08x}\n", crc32fast::hash(body.as_bytes()));

@@ -1,4 +1,4 @@
-//! A torn last write that carries a copy of a log as a message: what is found in it is no later write.
+//! A torn write whose payload is a copy of a WAL must not be mistaken for later writes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use super::damage::{content, copy_dir, last_index, last_wal, open, wait};
 
 const BEFORE: u64 = 5;
 
-/// A store with some writes, then one with this in it; with the witness from before that, and where it begins.
+/// Writes a few entries and then `message`. Returns the witness from before the last write, and that write's offset in
+/// the WAL.
 fn with_message(dir: &Path, message: impl FnOnce() -> Vec<u8>) -> (Vec<u8>, u64) {
     let store = open(dir).unwrap();
     for n in 0..BEFORE {
@@ -25,7 +26,7 @@ fn with_message(dir: &Path, message: impl FnOnce() -> Vec<u8>) -> (Vec<u8>, u64)
     (witness, begin)
 }
 
-/// Another store's log, with higher numbers.
+/// Creates another store's WAL, with higher write numbers.
 fn of_another_store(dir: &Path) -> PathBuf {
     let store = open(dir).unwrap();
     for n in 0..100 {
@@ -35,7 +36,7 @@ fn of_another_store(dir: &Path) -> PathBuf {
     last_wal(dir)
 }
 
-/// The log of a directory that the first released version has written.
+/// Extracts a data directory written by the first release, and returns its WAL.
 fn of_the_first_version(dir: &Path) -> PathBuf {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/data-v1.tar.gz");
     let done = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir).status();
@@ -55,7 +56,7 @@ fn a_torn_write_may_carry_a_log() {
         let (witness, begin) = with_message(&golden, || message.unwrap_or_else(|| fs::read(last_wal(&own)).unwrap()));
         let wal = fs::read(last_wal(&golden)).unwrap();
         assert!(wal.len() as u64 > begin + 2_000, "{name}");
-        // Its first page was not stored, more or less.
+        // Lose the start of the write.
         for lost in [7, 100, 1_000] {
             let work = place("work");
             copy_dir(&golden, &work);
@@ -64,7 +65,7 @@ fn a_torn_write_may_carry_a_log() {
             fs::write(last_wal(&work), torn).unwrap();
             assert!(
                 last_index(&work).is_err(),
-                "{name}, {lost}: with its witness it is damage"
+                "{name}, {lost}: with the current witness this is corruption"
             );
             fs::write(work.join("witness"), &witness).unwrap();
             let last = last_index(&work).unwrap_or_else(|e| panic!("{name}, {lost}: {e}"));
@@ -74,7 +75,7 @@ fn a_torn_write_may_carry_a_log() {
     }
 }
 
-/// It was begun by that version, and goes on as it is.
+/// A log that the first release started can be extended without conversion.
 #[test]
 fn a_log_of_the_first_version_stays_sound() {
     let dir = tempfile::tempdir().unwrap();
@@ -89,7 +90,7 @@ fn a_log_of_the_first_version_stays_sound() {
                 .append(group, vec![(LogIndex::new(n), content(n, 900))], done);
         });
     }
-    // Damage to what that version has written is still found.
+    // Corruption in the old part of the log is still detected.
     let wals = fs::read_dir(data.join("log"))
         .unwrap()
         .map(|entry| entry.unwrap().path());

@@ -1,4 +1,4 @@
-//! The store over real files, without a server.
+//! Tests of the store on real files, without a server.
 #![allow(clippy::unwrap_used)]
 
 mod apply_view;

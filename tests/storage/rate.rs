@@ -1,7 +1,8 @@
-//! Measures, does not judge: `cargo test --release --test storage rate:: -- --ignored --nocapture`.
+//! A storage benchmark with no assertions. Run it with `cargo test --release --test storage ingest_benchmark:: --
+//! --ignored --nocapture`.
 //!
-//! Publishes through the log and the state as the raft layer does (append, sync, apply, purge what is durable), and
-//! prints the rate, bytes written to disk per byte published, the longest wait for a sync, and memory.
+//! It drives the log and the state as the Raft layer does (append, fsync, apply, purge), and prints the throughput,
+//! write amplification, longest fsync wait and peak memory.
 
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -30,7 +31,7 @@ fn resident_mib() -> u64 {
 }
 
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "a benchmark"]
 fn ingest() {
     let (mib, batch_bytes, groups) = (env("MIB", 2048), env("BATCH_BYTES", 65536), env("GROUPS", 4));
     let (subjects, in_flight) = (env("SUBJECTS", 1) as usize, env("IN_FLIGHT", 8) as usize);

@@ -1,4 +1,4 @@
-//! Space that is given back, and too little of it.
+//! Tests of space reclamation and low-space detection.
 
 use std::time::Duration;
 
@@ -25,14 +25,14 @@ fn trims_give_their_space_back_by_themselves() {
     write(store.state(), |b| b.drop_batches(s(1), q(0), q(1991)));
     let deadline = std::time::Instant::now() + Duration::from_secs(30);
     while state_bytes(dir.path()) as f64 > before as f64 * 0.6 {
-        assert!(std::time::Instant::now() < deadline, "the space is still held");
+        assert!(std::time::Instant::now() < deadline, "the space was not reclaimed");
         std::thread::yield_now();
     }
     assert_eq!(store.state().batches(s(1), q(0)).count(), 1);
     assert_eq!(store.state().batches(s(2), q(0)).count(), 200);
 }
 
-/// Nothing is written afterwards that could cause a compaction: so it is on a full disk.
+/// No later write triggers a compaction, as would be the case on a full disk.
 #[test]
 fn dropped_shards_give_their_space_back_by_themselves() {
     let dir = tempfile::tempdir().unwrap();
@@ -47,11 +47,11 @@ fn dropped_shards_give_their_space_back_by_themselves() {
     let wait_for = |share: f64| {
         let deadline = std::time::Instant::now() + Duration::from_secs(30);
         while state_bytes(dir.path()) as f64 > before * share {
-            assert!(std::time::Instant::now() < deadline, "the space is still held");
+            assert!(std::time::Instant::now() < deadline, "the space was not reclaimed");
             std::thread::yield_now();
         }
     };
-    // What an export reads stays for as long as it does.
+    // An export pins its data until it finishes.
     let held = store.state().view_group(g(1), |_| {
         write(store.state(), |b| b.drop_shard(s(1)));
         store.reclaim_now()?;
@@ -61,7 +61,7 @@ fn dropped_shards_give_their_space_back_by_themselves() {
     wait_for(0.75);
     drop(store);
 
-    // The same where the node was stopped before it came to that.
+    // Space is also reclaimed if the node stopped before reclaiming it.
     let idle = StoreOptions {
         reclaim_interval: Duration::from_secs(3600),
         ..options.clone()
@@ -85,7 +85,7 @@ fn little_space_is_reported_before_it_is_measured() {
     let store = Store::open(
         StoreOptions {
             min_free_bytes: free.saturating_sub(margin).max(1),
-            // Only what is accepted counts from here on, not what others do on this disk.
+            // Disable measurements, so that other users of the disk do not affect the test.
             space_interval: Duration::from_secs(3600),
             ..options(dir.path())
         },
@@ -93,15 +93,12 @@ fn little_space_is_reported_before_it_is_measured() {
     )
     .unwrap();
     if store.space().low {
-        // Someone else filled the disk by that much in between; nothing can be said then.
+        // Another process filled the disk in the meantime, so the test cannot run.
         return;
     }
     let mut accepted = 0u64;
     while !store.space().low {
-        assert!(
-            accepted < 2 * margin,
-            "what was accepted is counted before it is measured"
-        );
+        assert!(accepted < 2 * margin, "writes must count before the next measurement");
         write(store.state(), |b| b.put_meta(MetaKind::Node, b"k", &[0; 1 << 20]));
         accepted += 1 << 20;
     }

@@ -1,4 +1,4 @@
-//! Applied state: batches, indexes, floors, durability, trims and the space they give back.
+//! Tests of `StateDb`: batches, indexes, floors, durability, trims and space reclamation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub(super) fn options(dir: &std::path::Path) -> StoreOptions {
         state_write_buffer_bytes: 1 << 20,
         block_cache_bytes: 4 << 20,
         min_free_bytes: 0,
-        // Only what a test asks for happens.
+        // Disable periodic background work.
         flush_interval: Duration::from_secs(3600),
         reclaim_interval: Duration::from_secs(3600),
         garbage_min_bytes: 0,
@@ -199,7 +199,7 @@ fn what_is_not_flushed_is_lost_whole_and_what_is_flushed_stays_whole() {
         assert_eq!(state.applied(g(2)).unwrap().unwrap().0, LogIndex::new(2));
     }
     for _ in 0..2 {
-        // Applying the lost entry again gives the same, however often.
+        // Replaying the lost entry gives the same result every time.
         let store = open(dir.path());
         let state = store.state();
         assert_eq!(state.applied(g(2)).unwrap().unwrap().0, LogIndex::new(1));
@@ -267,7 +267,7 @@ fn wait_for(generation: &mut tokio::sync::watch::Receiver<u64>, until: impl Fn()
     });
 }
 
-/// Fills `shards` alternately; returns how many batches each got.
+/// Writes `batches` batches to each shard, interleaving the shards.
 pub(super) fn fill(state: &StateDb, shards: &[u64], batches: u64, bytes: usize) {
     for n in 0..batches {
         write(state, |b| {
@@ -314,7 +314,7 @@ fn a_trim_hides_at_once_but_removes_only_when_it_is_durable() {
         b.drop_batches(s(1), q(0), q(101));
         b.drop_ids(s(1), q(51));
     });
-    // The compaction sees a floor that is not known to be durable: it must remove nothing.
+    // The floor is not durable yet, so compaction must remove nothing.
     store.compact_all_for_test();
     assert_eq!(store.raw_counts_for_test(s(1)), (20, 20, 20));
     state.flush().unwrap();
@@ -371,7 +371,7 @@ pub(super) fn state_bytes(dir: &std::path::Path) -> u64 {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
         if name.ends_with(".sst") || name.ends_with(".blob") {
-            // It may be removed while we look.
+            // The file may be deleted concurrently.
             sum += entry.metadata().map_or(0, |m| m.len());
         }
     }
@@ -424,7 +424,7 @@ fn space_comes_back_when_one_blob_file_mixes_retentions() {
 fn files_of_one_retention_go_whole_without_rewriting() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions {
-        // The files at the ends are garbage in part; what this is about goes without collecting it.
+        // Disable garbage collection, which would rewrite the partly live files.
         garbage_min_bytes: u64::MAX,
         ..options(dir.path())
     };
@@ -442,7 +442,7 @@ fn files_of_one_retention_go_whole_without_rewriting() {
     state.flush().unwrap();
     store.reclaim_now().unwrap();
     let after = blob_names(dir.path());
-    // A quarter is live; the file at each end of it, and one where a flush by time cut it, may hold some of both.
+    // A quarter of the data is live. Allow for a partly live file at each end, and one split by a flush.
     assert!(
         after.len() <= before.len() / 4 + 3,
         "{} of {}",
@@ -467,8 +467,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Random writes, trims, flushes, crashes: the state is always that after some prefix of the writes, never older
-    /// than the last flush, and what is read is what a plain map says.
+    /// After random writes, trims, flushes and crashes, the state must match a model of some prefix of the writes that
+    /// includes the last flush.
     #[test]
     fn a_crash_leaves_a_prefix_no_older_than_the_last_flush(
         steps in proptest::collection::vec((0u8..10, 1u64..4, 1usize..3000), 1..60)

@@ -1,4 +1,4 @@
-//! A manifest whose last record was cut short by a power failure: some of its pages were on disk, others not.
+//! Tests of a manifest whose last record was torn by a power failure.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use mainstem::storage::{OpenError, Store, StoreOptions};
 
 const GROUP: GroupId = GroupId::new(7);
 
-/// A store whose state was flushed for each of these log indexes, and its manifest.
+/// Creates a store and flushes its state once per log index. Returns the path of the state's manifest.
 fn flushed(dir: &std::path::Path, indexes: std::ops::RangeInclusive<u64>) -> PathBuf {
     let store = Store::open(StoreOptions::new(dir), None).unwrap();
     for index in indexes {
@@ -33,14 +33,14 @@ fn spoil(file: &PathBuf, at: impl Fn(usize) -> usize) {
 #[test]
 fn a_record_that_never_counted_shuts_nobody_out() {
     let dir = tempfile::tempdir().unwrap();
-    // Few enough that none are compacted: the files that the last record replaces would be gone.
+    // Flush too few times to trigger a compaction, which would delete files that the earlier records need.
     let manifest = flushed(dir.path(), 1..=3);
     spoil(&manifest, |length| length - 1);
     let store = Store::open(StoreOptions::new(dir.path()), None).unwrap();
     let applied = store.state().durable_applied(GROUP);
     assert!(applied >= Some(LogIndex::new(2)), "all but the last flush: {applied:?}");
     let kept = fs::read_dir(dir.path().join("aside")).unwrap().count();
-    assert_eq!(kept, 1, "what was cut off is kept");
+    assert_eq!(kept, 1, "the truncated bytes are saved");
 }
 
 #[test]

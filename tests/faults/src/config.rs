@@ -1,13 +1,14 @@
-//! What is switched on. Set from the environment and by the control socket, read without locks.
+//! The active faults and the counters. They are set from the environment and the control socket, and mostly read
+//! without locks.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Unsynced writes are kept track of.
+/// Whether unsynced writes are tracked.
 pub static POWER: AtomicBool = AtomicBool::new(false);
-/// A file's sync also makes every name durable that was given before it (ext4, xfs); otherwise only the directory's.
+/// Whether a file's fsync also makes all earlier directory changes durable, as on ext4 and XFS.
 pub static NAMES_WITH_FILES: AtomicBool = AtomicBool::new(false);
-/// Syncs succeed and do nothing. For checking the checkers.
+/// Whether fsync succeeds without doing anything. Used to verify that tests detect data loss.
 pub static SYNCS_LIE: AtomicBool = AtomicBool::new(false);
 pub static SYNC_DELAY_US: AtomicU64 = AtomicU64::new(0);
 pub static CLOCK_OFFSET_US: AtomicI64 = AtomicI64::new(0);
@@ -16,9 +17,9 @@ pub static SPACE_LIMITED: AtomicBool = AtomicBool::new(false);
 /// Bytes that may still be written, while limited.
 pub static SPACE_LEFT: AtomicI64 = AtomicI64::new(0);
 
-/// Steps (writes, syncs begun and ended, names) since the start.
+/// Number of steps so far. A step is a write, the start or end of an fsync, or a directory change.
 pub static STEPS: AtomicU64 = AtomicU64::new(0);
-/// The power fails at this step; 0: never.
+/// The step at which the power fails, or 0 for never.
 pub static POWER_AT: AtomicU64 = AtomicU64::new(0);
 pub static POWER_SEED: AtomicU64 = AtomicU64::new(0);
 
@@ -27,7 +28,7 @@ pub static WRITTEN_BYTES: AtomicU64 = AtomicU64::new(0);
 pub static SYNCS: AtomicU64 = AtomicU64::new(0);
 pub static DIR_SYNCS: AtomicU64 = AtomicU64::new(0);
 
-/// Only syncs of files whose path contains this are delayed.
+/// Only fsyncs of files whose path contains this string are delayed.
 pub fn sync_delay_path() -> MutexGuard<'static, String> {
     static PATH: Mutex<String> = Mutex::new(String::new());
     PATH.lock().unwrap_or_else(PoisonError::into_inner)
@@ -37,20 +38,20 @@ pub fn on(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Relaxed)
 }
 
-/// Whether calls must go through the lock.
+/// Returns whether calls must be tracked under the global lock.
 pub fn slow() -> bool {
     on(&POWER) || on(&SPACE_LIMITED)
 }
 
-/// Makes some calls of one sort fail.
+/// A rule that makes some calls fail.
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// Matching calls to let pass first.
+    /// Number of matching calls that succeed first.
     pub pass: u64,
-    /// Calls to fail after that.
+    /// Number of calls that fail after that.
     pub times: u64,
     pub errno: i32,
-    /// Only files whose path contains this; empty: all.
+    /// Matches files whose path contains this string. Empty matches all files.
     pub path: String,
 }
 
@@ -84,7 +85,7 @@ impl Rules {
         self.set.store(false, Ordering::Release);
     }
 
-    /// The error that this call must return, if any.
+    /// Returns the error that this call must fail with, if any.
     pub fn hit(&self, path: impl FnOnce() -> Option<std::path::PathBuf>) -> Option<i32> {
         if !self.set.load(Ordering::Acquire) {
             return None;

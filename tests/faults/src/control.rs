@@ -1,4 +1,4 @@
-//! Commands, from the environment and from a Unix socket: one line in, one line out.
+//! The line-based command protocol, used by the control socket and by `MAINSTEM_FAULTS_RUN`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crate::config::{self, Rule};
 use crate::{power, world};
 
-/// Carries out one command; the answer, or what is wrong with it.
+/// Runs one command and returns its response or an error message.
 pub fn run(line: &str) -> Result<String, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let ok = || Ok(String::new());
@@ -118,14 +118,14 @@ fn arg<T: FromStr>(word: Option<&&str>, default: T) -> Result<T, String> {
     }
 }
 
-/// Answers commands on a socket for as long as the process lives.
+/// Serves commands on a Unix socket from a background thread.
 pub fn listen(path: &str) -> std::io::Result<()> {
     match std::fs::remove_file(path) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
     let listener = UnixListener::bind(path)?;
-    // SAFETY: signal sets are plain data; the thread inherits the mask and the old one is put back.
+    // SAFETY: signal sets are plain data. The new thread inherits the full mask, and the old mask is restored below.
     let old = unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
         let mut old: libc::sigset_t = std::mem::zeroed();
@@ -135,7 +135,7 @@ pub fn listen(path: &str) -> std::io::Result<()> {
     };
     let spawned = std::thread::Builder::new().name("faults".into()).spawn(move || {
         for stream in listener.incoming().flatten() {
-            // One talker at a time is enough for a test.
+            // Tests use only one connection at a time.
             let _ = serve(stream);
         }
     });

@@ -1,4 +1,4 @@
-//! Which file descriptors are watched. Read without a lock on every call, so that everything else costs next to nothing.
+//! The table of watched file descriptors. It is lock-free, so calls on other descriptors have almost no overhead.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -1,13 +1,12 @@
-//! What a file has been given since it was last synced, and what a power failure makes of it. Pure: no system calls.
+//! Models the unsynced writes to one file and the effect of a power failure on them. Makes no system calls.
 //!
-//! A *layer* is what was written between two syncs: the ranges touched, and the old content of every page that had
-//! synced (or earlier) content. A sync closes the open layer; when it succeeds, that layer and all before it are
-//! durable and forgotten. A power failure goes through the layers from the newest to the oldest and puts back the old
-//! content of some of their blocks. A page of the page cache goes to disk whole and whenever the kernel likes, so any
-//! block may independently be new or old; bytes that were synced are never touched.
+//! A *layer* holds the writes between two fsyncs: the dirty ranges and the previous contents of their pages. Starting
+//! an fsync closes the open layer. When the fsync succeeds, that layer and all earlier ones are durable and are
+//! discarded. A power failure visits the layers from newest to oldest and restores the old contents of some blocks. The
+//! kernel can write back any page at any time, so each block is independently old or new. Durable bytes never change.
 //!
-//! A failed sync leaves its layers for good, as Linux takes their pages for clean: what was written is read, but only writing it again
-//! and syncing that makes it durable. This holds for the next process, too, which takes over what [`Journal::failures`] gives.
+//! After a failed fsync, Linux marks the pages clean, so their layers are kept. The data is readable, but becomes
+//! durable only if it is written and fsynced again. [`Journal::failures`] passes these layers on to the next process.
 
 use std::collections::BTreeMap;
 
@@ -67,12 +66,12 @@ struct Layer {
     dirty: Ranges,
     /// Old content by page number, of pages that begin below `size_before`; shorter than a page at the old end.
     old: BTreeMap<u64, Vec<u8>>,
-    /// Its sync failed: the kernel has dropped the pages, and no later sync makes them durable.
+    /// Whether the layer's fsync failed. No later fsync makes it durable.
     failed: bool,
 }
 
 impl Layer {
-    /// The old bytes of a block, padded with zeros.
+    /// Returns the old contents of a block, padded with zeros.
     fn old_block(&self, from: u64, to: u64) -> Vec<u8> {
         let mut out = vec![0; (to - from) as usize];
         if let Some(page) = self.old.get(&(from / PAGE)) {
@@ -86,14 +85,14 @@ impl Layer {
     }
 }
 
-/// One thing to do to a file to bring it to its state after the accident, in order.
+/// One step in transforming a file into its state after the power failure.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fix {
     Write(u64, Vec<u8>),
     Size(u64),
 }
 
-/// How a file came out of a power failure.
+/// The effect of a power failure on one file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Outcome {
     pub what: &'static str,
@@ -106,10 +105,10 @@ pub struct Outcome {
 #[derive(Default)]
 pub struct Journal {
     layers: Vec<Layer>,
-    /// The last layer takes writes; otherwise the next write opens one.
+    /// Whether the last layer accepts writes. Otherwise the next write opens a new layer.
     open: bool,
     next_id: u64,
-    /// Size when a sync last succeeded while a failed layer was below it.
+    /// File size at the last successful fsync that followed a failed one.
     durable_size: u64,
 }
 
@@ -122,8 +121,8 @@ impl Journal {
         self.layers.iter().map(|l| l.dirty.bytes()).sum()
     }
 
-    /// To be called before bytes in `from..to` change, with the file's present size. `read` fills the buffer with what
-    /// is at an offset and tells how much there was.
+    /// Records that the bytes in `from..to` are about to change. `size` is the current file size. `read` fills a buffer
+    /// from an offset and returns the number of bytes read.
     pub fn touch(&mut self, size: u64, from: u64, to: u64, mut read: impl FnMut(u64, &mut [u8]) -> usize) {
         if !self.open {
             self.next_id += 1;
@@ -139,9 +138,9 @@ impl Journal {
         let Some(layer) = self.layers.last_mut() else {
             return;
         };
-        // What lies between the end of the file and the write becomes a hole: it changes too.
+        // A write beyond the end also creates a hole, which counts as a change.
         let from = from.min(size);
-        // Pages go to disk whole: what lies beside the write in the same page is put back with it.
+        // Pages are written whole, so save the rest of each touched page as well.
         let first = from / PAGE;
         let end = to.next_multiple_of(PAGE).min(layer.size_before);
         if first * PAGE < end {
@@ -149,7 +148,7 @@ impl Journal {
                 layer.old.entry(page).or_insert_with(|| {
                     let mut bytes = vec![0; (layer.size_before - page * PAGE).min(PAGE) as usize];
                     let n = read(page * PAGE, &mut bytes);
-                    // Cut off and grown again within the layer: what was cut had its old content saved then.
+                    // If the file was truncated and extended within this layer, the truncation saved the old contents.
                     bytes.truncate(n);
                     bytes
                 });
@@ -158,21 +157,21 @@ impl Journal {
         layer.dirty.add(from, to);
     }
 
-    /// A sync begins: what is written from now on is not covered by it.
+    /// Starts an fsync and returns its ticket. Later writes are not covered by it.
     pub fn begin_sync(&mut self) -> u64 {
         self.open = false;
         self.next_id
     }
 
-    /// The sync that began with this ticket succeeded.
+    /// Records that the fsync with this ticket succeeded.
     pub fn end_sync(&mut self, ticket: u64, size: u64) {
         let (done, mut left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.layers)
             .into_iter()
             .partition(|l| l.id <= ticket && !l.failed);
         for lost in left.iter_mut().filter(|l| l.failed && l.id <= ticket) {
-            // The length of a file is the file system's own matter, which its journal makes good.
+            // The file system's journal makes the file length durable independently of the data.
             lost.dirty.remove(size, u64::MAX);
-            // Blocks written again since then, and synced, are durable.
+            // Blocks that were rewritten and fsynced since the failure are durable.
             for (from, to) in done.iter().filter(|d| d.id > lost.id).flat_map(|d| d.dirty.iter()) {
                 lost.dirty.remove(from, to);
             }
@@ -186,14 +185,14 @@ impl Journal {
         }
     }
 
-    /// The sync that began with this ticket failed.
+    /// Records that the fsync with this ticket failed.
     pub fn fail_sync(&mut self, ticket: u64) {
         for layer in self.layers.iter_mut().filter(|l| l.id <= ticket) {
             layer.failed = true;
         }
     }
 
-    /// What failed syncs have left, for the next process; `None`: nothing.
+    /// Serializes the layers of failed fsyncs for the next process. Returns `None` if there are none.
     pub fn failures(&self) -> Option<Vec<u8>> {
         let failed: Vec<&Layer> = self.layers.iter().filter(|l| l.failed).collect();
         let mut out = Vec::new();
@@ -217,7 +216,7 @@ impl Journal {
         (!failed.is_empty()).then_some(out)
     }
 
-    /// The journal of a file whose failures an earlier process has left.
+    /// Restores a journal from the output of `failures`.
     pub fn with_failures(bytes: &[u8]) -> Option<Self> {
         let mut numbers = bytes.chunks_exact(8).map(|n| {
             let mut number = [0; 8];
@@ -251,7 +250,7 @@ impl Journal {
         Some(journal)
     }
 
-    /// The file after a power failure.
+    /// Randomly decides the file's contents after a power failure.
     pub fn power_failure(&self, size: u64, rng: &mut Rng) -> Outcome {
         let Some(base) = self.layers.first().map(|l| l.size_before.max(self.durable_size)) else {
             return Outcome {
@@ -278,7 +277,7 @@ impl Journal {
             40..70 if from >= base || from + block > base => from < cut,
             _ => rng.chance(keep_percent),
         };
-        // From the newest layer to the oldest: a block that is kept in one is kept with all that came before it.
+        // Visit the layers from newest to oldest. A block that survives in one layer includes all earlier writes to it.
         let mut kept_end = 0;
         let mut decided: BTreeMap<u64, Option<Vec<u8>>> = BTreeMap::new();
         for layer in self.layers.iter().rev() {
@@ -313,7 +312,7 @@ impl Journal {
         } else if blocks_lost == 0 {
             size
         } else if size < base {
-            // A truncation: it took place or it did not.
+            // A truncation either happened or did not.
             if rng.chance(50) { base } else { size }
         } else {
             let shortest = base.max(kept_end.min(size));
@@ -348,7 +347,7 @@ fn push_write(fixes: &mut Vec<Fix>, at: u64, bytes: &[u8]) {
 mod tests {
     use super::*;
 
-    /// A file kept twice: as it is, and as of its last sync.
+    /// A file's current contents and its contents at the last fsync.
     #[derive(Default)]
     struct Model {
         now: Vec<u8>,
@@ -458,7 +457,7 @@ mod tests {
                     m.cut(to);
                 }
                 if rng.chance(30) {
-                    // A sync that is still under way protects nothing.
+                    // An fsync that has not completed guarantees nothing.
                     m.journal.begin_sync();
                 }
             }
@@ -515,7 +514,7 @@ mod tests {
             m.write(5000, &[2; 7000]);
             let ticket = m.journal.begin_sync();
             m.journal.fail_sync(ticket);
-            // Another process.
+            // Simulate a restart.
             let left = m.journal.failures().unwrap();
             m.journal = Journal::with_failures(&left).unwrap();
             assert_eq!(m.journal.failures(), Some(left));

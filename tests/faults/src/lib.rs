@@ -1,37 +1,37 @@
-//! A preload library for Linux that gives an unsuspecting program power failures, slow, failing and full disks, and
-//! clock jumps. The program is the real one, with all its C++; it needs no changes and knows nothing of it.
+//! An `LD_PRELOAD` library for Linux that injects power failures, clock jumps, and slow, failing or full disks. It
+//! works on the unmodified server binary, including RocksDB's C++ code.
 //!
 //! ```text
 //! LD_PRELOAD=libmainstem_faults.so MAINSTEM_FAULTS_DIR=/data MAINSTEM_FAULTS_POWER=1 program …
 //! ```
 //!
-//! | variable | what |
+//! | variable | meaning |
 //! |---|---|
-//! | `MAINSTEM_FAULTS_DIR` | the directory whose files are watched; without it only syncs (of all files) and the clock are |
-//! | `MAINSTEM_FAULTS_POWER` | `1`: keep track of unsynced writes, so that the power can fail |
-//! | `MAINSTEM_FAULTS_SIDE` | where files are kept that lost their name but not yet for good (same file system); default: the directory's name and `.faults` |
-//! | `MAINSTEM_FAULTS_SOCKET` | path of a Unix socket to take commands on, outside of the directory |
-//! | `MAINSTEM_FAULTS_SYNC_MS` | each sync takes this much longer, in milliseconds (may be a fraction) |
-//! | `MAINSTEM_FAULTS_RUN` | commands to carry out at the start, separated by `;` |
+//! | `MAINSTEM_FAULTS_DIR` | the directory to watch; if unset, only fsync delays (for all files) and the clock are simulated |
+//! | `MAINSTEM_FAULTS_POWER` | `1`: track unsynced writes, which is required for power failures |
+//! | `MAINSTEM_FAULTS_SIDE` | directory on the same file system for files whose removal is not durable yet; defaults to the watched directory with the extension `.faults` |
+//! | `MAINSTEM_FAULTS_SOCKET` | path of the control socket, outside the watched directory |
+//! | `MAINSTEM_FAULTS_SYNC_MS` | delay added to each fsync, in milliseconds (may be fractional) |
+//! | `MAINSTEM_FAULTS_RUN` | commands to run at startup, separated by `;` |
 //!
-//! Commands, each answered with `ok …` or `error …` on one line:
+//! Each command returns one line, `ok …` or `error …`:
 //!
-//! | command | what |
+//! | command | effect |
 //! |---|---|
-//! | `power-fail [SEED]` | now: unsynced writes are lost in part, torn, or kept; unsynced names are taken back; the process dies as by SIGKILL. No answer |
-//! | `power-fail-after STEPS [SEED]` | the same at the n-th step (write, begin or end of a sync, name) from now |
-//! | `sync-delay-us US [PATH]` | each sync takes this much longer; or only those of files whose path contains that |
-//! | `fail-sync [NTH [TIMES [ERRNO [PATH]]]]`, `fail-write …` | the n-th sync (write) from now, and as many after it as said, fail with EIO or ENOSPC, of files whose path contains PATH; `off`. With `MAINSTEM_FAULTS_POWER`, a failed sync does what it does on Linux: what was written is read for as long as the power is on, by later processes as well, but it is not stored, and no later sync stores it unless it is written again |
-//! | `space BYTES`, `space unlimited` | only so many more bytes fit on the disk; statvfs says so; removals give bytes back |
-//! | `clock-offset-us US` | the wall clock (only) is off by this much |
-//! | `syncs-lie on`, `off` | syncs do nothing and say they did: a check must notice |
-//! | `names strict`, `names with-files` | names become durable only by a sync of their directory (POSIX), or also by any file's sync (ext4, xfs) |
-//! | `audit` | is every file as long as what went through here made it? |
-//! | `stats` | counters |
+//! | `power-fail [SEED]` | randomly loses, tears or keeps unsynced writes, reverts unsynced directory changes, and kills the process with SIGKILL; there is no response |
+//! | `power-fail-after STEPS [SEED]` | the same after STEPS steps; a step is a write, the start or end of an fsync, or a directory change |
+//! | `sync-delay-us US [PATH]` | delays each fsync, optionally only for files whose path contains PATH |
+//! | `fail-sync [NTH [TIMES [ERRNO [PATH]]]]`, `fail-write …` | fails TIMES fsyncs (or writes) with EIO or ENOSPC, starting with the NTH from now, for files whose path contains PATH; `off` clears the rules. With `MAINSTEM_FAULTS_POWER`, a failed fsync behaves as on Linux: the data stays readable until the power fails, even for later processes, but becomes durable only if it is written and fsynced again |
+//! | `space BYTES`, `space unlimited` | limits the free space, as reported by `statvfs`; deleting files frees space |
+//! | `clock-offset-us US` | offsets the wall clock, but not the monotonic clock |
+//! | `syncs-lie on`, `off` | makes fsync succeed without doing anything, to verify that a test detects data loss |
+//! | `names strict`, `names with-files` | directory entries become durable only by an fsync of the directory (POSIX), or also by an fsync of any file (ext4, XFS) |
+//! | `audit` | checks that every file's size matches the intercepted writes |
+//! | `stats` | prints counters |
 //!
-//! A file that was changed in a way that the library cannot see (a shared writable mapping, a raw system call, an
-//! `fopen` for writing) would make its verdicts worthless: it aborts the process where it sees one coming, and `audit`
-//! finds the rest.
+//! The simulation is invalid if a file is changed in a way that the library cannot intercept, such as a shared writable
+//! mapping, a raw system call, or `fopen` for writing. The library aborts the process when it detects such a call, and
+//! `audit` finds the remaining cases.
 #![allow(unsafe_code)]
 // The hooks are left out of the unit tests, which would otherwise run under them.
 #![cfg_attr(test, allow(dead_code))]
@@ -52,7 +52,7 @@ mod world;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Something went round the library.
+/// Aborts the process, because an operation would bypass the library.
 fn violation(what: &str, path: &Path) -> ! {
     let text = format!("faults: {what} {}: aborting\n", path.display());
     // SAFETY: the buffer's length is given.
@@ -81,10 +81,10 @@ extern "C" fn start() {
     if let (Some(dir), Some("1")) = (paths::watched(), var("POWER").as_deref()) {
         let side = var("SIDE").map_or_else(|| dir.with_extension("faults"), Into::into);
         if let Err(e) = std::fs::create_dir_all(&side) {
-            fatal(format!("cannot make {}: {e}", side.display()));
+            fatal(format!("cannot create {}: {e}", side.display()));
         }
         let mut world = world::hold();
-        // Names that an earlier run kept there are of no use any more. What its failed syncs have left is.
+        // Delete the files that an earlier run kept, except for its records of failed fsyncs.
         let old = std::fs::read_dir(&side).into_iter().flatten().flatten();
         for old in old.filter(|old| !old.file_name().to_string_lossy().starts_with(world::FAILED)) {
             let old = paths::c(&old.path());

@@ -1,5 +1,5 @@
-//! Names that directories were given since they were last synced: creations, renames, removals. A power failure takes
-//! back the last few of them in each directory, newest first, which is what a journalling file system may do.
+//! Models unsynced directory changes: creations, renames and removals. A power failure reverts a suffix of each
+//! directory's changes, as a journaling file system may.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,15 +9,15 @@ use crate::rng::Rng;
 
 #[derive(Debug)]
 pub enum What {
-    /// A file or a link was made.
+    /// A file or link was created.
     Made,
     MadeDir,
-    /// The file came from `from`; what the name held before is kept at `replaced`.
+    /// The file was renamed from `from`. The file that it replaced is saved at `replaced`.
     Renamed {
         from: PathBuf,
         replaced: Option<PathBuf>,
     },
-    /// What the name held is kept at `kept`.
+    /// The removed file is saved at `kept`.
     Removed {
         kept: Option<PathBuf>,
     },
@@ -31,13 +31,13 @@ struct Op {
     what: What,
 }
 
-/// What to do to take a name back.
+/// One step in reverting a directory change.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Undo {
     Rename(PathBuf, PathBuf),
     Unlink(PathBuf),
     MakeDir(PathBuf),
-    /// A directory that never was: move it out of the way.
+    /// Reverts the creation of a directory by moving it elsewhere.
     SetAside(PathBuf),
 }
 
@@ -63,7 +63,7 @@ impl Names {
         });
     }
 
-    /// A directory has a new name: what is pending below it moves along.
+    /// Moves the pending changes below a renamed directory to its new path.
     pub fn moved_dir(&mut self, from: &Path, to: &Path) {
         let below: Vec<PathBuf> = self.dirs.keys().filter(|d| d.starts_with(from)).cloned().collect();
         for dir in below {
@@ -84,7 +84,8 @@ impl Names {
         self.next_id
     }
 
-    /// The directory (or all, if none is named) is durable up to the ticket. Returns kept files that can go.
+    /// Marks the changes up to `ticket` as durable, in one directory or in all if `dir` is `None`. Returns the saved
+    /// files that are no longer needed.
     pub fn end_sync(&mut self, dir: Option<&Path>, ticket: u64) -> Vec<PathBuf> {
         let mut gone = Vec::new();
         for (d, ops) in &mut self.dirs {
@@ -109,11 +110,12 @@ impl Names {
         self.dirs.values().map(Vec::len).sum()
     }
 
-    /// Which names are lost. Also tells, per directory, how many of how many.
+    /// Randomly decides which changes are lost. Returns the undo steps, and the numbers of lost and pending changes for
+    /// each directory.
     pub fn power_failure(&self, rng: &mut Rng) -> (Vec<Undo>, Vec<(PathBuf, usize, usize)>) {
         let mut undo = Vec::new();
         let mut losses = Vec::new();
-        // The deepest first: their paths hold as long as nothing above them was taken back.
+        // Revert the deepest directories first, while their paths are still valid.
         let mut dirs: Vec<_> = self.dirs.iter().collect();
         dirs.sort_by_key(|(d, _)| (std::cmp::Reverse(d.components().count()), d.as_path().to_path_buf()));
         for (dir, ops) in dirs {

@@ -1,4 +1,5 @@
-//! Absolute, tidy paths below the watched directory. No allocation before a path is known to be below it.
+//! Resolves paths and decides whether they are watched. The common case of an unwatched absolute path does not
+//! allocate.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -7,7 +8,7 @@ use std::sync::OnceLock;
 
 use libc::{c_char, c_int};
 
-/// The watched directory as it was named, and as it really is.
+/// The watched directory, as configured and in canonical form.
 static WATCHED: OnceLock<(PathBuf, PathBuf)> = OnceLock::new();
 
 pub fn watch(dir: &str) {
@@ -26,7 +27,7 @@ pub fn watched() -> Option<&'static Path> {
     WATCHED.get().map(|(_, real)| real.as_path())
 }
 
-/// Makes a path absolute and takes out `.`, `..` and doubled slashes.
+/// Makes a path absolute and removes `.`, `..` and repeated slashes.
 fn tidy(path: &Path) -> PathBuf {
     let mut out = if path.is_absolute() {
         PathBuf::new()
@@ -45,7 +46,7 @@ fn tidy(path: &Path) -> PathBuf {
     out
 }
 
-/// The path, if it is the watched directory, below it, or its parent (which holds its name).
+/// Resolves `path` if it is the watched directory, a descendant, or the parent that holds its directory entry.
 ///
 /// # Safety
 /// `path` is a C string.
@@ -54,12 +55,12 @@ pub unsafe fn below(dir: c_int, path: *const c_char) -> Option<PathBuf> {
     if path.is_null() {
         return None;
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let path = unsafe { CStr::from_ptr(path) }.to_bytes();
     let path = if path.first() == Some(&b'/') {
-        // Cheap test first, and without allocation: the allocator itself opens files.
+        // Avoid allocating here, because the allocator itself opens files.
         if !starts_like(path, named) && !starts_like(path, real) {
-            // Without allocation too: a path of the parent's length at most.
+            // This allocates only if the path is the parent.
             let parent = real.parent()?;
             return (path == parent.as_os_str().as_bytes()).then(|| parent.to_path_buf());
         }
@@ -82,12 +83,12 @@ pub unsafe fn below(dir: c_int, path: *const c_char) -> Option<PathBuf> {
 }
 
 fn starts_like(path: &[u8], dir: &Path) -> bool {
-    // Up to the first component that could be written in another way ("//", "/./").
+    // A path with "//" or "/." could be another spelling of the directory, so it must be normalized.
     let dir = dir.as_os_str().as_bytes();
     path.starts_with(dir) || path.windows(2).any(|w| w == b"//" || w == b"/.")
 }
 
-/// Where a descriptor points to.
+/// Returns the path that a file descriptor refers to.
 pub fn of_fd(fd: c_int) -> Option<PathBuf> {
     let link = CString::new(format!("/proc/self/fd/{fd}")).ok()?;
     let mut buf = [0u8; 4096];

@@ -1,9 +1,9 @@
-//! The power failure itself: decide what is lost, stop every other thread where it is, put the disk into its state
-//! after the accident, and die at once.
+//! Simulates a power failure: decides what is lost, freezes all other threads, reverts the files, and kills the
+//! process.
 //!
-//! Everything is decided and allocated before the others are stopped: one of them may hold the allocator's lock. The
-//! world stays held, so no watched write can begin meanwhile; and a sync that had not returned never will, so nothing
-//! can be acknowledged on the strength of it.
+//! All allocation happens before the other threads are frozen, because one of them may hold the allocator's lock. The
+//! global lock is held throughout, so no watched write can start. An fsync in progress never returns, so it cannot lead
+//! to an acknowledgement.
 
 use std::ffi::CString;
 use std::fmt::Write as _;
@@ -48,7 +48,7 @@ pub fn fail(world: Held, seed: u64, step: u64) -> ! {
             });
         }
     }
-    // What failed syncs have left is decided now.
+    // The outcome of earlier failed fsyncs is now final, so delete their records.
     let failures = world.files.values().filter_map(|t| t.failures.as_ref());
     steps.extend(failures.map(|file| Step::Unlink(paths::c(file))));
     let (undo, dirs) = world.names.power_failure(&mut rng);
@@ -107,7 +107,7 @@ extern "C" fn stand_still(_: c_int) {
     }
 }
 
-/// Stops every other thread of the process for good. Allocates nothing.
+/// Permanently freezes every other thread of the process. Does not allocate.
 fn stop_others() {
     const THREADS: usize = 4096;
     let signal = libc::SIGRTMAX() - 1;
@@ -120,7 +120,7 @@ fn stop_others() {
         libc::sigfillset(&mut action.sa_mask);
         libc::sigaction(signal, &action, std::ptr::null_mut());
         let (pid, me) = (libc::getpid(), libc::gettid());
-        // A thread may be starting another while we look: go round until there is nothing new.
+        // A thread may spawn another during the scan, so repeat until no new thread is found.
         for _ in 0..8 {
             let before = count;
             let dir = real::openat(
@@ -158,7 +158,7 @@ fn stop_others() {
                 }
             }
             real::close(dir);
-            // Threads that block all signals (the allocator's own) are not waited for long: they write no files.
+            // Wait only briefly, because the allocator's threads block all signals. They write no files.
             for _ in 0..50 {
                 if STOPPED.load(Ordering::SeqCst) as usize >= count {
                     break;
@@ -180,7 +180,7 @@ fn stop_others() {
 /// `text` is NUL-terminated.
 unsafe fn number(mut text: *const u8) -> i32 {
     let mut n = 0i32;
-    // SAFETY: the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe {
         while (*text).is_ascii_digit() {
             n = n * 10 + i32::from(*text - b'0');

@@ -1,5 +1,5 @@
-//! The C library's own functions, found behind this library by `dlsym(RTLD_NEXT)`. Everything inside this crate calls
-//! these, never the interposed names: it would recurse.
+//! The original C library functions, resolved with `dlsym(RTLD_NEXT)`. Code in this crate must call these, because
+//! calling the interposed functions would recurse.
 
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicPtr, Ordering};
@@ -18,7 +18,7 @@ macro_rules! real {
                 let name = concat!(stringify!($name), "\0").as_ptr().cast::<c_char>();
                 // SAFETY: the names are NUL-terminated literals.
                 unsafe {
-                    // Two versions of some functions are in the library; the old one has another layout.
+                    // glibc has two versions of some functions, and the older one uses a different data layout.
                     $( p = libc::dlvsym(libc::RTLD_NEXT, name, concat!($version, "\0").as_ptr().cast()); )?
                     if p.is_null() {
                         p = libc::dlsym(libc::RTLD_NEXT, name);
@@ -77,7 +77,7 @@ real! {
     fn syscall(n: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long;
 }
 
-/// `time` asked of the real clock.
+/// Returns the real wall time, without the injected offset.
 pub fn now() -> time_t {
     let mut t = timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `t` outlives the call.

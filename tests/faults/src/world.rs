@@ -1,4 +1,4 @@
-//! Everything that is kept in mind about the watched files, behind one lock.
+//! The state of all watched files, protected by one global lock.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -19,11 +19,11 @@ pub type Key = (u64, u64);
 pub struct Tracked {
     pub path: PathBuf,
     pub journal: Journal,
-    /// Our own descriptor, to read old content and to put it back; -1 until needed. It is closed only when the process
-    /// has the file open nowhere else: closing any descriptor of a file drops the process's POSIX locks on it.
+    /// A private descriptor for saving and restoring old contents, or -1 until needed. It is closed only after all
+    /// other descriptors for the file, because closing any descriptor releases the process's POSIX locks on that file.
     pub shadow: c_int,
     open: u32,
-    /// Where the next process finds what failed syncs have left.
+    /// The file that records this file's failed fsyncs for the next process.
     pub failures: Option<PathBuf>,
 }
 
@@ -50,7 +50,7 @@ impl Tracked {
     }
 }
 
-/// What the files begin with that keep what failed syncs have left.
+/// Name prefix of the files that record failed fsyncs.
 pub const FAILED: &str = "failed-";
 
 fn remove(file: Option<PathBuf>) {
@@ -67,14 +67,14 @@ pub struct World {
     pub names: Names,
     pub side: PathBuf,
     fds: BTreeMap<c_int, Key>,
-    /// The size that every file should have, by what went through here.
+    /// The expected size of each file, according to the intercepted calls.
     sizes: BTreeMap<Key, u64>,
     kept: u64,
 }
 
 static WORLD: Mutex<Option<World>> = Mutex::new(None);
 
-/// Exclusive hold of the world. No interposed function may be called while it is held.
+/// Guard for the global lock. No interposed function may be called while it is held.
 pub struct Held(MutexGuard<'static, Option<World>>);
 
 pub fn hold() -> Held {
@@ -97,7 +97,7 @@ impl std::ops::DerefMut for Held {
 }
 
 impl Held {
-    /// Counts a step. The power may fail at it; then this does not return.
+    /// Counts a step. Does not return if the power fails at this step.
     pub fn step(self) {
         let step = config::STEPS.fetch_add(1, Ordering::Relaxed) + 1;
         let at = config::POWER_AT.load(Ordering::Relaxed);
@@ -133,12 +133,12 @@ pub fn is_file(s: &stat) -> bool {
 }
 
 impl World {
-    /// A watched regular file was opened for writing.
+    /// Records that a watched regular file was opened for writing.
     pub fn opened(&mut self, fd: c_int, path: &Path, made: bool) {
         let Some(s) = stat_fd(fd) else { return };
         let key = key(&s);
         if made {
-            // The number may be that of a file that is gone.
+            // The inode number may have belonged to a deleted file.
             self.forget(key);
         }
         self.sizes.insert(key, s.st_size as u64);
@@ -189,7 +189,7 @@ impl World {
         remove(t.failures);
     }
 
-    /// Keeps what failed syncs of a file have left where the next process finds it, for as long as there is anything.
+    /// Saves a file's failed fsyncs for the next process, or deletes the record if none remain.
     fn keep_failures(&mut self, key: Key) {
         let Some(t) = self.files.get_mut(&key) else {
             return;
@@ -201,12 +201,12 @@ impl World {
         let path = t.path.as_os_str().as_bytes();
         let content = [&(path.len() as u64).to_le_bytes(), path, &failures].concat();
         if std::fs::write(&file, content).is_err() {
-            crate::violation("cannot keep what a failed sync has left of", &t.path);
+            crate::violation("cannot record the failed fsync of", &t.path);
         }
         t.failures = Some(file);
     }
 
-    /// Takes over what failed syncs of earlier processes have left.
+    /// Loads the failed fsyncs that earlier processes recorded.
     pub fn take_failures(&mut self) {
         for file in std::fs::read_dir(&self.side)
             .into_iter()
@@ -232,20 +232,20 @@ impl World {
                     tracked.open_shadow(&path);
                     self.files.insert(key, tracked);
                 }
-                // The file has gone.
+                // The file no longer exists.
                 Some(_) | None => remove(Some(file)),
             }
         }
     }
 
-    /// Bytes `from..to` of an open file are about to change.
+    /// Records that bytes `from..to` of an open file are about to change.
     pub fn touch(&mut self, fd: c_int, size: u64, from: u64, to: u64) {
         if let Some(&key) = self.fds.get(&fd) {
             self.touch_file(key, Path::new(&format!("/proc/self/fd/{fd}")), size, from, to);
         }
     }
 
-    /// A file is about to be cut to nothing by being opened.
+    /// Records that a file is about to be opened with `O_TRUNC`.
     pub fn before_truncating_open(&mut self, path: &Path, s: &stat) {
         let key = key(s);
         self.files.entry(key).or_insert_with(|| Tracked::new(path));
@@ -281,7 +281,7 @@ impl World {
         });
     }
 
-    /// The file's size after a change that went through here.
+    /// Records the file's size after an intercepted change.
     pub fn changed(&mut self, fd: c_int) {
         if let (Some(key), Some(s)) = (self.fds.get(&fd), stat_fd(fd)) {
             self.sizes.insert(*key, s.st_size as u64);
@@ -318,7 +318,7 @@ impl World {
         }
     }
 
-    /// Gives a file that is about to lose its name another one, aside.
+    /// Saves a hard link to a file that is about to be removed or replaced.
     pub fn keep(&mut self, path: &Path) -> Option<PathBuf> {
         let s = stat_path(path)?;
         if s.st_mode & libc::S_IFMT == libc::S_IFDIR {
@@ -332,7 +332,7 @@ impl World {
         (r == 0).then_some(aside)
     }
 
-    /// The removal or replacement did not happen after all.
+    /// Deletes the saved link after the removal or replacement has failed.
     pub fn unkeep(&mut self, kept: Option<PathBuf>) {
         remove(kept);
     }
@@ -364,7 +364,8 @@ impl World {
         );
     }
 
-    /// Every file below the watched directory, and whether its size is what went through here.
+    /// Returns the watched files whose size does not match the intercepted calls. With `learn`, records the current
+    /// sizes instead.
     pub fn audit(&mut self, learn: bool) -> Vec<String> {
         let mut wrong = Vec::new();
         let mut todo: Vec<PathBuf> = paths::watched().map(Path::to_path_buf).into_iter().collect();
@@ -382,7 +383,7 @@ impl World {
                         self.sizes.insert(key(&s), size);
                     } else if self.sizes.get(&key(&s)) != Some(&size) {
                         wrong.push(format!(
-                            "{} ({size} bytes, {:?} went through here)",
+                            "{} ({size} bytes, expected {:?})",
                             path.display(),
                             self.sizes.get(&key(&s))
                         ));

@@ -1,5 +1,5 @@
-//! The library under a real program of many threads: what was synced survives every accident, what was not is lost
-//! often enough to matter, and a disk that lies about syncing is found out by the same check.
+//! Tests the fault library on a multithreaded child process. Fsynced data must survive every power failure, unsynced
+//! data must be lost often enough to matter, and a disk that ignores fsync must be detected.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The library as it is now: `cargo test` alone leaves an older one in place.
+/// Builds the library and returns its path. `cargo test` does not rebuild a `cdylib`.
 fn library() -> PathBuf {
     static BUILT: std::sync::OnceLock<PathBuf> = std::sync::OnceLock::new();
     BUILT
@@ -30,7 +30,7 @@ fn library() -> PathBuf {
         .clone()
 }
 
-/// This test binary again, under the library, as `role`.
+/// Runs this test binary as a child process in the given role, with the library preloaded.
 fn start(role: &str, dir: &Path, settings: &[(&str, &str)]) -> Child {
     let mut c = Command::new(std::env::current_exe().unwrap());
     c.args(["victim", "--exact", "--ignored", "--nocapture", "--test-threads=1"])
@@ -60,10 +60,10 @@ fn fill(file: u64, at: u64) -> u8 {
     (file.wrapping_mul(31).wrapping_add(at).wrapping_mul(0x9e37_79b9) >> 7) as u8 | 1
 }
 
-/// What the victim does. Run by the other tests only.
+/// Entry point of the child process.
 
 #[test]
-#[ignore = "the victim of the other tests"]
+#[ignore = "run as a child process by the other tests"]
 fn victim() {
     let Ok(role) = std::env::var("VICTIM_ROLE") else {
         return;
@@ -85,7 +85,8 @@ fn say(line: &str) {
         .unwrap();
 }
 
-/// Three threads: logs that are appended to and replaced, a cell that is overwritten, a name that is renamed over.
+/// Runs three threads: one appends to and rotates logs, one overwrites a file in place, and one replaces a file by
+/// renaming.
 fn writer(dir: &Path) {
     let logs = dir.to_path_buf();
     let cell = dir.join("cell");
@@ -102,7 +103,7 @@ fn writer(dir: &Path) {
             let mut at = 0u64;
             for record in 0..40u64 {
                 let n = (file * 7919 + record * 104_729) % 5000 + 1;
-                // In a few pieces, so that there is something to tear.
+                // Use several writes, so that a record can be torn.
                 let bytes: Vec<u8> = (at..at + n).map(|i| fill(file, i)).collect();
                 for piece in bytes.chunks(1700) {
                     f.write_all(piece).unwrap();
@@ -174,7 +175,7 @@ fn said(out: &str) -> Said {
     s
 }
 
-/// What is wrong on the disk, given what was said to be safe; and whether something unsynced was lost.
+/// Compares the disk with the acknowledged writes. Returns the violations, and whether any unsynced data was lost.
 fn verdict(dir: &Path, said: &Said) -> (Vec<String>, bool) {
     let mut wrong = Vec::new();
     let mut lost = false;
@@ -185,7 +186,7 @@ fn verdict(dir: &Path, said: &Said) -> (Vec<String>, bool) {
         } else if let Some(i) = (0..safe).find(|&i| now[i as usize] != fill(file, i)) {
             let until = (i..safe).take_while(|&i| now[i as usize] != fill(file, i)).count();
             wrong.push(format!(
-                "log {file}: {until} bytes from {i} of {safe} are others: {:?}",
+                "log {file}: {until} bytes from {i} of {safe} differ: {:?}",
                 &now[i as usize..][..8]
             ));
         }
@@ -270,7 +271,7 @@ fn the_power_fails_on_command_and_the_audit_is_clean() {
     fs::write(tmp.path().join("data/behind"), "x").unwrap();
     assert!(
         command(tmp.path(), "audit").contains("behind our back"),
-        "a file that did not go through the library"
+        "the audit must detect a write that bypassed the library"
     );
     assert_eq!(command(tmp.path(), "power-fail 7"), "");
     let out = child.wait_with_output().unwrap();
@@ -280,7 +281,7 @@ fn the_power_fails_on_command_and_the_audit_is_clean() {
     assert!(wrong.is_empty(), "{wrong:?}");
 }
 
-/// Writes a block at a time until told otherwise, and says how each went.
+/// Performs the operations named on standard input and prints each result.
 fn filler(dir: &Path) {
     let mut f = File::create(dir.join("file")).unwrap();
     for line in std::io::stdin().lock().lines() {
@@ -366,7 +367,7 @@ fn a_full_disk_and_a_failing_one() {
         command(tmp.path(), "space 0");
         assert_eq!(ask("write"), format!("write {}", libc::ENOSPC));
         assert_eq!(ask("remove"), "remove 0");
-        assert_eq!(ask("write"), "write 1000", "the removal gave space back");
+        assert_eq!(ask("write"), "write 1000", "the removal freed space");
         command(tmp.path(), "space unlimited");
         let t = std::time::Instant::now();
         command(tmp.path(), "sync-delay-us 50000");

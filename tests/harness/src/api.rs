@@ -1,4 +1,4 @@
-//! The API by its generated code alone.
+//! A minimal client built only on the generated gRPC code.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,9 +23,9 @@ const MESSAGE_MAX: usize = 16 << 20;
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub code: Code,
-    /// Of `google.rpc.ErrorInfo`; empty where there is none, as when the connection broke.
+    /// The reason from `google.rpc.ErrorInfo`. Empty if there is none, for example after a connection error.
     pub reason: String,
-    /// "did_not_happen", "may_have_happened", "cannot_work"; empty where the server did not say.
+    /// The retry class: "did_not_happen", "may_have_happened" or "cannot_work". Empty if the server sent none.
     pub retry: String,
     pub metadata: BTreeMap<String, String>,
     pub message: String,
@@ -66,7 +66,7 @@ impl From<v1::BatchError> for Failure {
     }
 }
 
-/// A message as read.
+/// A message that was read from a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub shard: u32,
@@ -119,13 +119,13 @@ impl Api {
         GatewayServiceClient::new(self.channel.clone())
     }
 
-    /// How every group and shard stands.
+    /// Fetches the status of every group and shard.
     pub async fn report(&self) -> Result<v1::GetReportResponse, Failure> {
         let request = v1::GetReportRequest::default();
         Ok(self.cluster().get_report(request).await?.into_inner())
     }
 
-    /// What the planner would do now.
+    /// Fetches the actions that the planner would take now.
     pub async fn plan(&self) -> Result<v1::PlanResponse, Failure> {
         Ok(self.cluster().plan(v1::PlanRequest {}).await?.into_inner())
     }
@@ -139,7 +139,7 @@ impl Api {
         Ok(answer.stream.expect("the stream"))
     }
 
-    /// A stream with so many shards and the subjects `NAME` and `NAME.>`.
+    /// Creates a stream with `shards` shards and the subjects `NAME` and `NAME.>`.
     pub async fn create_simple(&self, name: &str, shards: u32) -> v1::Stream {
         self.create(v1::StreamSpec {
             name: name.into(),
@@ -172,7 +172,7 @@ impl Api {
             .into_inner())
     }
 
-    /// One unary publish.
+    /// Sends a unary publish.
     pub async fn publish(&self, stream: &str, messages: Vec<v1::Message>) -> Result<v1::PublishResponse, Failure> {
         let request = v1::PublishRequest {
             namespace: String::new(),
@@ -219,7 +219,7 @@ impl Api {
         Ok(session)
     }
 
-    /// A session of a new producer on a stream.
+    /// Opens a publish session for a new producer.
     pub async fn session_on(&self, stream: &str) -> Result<Session, Failure> {
         self.session(v1::PublishOpen {
             stream: stream.into(),
@@ -228,7 +228,7 @@ impl Api {
         .await
     }
 
-    /// Everything that is stored in a stream, per shard in order.
+    /// Reads all stored messages of a stream, in order within each shard.
     pub async fn read_all(&self, stream: &str) -> Result<Vec<Read>, Failure> {
         let open = v1::ReadOpen {
             stream: stream.into(),
@@ -245,7 +245,7 @@ impl Api {
         Ok(all)
     }
 
-    /// A read session with plenty of credit; `start` defaults to the beginning.
+    /// Opens a read session with ample credit. `start` defaults to the beginning.
     pub async fn read(&self, mut open: v1::ReadOpen) -> Result<Reader, Failure> {
         let (to, from) = mpsc::channel(64);
         if open.start.is_none() {
@@ -266,7 +266,7 @@ impl Api {
         Ok(Reader { to, from })
     }
 
-    /// As simple clients read: they close their side at once, so that there is only the credit that they open with.
+    /// Opens a read session and half-closes it immediately, as simple clients do. Only the initial credit is available.
     pub async fn read_half_closed(&self, open: v1::ReadOpen) -> Result<Reader, Failure> {
         let frame = v1::ReadSessionRequest {
             frame: Some(v1::read_session_request::Frame::Open(open)),
@@ -276,7 +276,7 @@ impl Api {
             .read_session(tokio_stream::once(frame))
             .await?
             .into_inner();
-        // Nobody takes what it grants.
+        // Later credit grants are discarded.
         let (to, _) = mpsc::channel(1);
         Ok(Reader { to, from })
     }
@@ -297,7 +297,7 @@ impl Session {
             .is_ok()
     }
 
-    /// Sends a batch; false when the session is over.
+    /// Sends a batch. Returns `false` if the session has ended.
     pub async fn send(&self, batch: v1::PublishBatch) -> bool {
         self.send_frame(v1::publish_session_request::Frame::Batch(batch)).await
     }
@@ -306,13 +306,13 @@ impl Session {
         self.opened.map.as_ref().map_or(0, |m| m.epoch)
     }
 
-    /// The next frame; `None` at the end of the session.
+    /// Receives the next frame, or `None` at the end of the session.
     pub async fn next(&mut self) -> Result<Option<v1::publish_session_response::Frame>, Failure> {
         let from = self.from.as_mut().expect("open");
         Ok(from.message().await?.map(|f| f.frame.expect("a known frame")))
     }
 
-    /// Sends a batch to shard 0 and waits for its answer.
+    /// Sends a batch to shard 0 and waits for its ack or error.
     pub async fn ask(&mut self, sequence: u64, batch: impl Into<bytes::Bytes>) -> Result<v1::BatchAck, Failure> {
         let map_epoch = self.map_epoch();
         let batch = v1::PublishBatch {
@@ -329,7 +329,7 @@ impl Session {
                 Some(F::Ack(ack)) => return Ok(ack),
                 Some(F::Error(e)) => return Err(e.into()),
                 Some(F::Window(_) | F::Map(_) | F::GoAway(_) | F::Opened(_) | F::Leaders(_) | F::Nodes(_)) => {}
-                None => panic!("the session ended without an answer"),
+                None => panic!("the session ended without a response"),
             }
         }
     }
@@ -345,7 +345,7 @@ pub enum Event {
     Heartbeat(v1::Heartbeat),
 }
 
-/// A read session that gives back the credit it uses.
+/// A read session that replenishes its credit automatically.
 pub struct Reader {
     to: mpsc::Sender<v1::ReadSessionRequest>,
     from: Streaming<v1::ReadSessionResponse>,
@@ -364,7 +364,7 @@ impl Reader {
             }
         };
         Ok(Some(match frame {
-            F::Nodes(_) => unreachable!("passed over above"),
+            F::Nodes(_) => unreachable!("skipped above"),
             F::Opened(opened) => Event::Opened(opened),
             F::Batch(batch) => {
                 let credit = v1::ReadCredit {
@@ -374,7 +374,7 @@ impl Reader {
                 let frame = v1::ReadSessionRequest {
                     frame: Some(v1::read_session_request::Frame::Credit(credit)),
                 };
-                // At the end of a session nobody listens any more.
+                // Sending fails once the session has ended.
                 let _ = self.to.send(frame).await;
                 Event::Messages(messages(&batch))
             }
@@ -386,9 +386,9 @@ impl Reader {
     }
 }
 
-/// The messages of a frame, with their sequences as read.proto tells them.
+/// Decodes the messages of a frame and assigns their sequences as `read.proto` specifies.
 fn messages(b: &v1::ReadBatch) -> Vec<Read> {
-    let records = batch::decode(&b.batch).unwrap_or_else(|e| panic!("a batch was served that is broken: {e}"));
+    let records = batch::decode(&b.batch).unwrap_or_else(|e| panic!("the server sent a corrupt batch: {e}"));
     let mut out = Vec::new();
     let mut next = b.base_sequence;
     for (position, record) in records.into_iter().enumerate() {
@@ -413,7 +413,7 @@ fn messages(b: &v1::ReadBatch) -> Vec<Read> {
     assert_eq!(
         out.len(),
         b.messages as usize,
-        "`messages` tells how many the frame delivers: {b:?}"
+        "`messages` must equal the number of messages delivered: {b:?}"
     );
     out
 }

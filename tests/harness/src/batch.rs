@@ -1,4 +1,4 @@
-//! The batch format (docs/reference/batch.md), written a second time and with nothing of the product in it.
+//! An independent implementation of the batch format (`docs/reference/batch.md`) that shares no code with the product.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ impl Record {
         self
     }
 
-    /// The content as it lies in a batch.
+    /// Encodes the record's content as it appears in a batch.
     pub fn content(&self) -> Vec<u8> {
         let mut out = vec![0u8];
         out.push(self.subject.len() as u8);
@@ -69,7 +69,7 @@ impl Record {
     }
 }
 
-/// The records' part of a batch, from contents that may be anything.
+/// Builds a batch body from record contents, which need not be valid.
 pub fn body(contents: &[Vec<u8>]) -> Vec<u8> {
     let mut out = Vec::new();
     for content in contents {
@@ -80,7 +80,7 @@ pub fn body(contents: &[Vec<u8>]) -> Vec<u8> {
     out
 }
 
-/// A header and a body, with a correct CRC, whatever the header claims.
+/// Builds a batch with a correct CRC from arbitrary header values.
 pub fn seal(codec: u8, count: u32, stored: &[u8], plain_len: u32, flags: u32) -> Vec<u8> {
     let mut out = vec![0x4d, 0x42, 1, codec];
     out.extend(count.to_le_bytes());
@@ -100,7 +100,7 @@ fn reseal(mut head: Vec<u8>, stored: &[u8]) -> Vec<u8> {
     head
 }
 
-/// Puts the CRC right after a header byte was changed.
+/// Recomputes the CRC after the header was modified.
 pub fn fix_crc(batch: &[u8]) -> Vec<u8> {
     reseal(batch[..20].to_vec(), &batch[HEADER..])
 }
@@ -130,7 +130,7 @@ fn number(from: &mut &[u8], n: usize) -> Result<u64, String> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Decodes a batch and checks everything that can be checked.
+/// Decodes and fully validates a batch.
 pub fn decode(batch: &[u8]) -> Result<Vec<Record>, String> {
     let mut rest = batch;
     let head = take(&mut rest, 20)?;

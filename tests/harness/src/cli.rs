@@ -1,9 +1,10 @@
-//! The command line as a user of a cluster has it.
+//! Runs the command-line client.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// A line for a server (or several, by commas): with no settings but those that `config` has, and nothing to read.
+/// Builds a `mainstem` command from the space-separated arguments in `line`. `server` is a comma-separated list of
+/// addresses. The command uses only the settings in the `config` directory and has no standard input.
 pub fn cli(server: &str, config: impl AsRef<Path>, line: &str) -> Command {
     let mut command = Command::new(crate::binary());
     command

@@ -1,8 +1,8 @@
-//! Several nodes: the first founds the cluster, the others join it. Ports are chosen by the system at first; a node that
-//! is started again listens for its peers where it did before.
+//! A cluster of server processes. The first node bootstraps the cluster and the others join it. The operating system
+//! assigns the ports, and a restarted node keeps its peer port.
 //!
-//! `Cluster::networked` puts a proxy in front of each node's peer listener (`net.rs`), so that nodes can be cut off from
-//! each other while clients go on talking to each of them, and lets nodes keep their addresses for clients.
+//! [`Cluster::networked`] puts a proxy in front of each node's peer listener, so that nodes can be partitioned from
+//! each other while clients can still reach them. It also keeps client addresses stable across restarts.
 
 use std::time::Duration;
 
@@ -18,29 +18,29 @@ pub struct Cluster {
     net: Wires,
 }
 
-/// What lies between the nodes.
+/// How the nodes are connected.
 enum Wires {
     Nothing,
-    /// The proxy of each node.
+    /// Each node is behind a proxy.
     Proxies {
         net: Net,
         addresses: Vec<String>,
     },
-    /// Networks of the machine, made by the test.
+    /// Each node runs in a network namespace that the test created.
     Places(Vec<Place>),
 }
 
-/// Where a node is to be.
+/// The network location of a node.
 #[derive(Clone)]
 pub struct Place {
     /// The network namespace.
     pub namespace: String,
-    /// HOST:PORT in it.
+    /// `HOST:PORT` of the client listener within the namespace.
     pub client: String,
     pub peer: String,
 }
 
-/// How nodes with peers are started: calmer than the defaults, because other tests run beside.
+/// Adds the default flags for a cluster node. The Raft timeouts are relaxed because other tests run concurrently.
 fn with_peers(options: &Options, number: usize) -> Options {
     let mut options = options.clone();
     for (flag, value) in [
@@ -57,8 +57,7 @@ fn with_peers(options: &Options, number: usize) -> Options {
 }
 
 impl Cluster {
-    /// A cluster of `n` nodes, each with an empty directory, ready to serve. With several, all of those that should vote
-    /// in the meta group do.
+    /// Starts `n` nodes with empty directories, and waits until they are ready and the catalog has all of its voters.
     pub async fn start(n: usize, options: Options) -> Self {
         if n == 1 {
             let mut node = Node::new("node 0", options.clone());
@@ -73,7 +72,7 @@ impl Cluster {
         Self::found(options).await.grown_to(n).await
     }
 
-    /// The same, with proxies between the nodes.
+    /// Like [`start`](Self::start), but with proxies between the nodes.
     pub async fn networked(n: usize, options: Options) -> Self {
         let wires = Wires::Proxies {
             net: Net::default(),
@@ -82,15 +81,15 @@ impl Cluster {
         Self::empty(options, wires).founded().await.grown_to(n).await
     }
 
-    /// A node at each of these places.
+    /// Starts one node in each of the given network namespaces.
     pub async fn placed(places: Vec<Place>, options: Options) -> Self {
         let n = places.len();
         let cluster = Self::empty(options, Wires::Places(places));
         cluster.founded().await.grown_to(n).await
     }
 
-    /// Nodes that do not run yet, and are told each other's addresses, their own among them. Those in `founders` may found
-    /// the cluster.
+    /// Configures `n` nodes without starting them. Each gets all peer addresses in `--join`, including its own. The
+    /// nodes in `founders` also get `--bootstrap`.
     pub fn planned(n: usize, founders: &[usize], options: Options) -> Self {
         let mut cluster = Self::empty(options, Wires::Nothing);
         for i in 0..n {
@@ -104,7 +103,7 @@ impl Cluster {
         cluster
     }
 
-    /// Gives every node, none of which runs, another address for its peers, and tells it all of them.
+    /// Assigns a new peer address to every node and updates all `--join` lists. The nodes must be stopped.
     pub fn readdress(&mut self) {
         let peers: Vec<String> = self.nodes.iter().map(|_| own_address()).collect();
         let all = peers.join(",");
@@ -118,7 +117,7 @@ impl Cluster {
         }
     }
 
-    /// Starts every node, and waits until all of them serve.
+    /// Starts every node and waits until all are ready.
     pub async fn start_all(&mut self) {
         for node in &mut self.nodes {
             node.launch();
@@ -128,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// A cluster of one node that takes others.
+    /// Starts a single-node cluster that other nodes can join.
     pub async fn found(options: Options) -> Self {
         Self::empty(options, Wires::Nothing).founded().await
     }
@@ -160,7 +159,7 @@ impl Cluster {
         self
     }
 
-    /// Gives a node its place in the network.
+    /// Assigns a node's addresses according to the topology.
     async fn wire(&mut self, node: &mut Node) {
         match &mut self.net {
             Wires::Nothing => node.set_peer_listen("127.0.0.1:0"),
@@ -181,7 +180,7 @@ impl Cluster {
         }
     }
 
-    /// Where other nodes find one.
+    /// Returns the address at which peers reach node `i`.
     fn peer_address(&self, i: usize) -> String {
         match &self.net {
             Wires::Proxies { addresses, .. } => addresses[i].clone(),
@@ -189,7 +188,7 @@ impl Cluster {
         }
     }
 
-    /// A node that is to join through another one, not started yet.
+    /// Configures a new node that will join through node `through`, without starting it.
     pub fn joiner(&self, through: usize) -> Node {
         let number = self.nodes.len();
         let options = with_peers(&self.options, number).flag("--join", &self.peer_address(through));
@@ -198,7 +197,7 @@ impl Cluster {
         node
     }
 
-    /// One more node.
+    /// Adds a node, which joins through node 0.
     pub async fn join(&mut self) {
         self.join_through(0).await;
     }
@@ -211,10 +210,10 @@ impl Cluster {
         self.nodes.push(node);
     }
 
-    /// Waits until so many replicas of the meta group vote, as any running node has logged.
+    /// Waits until some node logs that the catalog has this many voters.
     pub async fn voters_are(&mut self, voters: usize) {
         let what = format!("voters={voters}");
-        until("the meta group has its voters", async || {
+        until("the catalog has its voters", async || {
             self.nodes
                 .iter()
                 .any(|node| node.has_logged(&["the meta group's voters", &what]))
@@ -222,26 +221,26 @@ impl Cluster {
         .await;
     }
 
-    /// Where clients may connect.
+    /// Returns the client addresses of all nodes.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(Node::client_addr).collect()
     }
 
-    /// The nodes that run and are not paused.
+    /// Returns the indexes of the nodes that are running and not paused.
     pub fn awake(&mut self) -> Vec<usize> {
         (0..self.nodes.len())
             .filter(|i| self.nodes[*i].runs() && !self.nodes[*i].is_paused())
             .collect()
     }
 
-    // ---- What happens to nodes
+    // Node faults.
 
-    /// kill -9.
+    /// Kills node `i` with SIGKILL.
     pub async fn kill(&mut self, i: usize) {
         self.nodes[i].kill9().await;
     }
 
-    /// The power of these nodes fails at the same time; unsynced writes are lost as the seed says. Needs
+    /// Cuts the power to these nodes simultaneously. The seed determines which unsynced writes are lost. Requires
     /// `Options::powered()`.
     pub async fn power_fail(&mut self, which: &[usize], seed: u64) {
         for &i in which {
@@ -260,20 +259,20 @@ impl Cluster {
         self.nodes[i].resume();
     }
 
-    /// Each sync takes this much longer. Needs the preload library.
+    /// Delays each fsync on node `i`. Requires the fault library.
     pub fn slow_disk(&self, i: usize, by: Duration) {
         self.nodes[i].faults(&format!("sync-delay-us {}", by.as_micros()));
     }
 
-    /// The wall clock is off by so much. Needs the preload library.
+    /// Offsets the wall clock of node `i`. Requires the fault library.
     pub fn clock_jump(&self, i: usize, by_us: i64) {
         self.nodes[i].faults(&format!("clock-offset-us {by_us}"));
     }
 
-    /// The data directory of a node that does not run is empty. When it is started it asks to join, as whoever has to
-    /// make a node on an empty disk would let it: with `--bootstrap` alone it would be a cluster of its own.
+    /// Deletes the data directory of a stopped node. If the node has only `--bootstrap`, that flag is replaced with
+    /// `--join`, as an operator would do. Otherwise the node would start a new cluster.
     pub fn wipe(&mut self, i: usize) {
-        assert!(!self.nodes[i].runs(), "a node that runs cannot be wiped");
+        assert!(!self.nodes[i].runs(), "a running node cannot be wiped");
         let data = self.nodes[i].data().to_path_buf();
         if data.exists() {
             std::fs::remove_dir_all(data).unwrap();
@@ -287,12 +286,12 @@ impl Cluster {
         }
     }
 
-    /// Waits until a node that was started serves, or has ended, or asks in vain: its disk was emptied, and its former self
-    /// has its name. Whether that is so.
+    /// Waits until a started node is ready, exits, or is denied entry to the cluster. Returns `true` if it was denied
+    /// because its name is still registered to its wiped predecessor.
     pub async fn asks_in_vain(&mut self, i: usize) -> bool {
         let node = &mut self.nodes[i];
         let mut in_vain = false;
-        until("it serves, ends, or is not let in", async || {
+        until("the node is ready, exits, or is rejected", async || {
             in_vain = node.has_logged(&["not joined yet", "is called"]);
             in_vain || !node.runs() || node.has_logged(&["ready client="])
         })
@@ -300,32 +299,32 @@ impl Cluster {
         in_vain
     }
 
-    // ---- What happens between them
+    // Network faults.
 
     fn net(&self) -> &Net {
         match &self.net {
             Wires::Proxies { net, .. } => net,
-            Wires::Nothing | Wires::Places(_) => panic!("made by Cluster::networked"),
+            Wires::Nothing | Wires::Places(_) => panic!("requires Cluster::networked"),
         }
     }
 
-    /// What `from` sends does not arrive at `to`; the other direction goes on.
+    /// Blocks traffic from `from` to `to`. The other direction is unaffected.
     pub fn cut(&self, from: usize, to: usize) {
         self.net().set(from, to, Flow::Held);
     }
 
-    /// How what `from` sends travels to `to`.
+    /// Sets the properties of the link from `from` to `to`.
     pub fn link(&self, from: usize, to: usize, link: Link) {
         self.net().set(from, to, link);
     }
 
-    /// The node reaches no other one, and none reaches it.
+    /// Disconnects node `i` from all other nodes in both directions.
     pub fn isolate(&self, i: usize, how: Flow) {
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != i).collect();
         self.partition(&[&[i], &others], how);
     }
 
-    /// Nodes of different groups do not reach each other.
+    /// Disconnects the groups of nodes from each other.
     pub fn partition(&self, groups: &[&[usize]], how: Flow) {
         for (at, group) in groups.iter().enumerate() {
             for (other_at, other) in groups.iter().enumerate() {
@@ -338,18 +337,18 @@ impl Cluster {
         }
     }
 
-    /// Every node reaches every other one, without delay.
+    /// Restores all links, with no delay or loss.
     pub fn reconnect(&self) {
         self.net().heal();
     }
 
-    // ---- What is waited for
+    // Waiting for conditions.
 
     pub fn wait(&mut self) -> Wait<'_> {
         Wait(self)
     }
 
-    /// What the nodes that run say is wrong; empty: nothing.
+    /// Returns the problems that the running nodes report, or an empty string if there are none.
     pub async fn wrong(&mut self) -> String {
         let mut wrong = String::new();
         for i in self.awake() {
@@ -361,12 +360,12 @@ impl Cluster {
     }
 }
 
-/// What a cluster is waited for. Panics, saying what did not happen, when it takes too long.
+/// Waits for cluster conditions. Each method panics with a description if it times out.
 pub struct Wait<'a>(&'a mut Cluster);
 
 impl Wait<'_> {
-    /// Waits until every shard of a stream has a leader, as a node that is awake sees it. Returns the place of the first
-    /// shard's leader in the cluster.
+    /// Waits until some node reports a leader for every shard of a stream. Returns the node index of the first shard's
+    /// leader.
     pub async fn leader(self, stream: &str) -> usize {
         let cluster = self.0;
         let mut found = None;
@@ -389,8 +388,8 @@ impl Wait<'_> {
         found.expect("a leader")
     }
 
-    /// Waits until the cluster is healthy and plans nothing: no leader is handed over any more because the groups of a
-    /// new cluster come to lie unevenly. A test that needs a leader to stay where it is waits for this first.
+    /// Waits until the cluster is healthy and the planner has no pending actions, such as rebalancing the leaders of a
+    /// new cluster. Call this first if a test needs leaders to stay put.
     pub async fn settled(self) {
         let cluster = self.0;
         nothing_wrong("settled", async || {
@@ -407,15 +406,15 @@ impl Wait<'_> {
         .await;
     }
 
-    /// Waits until every node that runs sees nothing wrong with the cluster: every node of it answers, every group has
-    /// its leader, its quorum, and its replicas.
+    /// Waits until every running node reports a healthy cluster: all nodes respond, and every group has a leader, a
+    /// quorum and all of its replicas.
     pub async fn healthy(self) {
         let cluster = self.0;
         nothing_wrong("healthy", async || cluster.wrong().await).await;
     }
 }
 
-/// Waits until there is nothing wrong any more.
+/// Polls until `wrong` returns an empty string.
 async fn nothing_wrong(what: &str, mut wrong: impl AsyncFnMut() -> String) {
     let begun = tokio::time::Instant::now();
     loop {
@@ -432,7 +431,7 @@ async fn nothing_wrong(what: &str, mut wrong: impl AsyncFnMut() -> String) {
     }
 }
 
-/// What a node says is wrong with the cluster.
+/// Returns an error describing any cluster problems that the node at `address` reports.
 async fn health(address: &str) -> Result<(), String> {
     let api = super::Api::connect(address).await.map_err(|e| e.to_string())?;
     let timeout = Duration::from_secs(10);
@@ -443,7 +442,7 @@ async fn health(address: &str) -> Result<(), String> {
     let problems: Vec<&str> = report.problems.iter().map(|p| p.text.as_str()).collect();
     let silent: Vec<&str> = report.silent_nodes.iter().map(|n| n.name.as_str()).collect();
     let summary = report.summary.unwrap_or_default();
-    // A group that holds nothing may have been lost with a node that was removed by force.
+    // Ignore empty groups, which may have been lost when a node was removed by force.
     let lame = |g: &&v1::GroupReport| g.leaderless || g.under_replicated || g.quorum_have < g.quorum_need;
     let groups: Vec<u64> = report
         .groups

@@ -1,10 +1,10 @@
-//! What must be found where messages are copied from one stream to another:
+//! Checks for streams that copy messages from other streams:
 //!
-//! * a mirror is at any time a prefix of its origin, shard by shard, with the same sequences, times, headers and bytes;
-//! * a stream with sources has each of their messages exactly once;
-//! * after a forced promotion, every acknowledged message is in the stream or in the one that was set aside.
+//! * At all times, each shard of a mirror is a prefix of its origin, with the same sequences, times, headers and bytes.
+//! * A stream with sources has each source message exactly once.
+//! * After a forced promotion, every acknowledged message is in either the stream or its quarantined copy.
 //!
-//! The checks are for streams from which nothing is removed, or from which both copies have removed the same.
+//! The checks assume that no messages are removed, or that both copies removed the same messages.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -34,7 +34,7 @@ fn by_shard(messages: &[Read]) -> BTreeMap<u32, Vec<&Read>> {
     shards
 }
 
-/// Each shard of a mirror is the beginning of its origin's, which was read later.
+/// Checks that each shard of a mirror is a prefix of the origin's. The origin must have been read after the mirror.
 pub fn is_prefix(mirror: &[Read], origin: &[Read]) -> Result<(), Vec<String>> {
     let brief = |m: &Read| {
         let (sequence, digest, time) = (m.sequence, digest(&m.record), m.append_time_us);
@@ -55,7 +55,7 @@ pub fn is_prefix(mirror: &[Read], origin: &[Read]) -> Result<(), Vec<String>> {
     verdict(wrong, ())
 }
 
-/// Whole reads of a mirror, one after the other. Each must go on from the one before, so the last stands for all.
+/// Successive full reads of a mirror. Each read must extend the previous one, so only the last is kept.
 #[derive(Default)]
 pub struct MirrorHistory {
     last: Vec<Read>,
@@ -74,13 +74,13 @@ impl MirrorHistory {
         self.last = mirror;
     }
 
-    /// The origin was read after the mirror, which cannot have been ahead of it.
+    /// Checks the last mirror read against a later read of the origin.
     pub fn saw_origin(&mut self, origin: &[Read]) {
         self.wrong
             .extend(is_prefix(&self.last, origin).err().unwrap_or_default());
     }
 
-    /// The mirror was a prefix of this whenever it was read. Returns how often that was.
+    /// Checks that every read of the mirror was a prefix of `origin`. Returns the number of reads.
     pub fn check(&self, origin: &[Read]) -> Result<u64, Vec<String>> {
         let mut wrong = self.wrong.clone();
         wrong.extend(is_prefix(&self.last, origin).err().unwrap_or_default());
@@ -88,16 +88,16 @@ impl MirrorHistory {
     }
 }
 
-/// A stream that another one gathers.
+/// A source stream and its messages.
 pub struct Source {
     pub stream_id: String,
     pub messages: Vec<Read>,
-    /// The subject that a message gets; `None`: the filter leaves it out.
+    /// Maps a source subject to the destination subject, or to `None` if the filter excludes it.
     pub subject: fn(&str) -> Option<String>,
 }
 
 impl Source {
-    /// What becomes of one of its records, as docs/guides/regions.md tells it.
+    /// Returns the record as the destination should store it, according to `docs/operate/multi-region.md`.
     fn gathered(&self, record: &Record) -> Option<Record> {
         let (before, mut headers): (Vec<_>, Vec<_>) = record.headers.iter().cloned().partition(|(name, _)| name == VIA);
         let mut via: Vec<Vec<u8>> = before.into_iter().map(|(_, streams)| streams).collect();
@@ -113,9 +113,9 @@ impl Source {
     }
 }
 
-/// A stream has each message of its sources once, and nothing else. Returns how many these are.
+/// Checks that a stream has each source message exactly once and nothing else. Returns the number of messages.
 pub fn gathered_once(sources: &[Source], stored: &[Read]) -> Result<usize, Vec<String>> {
-    // A source may have equal messages: each of them is due.
+    // A source may contain identical messages, and each of them is expected.
     let mut due: BTreeMap<u64, VecDeque<String>> = BTreeMap::new();
     for source in sources {
         for m in &source.messages {
@@ -138,15 +138,16 @@ pub fn gathered_once(sources: &[Source], stored: &[Read]) -> Result<usize, Vec<S
     verdict(wrong, stored.len())
 }
 
-/// Where the acknowledged messages are after a promotion.
+/// Counts of acknowledged messages after a promotion, by where they were found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Kept {
     pub in_stream: usize,
     pub only_aside: usize,
 }
 
-/// Every acknowledged batch is whole, unchanged and at the sequences of its ack, in the stream or in the one that was set
-/// aside. Neither has a message twice, or one that was refused or never sent, and the stream has no gap.
+/// Checks that every acknowledged batch is complete and unchanged at its acknowledged sequences, in either the stream
+/// or its quarantined copy `aside`. Neither may contain a duplicate, a rejected message or an unknown message, and the
+/// stream must have no gaps.
 pub fn kept_after_promotion(
     history: &History,
     stream: &str,

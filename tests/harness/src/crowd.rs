@@ -1,9 +1,9 @@
-//! Clients of a cluster: they publish to and read from any node, go on elsewhere when one does not answer, and check
-//! what they are told as it comes.
+//! A mixed client workload for a cluster. The clients use random nodes, move on when a node does not respond, and check
+//! every response as it arrives.
 //!
-//! Per stream: a producer that resumes under its number, one that starts over, a unary publisher with message ids, and a
-//! follower per shard. Per node: a reader whose reads must be linearizable. On streams that are named for it, and that
-//! nobody else publishes to: contenders, whose publishes expect what they last saw.
+//! Each stream gets a producer that resumes its session, a producer that starts over, a unary publisher with message
+//! IDs, and one tailing reader per shard. Each node gets a reader that checks linearizability. A stream named
+//! [`CONTENDED`] instead gets publishers that compete with compare-and-set expectations.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -21,13 +21,13 @@ use super::load::{Manner, Producer, Unary};
 use super::messages::{Shape, message_of, random_records, subjects};
 use super::{History, TIMEOUT};
 
-/// A stream of this name is contended for.
+/// Name of the stream that receives only compare-and-set publishes.
 pub const CONTENDED: &str = "contended";
 const CONTENDERS: u64 = 2;
-/// Before a client that was turned away tries elsewhere.
+/// Delay before a client retries.
 const PAUSE: Duration = Duration::from_millis(60);
 
-/// How often something happened.
+/// Event counters, keyed by description.
 #[derive(Clone, Default)]
 pub struct Counts(Arc<Mutex<BTreeMap<String, u64>>>);
 
@@ -57,7 +57,7 @@ impl std::fmt::Display for Counts {
     }
 }
 
-/// What every client needs.
+/// State shared by all clients.
 #[derive(Clone)]
 struct Client {
     history: Arc<History>,
@@ -68,7 +68,7 @@ struct Client {
 }
 
 impl Client {
-    /// Waits a moment before the next attempt; false when it is time to end.
+    /// Waits before the next attempt. Returns `false` if the workload is stopping.
     async fn again(&self) -> bool {
         tokio::select! {
             () = self.stop.cancelled() => false,
@@ -76,7 +76,7 @@ impl Client {
         }
     }
 
-    /// A session that is told to end after so long, and when everybody is.
+    /// Runs a session with a token that is cancelled after `length`, or when the workload stops.
     async fn turn<S: Future>(&self, length: Duration, session: impl FnOnce(CancellationToken) -> S) -> S::Output {
         let turn = self.stop.child_token();
         let turn_over = async {
@@ -95,7 +95,7 @@ impl Client {
     }
 
     fn manner(&self, rng: &mut StdRng) -> Manner {
-        // Some give up before the cluster has done what it can, some only when it has given up itself.
+        // Vary the timeout, so that some clients give up before the cluster's own retries end and some after.
         let timeout = Duration::from_millis(rng.random_range(800..12_000));
         Manner { timeout, ..self.manner }
     }
@@ -108,7 +108,7 @@ pub struct Crowd {
 }
 
 impl Crowd {
-    /// `addresses` are the nodes', which must stay over restarts.
+    /// Starts the workload. The node `addresses` must be stable across restarts.
     pub fn start(history: &Arc<History>, addresses: &[String], streams: &[v1::Stream], seed: u64) -> Self {
         let stop = CancellationToken::new();
         let counts = Counts::default();
@@ -157,13 +157,13 @@ impl Crowd {
         Self { counts, stop, tasks }
     }
 
-    /// Everybody takes the answers that are due, and goes.
+    /// Stops all clients after they have received their outstanding responses.
     pub async fn stop(self) -> Counts {
         self.stop.cancel();
         for task in self.tasks {
             tokio::time::timeout(TIMEOUT, task)
                 .await
-                .expect("a client does not end")
+                .expect("a client did not stop")
                 .expect("a client panicked");
         }
         self.counts
@@ -177,7 +177,7 @@ async fn produce(client: Client, stream: v1::Stream, seed: u64, resumes: bool) {
     loop {
         producer.manner = client.manner(&mut rng);
         let address = client.anywhere(&mut rng).to_string();
-        // Not every session is for ever: others see what it has left.
+        // Limit the session length, so that resuming on another node is exercised.
         let length = Duration::from_millis(rng.random_range(300..8_000));
         let (_, result) = client.turn(length, |turn| producer.run(&address, turn)).await;
         if let Err(failure) = result {
@@ -206,7 +206,7 @@ async fn publish_one_by_one(client: Client, stream: v1::Stream, seed: u64) {
     }
 }
 
-/// Publishes one message after the other, each only if nobody else was quicker.
+/// Publishes messages one at a time, each conditional on the last sequence that this client saw.
 async fn contend(client: Client, stream: v1::Stream, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let name = stream.spec.as_ref().unwrap().name.clone();
@@ -231,8 +231,8 @@ async fn contend(client: Client, stream: v1::Stream, seed: u64) {
     }
 }
 
-/// One publish with an expectation; false when it is better to go on elsewhere. All messages have one subject, so that
-/// its last sequence is the shard's.
+/// Sends one conditional publish. Returns `false` if the client should switch nodes. All messages share one subject, so
+/// the subject's last sequence is also the shard's.
 async fn attempt(
     client: &Client,
     rng: &mut StdRng,
@@ -305,7 +305,7 @@ async fn attempt(
     }
 }
 
-/// Reads a shard from its beginning, now here, now there: nothing may be missing in between.
+/// Tails a shard from its beginning, switching nodes at random, and checks that there are no gaps.
 async fn follow(client: Client, stream: String, shard: u32, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut next = 1;
@@ -356,7 +356,7 @@ async fn follow_at(client: &Client, address: &str, stream: &str, shard: u32, nex
             Some(Event::Truncated(t)) => {
                 client
                     .history
-                    .violated(format!("{stream} shard {shard}: told that messages are gone: {t:?}"));
+                    .violated(format!("{stream} shard {shard}: unexpected truncation: {t:?}"));
             }
             Some(_) => {}
             None => return Ok(()),
@@ -364,7 +364,7 @@ async fn follow_at(client: &Client, address: &str, stream: &str, shard: u32, nex
     }
 }
 
-/// Reads at one node, again and again; whatever was acknowledged before a read began must be in it.
+/// Reads repeatedly from one node. Each read must include everything that was acknowledged before it started.
 async fn read_everything(client: Client, who: String, address: String, shards: Vec<(String, u32)>, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     loop {
@@ -398,7 +398,7 @@ async fn read_everything(client: Client, who: String, address: String, shards: V
     }
 }
 
-/// The last messages, up to the tail.
+/// Reads the last few messages of a shard, up to the tail.
 async fn read_tail(
     client: &Client,
     who: &str,
@@ -443,7 +443,7 @@ async fn read_tail(
     Ok(())
 }
 
-/// The message that was acknowledged, or read, last.
+/// Fetches the latest message that is known to have been acknowledged or read.
 async fn get_last(client: &Client, who: &str, api: &Api, stream: &str, shard: u32, before: u64) -> Result<(), Failure> {
     match api.get(stream, shard, before - 1).await {
         Ok(message) if message.sequence == before - 1 => {
@@ -452,7 +452,7 @@ async fn get_last(client: &Client, who: &str, api: &Api, stream: &str, shard: u3
         }
         Ok(message) => {
             client.history.violated(format!(
-                "{stream} shard {shard}: {} was asked for at {who}, {} came",
+                "{stream} shard {shard}: requested {} at {who}, but received {}",
                 before - 1,
                 message.sequence
             ));

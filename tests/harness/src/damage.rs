@@ -1,4 +1,4 @@
-//! Bits that turn and files that lose their end, in the data directory of a node that does not run.
+//! Corrupts files in the data directory of a stopped node.
 
 use std::path::{Path, PathBuf};
 
@@ -11,18 +11,18 @@ use rand::seq::IndexedRandom;
 pub enum Part {
     Log,
     State,
-    /// What lies beside them: who the node is, the witness, the cluster, the clock.
+    /// The top-level files, such as the identity, the witness and the clock.
     Beside,
 }
 
-/// What was done to which file.
+/// Describes one injected corruption.
 #[derive(Debug)]
 pub struct Damage {
     pub file: PathBuf,
     pub what: String,
 }
 
-/// Files of a part that have content; those that RocksDB writes for people only are left out.
+/// Lists the non-empty files of a part, excluding RocksDB's text logs and lock files.
 fn files_of(data: &Path, part: Part) -> Vec<PathBuf> {
     let is_for_people = |file: &Path| {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -52,12 +52,12 @@ fn one_of(mut files: Vec<PathBuf>, rng: &mut StdRng) -> Option<(PathBuf, Vec<u8>
     Some((file, bytes))
 }
 
-/// Turns one bit; tells which. Nothing where the part has no files.
+/// Flips one random bit. Returns `None` if the part has no files.
 pub fn flip_bit(data: &Path, part: Part, rng: &mut StdRng) -> Option<Damage> {
     flip_in(files_of(data, part), rng)
 }
 
-/// Turns one bit of what messages hold, which no start looks at.
+/// Flips one bit in a blob file, which the startup checks do not read.
 pub fn flip_blob_bit(data: &Path, rng: &mut StdRng) -> Option<Damage> {
     let mut files = files_of(data, Part::State);
     files.retain(|file| file.extension().is_some_and(|end| end == "blob"));
@@ -73,7 +73,7 @@ fn flip_in(files: Vec<PathBuf>, rng: &mut StdRng) -> Option<Damage> {
     Some(Damage { file, what })
 }
 
-/// Cuts off the end of a file, from a byte to all of it.
+/// Truncates a random file by at least one byte.
 pub fn truncate(data: &Path, part: Part, rng: &mut StdRng) -> Option<Damage> {
     let (file, bytes) = one_of(files_of(data, part), rng)?;
     let keep = if rng.random_bool(0.5) {

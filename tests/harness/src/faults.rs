@@ -1,4 +1,4 @@
-//! The preload library: where it is, and how a running server is told what to suffer.
+//! Builds the fault injection library and sends commands to it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// The library as it is now, built if need be. `MAINSTEM_FAULTS_LIB` names another.
+/// Returns the path of the library, building it if necessary. `MAINSTEM_FAULTS_LIB` overrides the path.
 pub fn library() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
@@ -26,10 +26,10 @@ pub fn library() -> &'static Path {
     })
 }
 
-/// A line to the control socket of a server under the library (`tests/faults/src/lib.rs` lists them), and its answer.
-/// `None`: the server died before it answered.
+/// Sends a command to a server's fault library and returns the response, or `None` if the server died first. The
+/// `mainstem-faults` crate documents the commands.
 pub fn command(socket: &Path, line: &str) -> Option<Result<String, String>> {
-    // The process may have been started just now: the library listens before anything else happens in it.
+    // Retry, because the process may have only just started.
     let begun = Instant::now();
     let mut stream = loop {
         match UnixStream::connect(socket) {

@@ -1,20 +1,21 @@
-//! What was published and what must therefore be found.
+//! Records what clients published and read, and checks the stored messages against that history.
 //!
-//! Every record carries its batch's number and its place in it, so whatever is read names its own origin. After any
-//! number of accidents the stored messages of a stream must satisfy:
+//! Each record's payload carries its batch number and its position in the batch, so every message can be traced to its
+//! publish. After any sequence of faults, the stored messages of a stream must satisfy these invariants:
 //!
-//! * sequences are dense from 1;
-//! * an acknowledged batch is there once, whole, unchanged, at the sequences of its ack;
-//! * a batch whose outcome is unknown is there once and whole, or not at all; and what a check found, or did not find,
-//!   stays so;
-//! * a batch that was refused as "did not happen" or "cannot work" is not there;
-//! * the batches of one producer in one shard are in the order in which they were sent;
-//! * what a reader has ever seen at a sequence is what is there;
-//! * a batch that expected something is there only where that held;
-//! * nothing else is there;
-//! * and all of this is the same on every replica.
+//! * Sequences start at 1 and have no gaps.
+//! * An acknowledged batch is stored exactly once, complete and unchanged, at the acknowledged sequences.
+//! * A batch with an unknown outcome is either stored once and complete, or absent. Once a check has observed which,
+//!   that never changes.
+//! * A batch that was rejected as `did_not_happen` or `cannot_work` is absent.
+//! * A producer's batches in a shard are stored in the order in which they were sent.
+//! * A message that a reader saw at a sequence is still at that sequence.
+//! * A batch with an expectation is stored only if the expectation held.
+//! * Nothing else is stored.
+//! * All replicas agree.
 //!
-//! Reads are linearizable: one that began after something was acknowledged, or read, sees it, and all that is before it.
+//! Reads must be linearizable: a read that starts after a message was acknowledged or read returns that message and all
+//! earlier ones.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -29,18 +30,18 @@ use super::batch::Record;
 enum State {
     /// Sent, or about to be sent again.
     Open,
-    /// Its producer has given up without an answer.
+    /// The producer stopped retrying without a response.
     Unknown,
-    /// At these sequences: by its ack, or because a check found it.
+    /// Stored at these sequences, according to an ack or an earlier check.
     There {
         first: u64,
     },
     Refused,
-    /// A check did not find it after its producer had given up.
+    /// A check did not find the batch after its producer had stopped retrying.
     Absent,
 }
 
-/// What a batch expected of its shard.
+/// The expectation attached to a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
     Last(u64),
@@ -50,23 +51,23 @@ pub enum Expect {
 struct Attempt {
     stream: String,
     shard: u32,
-    /// Whose batches keep their order, and the place in that order; 0: nobody's.
+    /// The producer whose batches must stay in order, or 0 if there is no ordering requirement.
     producer: u64,
     digests: Vec<u64>,
     state: State,
     expect: Option<Expect>,
-    /// A check has found it already.
+    /// Whether an earlier check found the batch.
     found: bool,
 }
 
 #[derive(Default)]
 struct Inner {
-    /// By number; the numbers of one producer ascend in the order of sending.
+    /// Batches by number. A producer's numbers increase in the order of sending.
     attempts: BTreeMap<u64, Attempt>,
     producers: u64,
     /// Digest of what a reader has seen, by stream, shard and sequence.
     seen: BTreeMap<(String, u32, u64), u64>,
-    /// By stream and shard: no read that begins now may end before this tail.
+    /// For each stream and shard, the minimum tail that any new read must reach.
     tails: BTreeMap<(String, u32), u64>,
     wrong: Vec<String>,
 }
@@ -80,19 +81,19 @@ impl Inner {
 
 pub struct History {
     inner: Mutex<Inner>,
-    /// Acknowledged batches.
+    /// Number of acknowledged batches.
     acked: watch::Sender<u64>,
 }
 
-/// What a check has counted.
+/// Statistics from a check.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub messages: u64,
     pub acked_batches: u64,
-    /// Unknown outcomes that turned out to be stored, and not to be.
+    /// Number of batches with an unknown outcome that turned out to be stored.
     pub unknown_there: u64,
     pub unknown_absent: u64,
-    /// Stored batches whose expectation was looked at.
+    /// Number of stored batches whose expectation was verified.
     pub expectations: u64,
 }
 
@@ -106,7 +107,7 @@ impl Tally {
     }
 }
 
-/// A batch as its producer knows it.
+/// A batch as seen by its producer.
 pub(super) struct Sent {
     pub number: u64,
     pub shard: u32,
@@ -136,14 +137,14 @@ impl History {
         self.inner.lock().unwrap()
     }
 
-    /// A new line of order.
+    /// Registers a new producer, whose batches must stay in order.
     pub fn producer(&self) -> u64 {
         let mut h = self.inner();
         h.producers += 1;
         h.producers
     }
 
-    /// Notes that a batch is about to be sent for the first time. Marks the payloads; returns the batch's number.
+    /// Records a batch before its first send, and tags its payloads. Returns the batch number.
     pub fn sending(&self, stream: &str, shard: u32, producer: u64, records: &mut [Record]) -> u64 {
         let mut h = self.inner();
         let number = h.attempts.last_key_value().map_or(1, |(n, _)| n + 1);
@@ -167,7 +168,7 @@ impl History {
         number
     }
 
-    /// The batch was acknowledged at these sequences.
+    /// Records that a batch was acknowledged at these sequences.
     pub fn acked(&self, number: u64, shard: u32, first: u64, last: u64) {
         let mut h = self.inner();
         let a = h.attempts.get_mut(&number).expect("was sent");
@@ -206,7 +207,7 @@ impl History {
         self.acked.send_modify(|n| *n += 1);
     }
 
-    /// The batch was refused by an answer that says it is not stored.
+    /// Records that a batch was definitely rejected.
     pub fn refused(&self, number: u64) {
         let mut h = self.inner();
         let a = h.attempts.get_mut(&number).expect("was sent");
@@ -219,7 +220,7 @@ impl History {
         }
     }
 
-    /// The producer will not learn what became of the batch.
+    /// Records that the producer stopped retrying, so the batch's outcome is unknown.
     pub fn gave_up(&self, number: u64) {
         let mut h = self.inner();
         let a = h.attempts.get_mut(&number).expect("was sent");
@@ -228,7 +229,7 @@ impl History {
         }
     }
 
-    /// A reader was given this.
+    /// Records messages that a reader received.
     pub fn saw(&self, stream: &str, messages: &[Read]) {
         let mut h = self.inner();
         for m in messages {
@@ -245,14 +246,14 @@ impl History {
         }
     }
 
-    /// A batch that is about to be sent expects this.
+    /// Records the expectation of a batch that is about to be sent.
     pub fn expects(&self, number: u64, expect: Expect) {
         let mut h = self.inner();
         h.attempts.get_mut(&number).expect("was sent").expect = Some(expect);
     }
 
-    /// An expectation was refused: this is there instead. `before` is the tail as known before it was sent: of the shard, or,
-    /// where it was about a subject, behind the last message of that.
+    /// Records that an expectation failed and the server reported `actual`. `before` is the known tail, of the shard or
+    /// of the subject, at the time the batch was sent.
     pub fn expectation_failed(&self, number: u64, actual: u64, before: u64) {
         self.refused(number);
         let mut h = self.inner();
@@ -273,13 +274,13 @@ impl History {
         h.wrong.extend(wrong);
     }
 
-    /// A read of the shard that begins now must come to this tail at least.
+    /// Returns the minimum tail that a read of this shard must reach if it starts now.
     pub fn tail(&self, stream: &str, shard: u32) -> u64 {
         let h = self.inner();
         h.tails.get(&(stream.to_string(), shard)).copied().unwrap_or(1)
     }
 
-    /// A linearizable read, begun when `tail()` was `before`, came to `tail`.
+    /// Records that a linearizable read reached `tail`. `before` is the value of `tail()` when the read started.
     pub fn read_to(&self, who: &str, stream: &str, shard: u32, before: u64, tail: u64) {
         let mut h = self.inner();
         if tail < before {
@@ -290,7 +291,7 @@ impl History {
         h.raise_tail(stream, shard, tail);
     }
 
-    /// A read that began at a sequence and came to a tail has given this: it must be all there is in between.
+    /// Checks that a read of `from..tail` returned every sequence in that range.
     pub fn read_whole(&self, who: &str, stream: &str, shard: u32, (from, tail): (u64, u64), given: &[Read]) {
         if !given.iter().map(|m| m.sequence).eq(from..tail) {
             let given: Vec<u64> = given.iter().map(|m| m.sequence).collect();
@@ -300,7 +301,7 @@ impl History {
         }
     }
 
-    /// Every batch that was sent to a stream.
+    /// Returns every batch that was sent to a stream.
     pub(super) fn sent(&self, stream: &str) -> Vec<Sent> {
         let h = self.inner();
         let attempts = h.attempts.iter().filter(|(_, a)| a.stream == stream);
@@ -317,12 +318,12 @@ impl History {
         sent.collect()
     }
 
-    /// What was noted as wrong so far.
+    /// Returns the violations recorded so far.
     pub fn wrong(&self) -> Vec<String> {
         self.inner().wrong.clone()
     }
 
-    /// Notes something that must not be.
+    /// Records a violation.
     pub fn violated(&self, what: String) {
         self.inner().wrong.push(what);
     }
@@ -331,7 +332,7 @@ impl History {
         *self.acked.borrow()
     }
 
-    /// Waits until so many batches are acknowledged in all.
+    /// Waits until a total of `n` batches have been acknowledged.
     pub async fn wait_acked(&self, n: u64) {
         let mut rx = self.acked.subscribe();
         // The sender lives as long as `self`.
@@ -340,7 +341,7 @@ impl History {
             .unwrap_or_else(|_| panic!("only {} of {n} batches were acknowledged", self.acked_batches()));
     }
 
-    /// Compares everything that is stored in a stream with what must be.
+    /// Checks all stored messages of a stream against the history.
     pub fn check(&self, stream: &str, stored: &[Read]) -> Result<Tally, Vec<String>> {
         let mut h = self.inner();
         let mut wrong = std::mem::take(&mut h.wrong);
@@ -349,7 +350,7 @@ impl History {
             ..Tally::default()
         };
         let mut next: BTreeMap<u32, u64> = BTreeMap::new();
-        // By batch: place in it and sequence of every record found.
+        // For each batch, the position and sequence of every record found.
         let mut found: BTreeMap<u64, Vec<(u32, u64)>> = BTreeMap::new();
         let mut times: BTreeMap<u32, u64> = BTreeMap::new();
         for m in stored {
@@ -456,7 +457,7 @@ impl History {
     }
 }
 
-/// Whether stored batches had what they expected before them. Returns how many expected something.
+/// Checks that the expectation of every stored batch held. Returns the number of batches with an expectation.
 fn held(
     stream: &str,
     h: &Inner,
@@ -498,7 +499,7 @@ fn held(
     looked_at
 }
 
-/// Two copies of a stream must be the same, message by message.
+/// Checks that two copies of a stream are identical.
 pub fn same(stream: &str, (one, a): (&str, &[Read]), (other, b): (&str, &[Read])) -> Result<(), String> {
     if a.len() != b.len() {
         return Err(format!(

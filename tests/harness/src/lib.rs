@@ -1,6 +1,8 @@
-//! Real `mainstem` processes for tests: started on ports of their own in directories of their own, killed, paused,
-//! robbed of power and started again; spoken to by the generated gRPC code alone, so that nothing of the product
-//! checks itself; and a history that says what must be found afterwards.
+//! Test harness that runs real `mainstem` processes.
+//!
+//! [`Node`] and [`Cluster`] start servers on private ports and directories, and can kill, pause, power-fail and restart
+//! them. [`Api`] uses only the generated gRPC code, so the server is not checked by its own client. [`History`] records
+//! what was published and verifies what is stored.
 
 pub mod api;
 pub mod batch;
@@ -29,7 +31,7 @@ pub use node::{Node, Options};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long anything may take before a test gives up. Generous: the machine may be busy.
+/// Default timeout for any step of a test. It is generous because the machine may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the `mainstem` binary that Cargo built with the running test.
@@ -39,12 +41,13 @@ pub fn binary() -> PathBuf {
     test.parent().unwrap().with_file_name("mainstem")
 }
 
-/// A number from the environment, or the default.
+/// Reads a number from an environment variable, or returns the default.
 pub fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|v| v.parse().ok()).unwrap_or(default)
 }
 
-/// The seed of a random test: `SEED`, or the time. Printed, so that a failure can be run again.
+/// Returns the seed for a randomized test, from `SEED` or the current time. Prints it so that a failure can be
+/// reproduced.
 pub fn seed(test: &str) -> u64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -54,19 +57,19 @@ pub fn seed(test: &str) -> u64 {
     seed
 }
 
-/// Waits until a condition holds; says what did not happen if it never does.
+/// Polls until `condition` holds. Panics with `what` after [`TIMEOUT`].
 pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(
             tokio::time::Instant::now() < deadline,
-            "waited {TIMEOUT:?} in vain: {what}"
+            "timed out after {TIMEOUT:?} waiting until: {what}"
         );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Every regular file below a directory, sorted.
+/// Lists all regular files below a directory, sorted.
 pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut todo = vec![dir.to_path_buf()];
@@ -84,7 +87,7 @@ pub fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// A copy of a directory, so that it can be damaged.
+/// Copies a directory recursively.
 pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap().flatten() {

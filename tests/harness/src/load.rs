@@ -1,4 +1,4 @@
-//! Publishers and readers that keep a node busy while things happen to it.
+//! Publishers and readers that generate load during fault injection.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,16 +17,17 @@ pub use super::messages::Shape;
 use super::messages::{message_of, random_codec, random_records, subjects};
 use super::{History, TIMEOUT};
 
-/// How a load behaves towards the server.
+/// Pacing and timeout settings of a load generator.
 #[derive(Clone, Copy, Debug)]
 pub struct Manner {
-    /// Batches that may be unanswered.
+    /// Maximum number of unacknowledged batches.
     pub window: usize,
-    /// Between two batches.
+    /// Delay between batches.
     pub pace: Duration,
-    /// A server that says nothing for so long is given up.
+    /// How long to wait for a response before abandoning the connection.
     pub timeout: Duration,
-    /// There are other nodes, which send again among themselves.
+    /// Whether the server is a cluster. Its nodes retry internally, so a batch that was sent once can be reported as a
+    /// duplicate.
     pub cluster: bool,
 }
 
@@ -54,11 +55,11 @@ struct Sent {
     number: u64,
     sequence: u64,
     batch: bytes::Bytes,
-    /// It was sent in an earlier session already.
+    /// Whether the batch was already sent in an earlier session.
     again: bool,
 }
 
-/// A publish session that fills its window.
+/// A publish session that keeps its window full.
 pub struct Producer {
     history: Arc<History>,
     stream: String,
@@ -66,18 +67,19 @@ pub struct Producer {
     rng: StdRng,
     shape: Shape,
     pub manner: Manner,
-    /// After a break it goes on under its producer id and sends again what has no answer; otherwise it starts over.
+    /// Whether to reconnect with the same producer ID and resend unacknowledged batches, rather than start as a new
+    /// producer.
     resumes: bool,
     id: Option<u64>,
     line: u64,
     next: Vec<u64>,
-    /// The last number that was acknowledged.
+    /// The last acknowledged producer sequence of each shard.
     done: Vec<u64>,
     waiting: Vec<VecDeque<Sent>>,
 }
 
 impl Producer {
-    /// In a cluster, at the end of everything: what has no answer will never have one.
+    /// Marks all unacknowledged batches as having an unknown outcome.
     pub fn give_up(&mut self) {
         self.start_over();
     }
@@ -101,8 +103,8 @@ impl Producer {
         }
     }
 
-    /// Publishes until told to stop (then waits for the answers that are due), or until something breaks.
-    /// Returns whether the server said `go_away` before the end.
+    /// Publishes until `stop` is cancelled or an error occurs. After cancellation, waits for outstanding responses.
+    /// Also returns whether the server sent `go_away`.
     pub async fn run(&mut self, addr: &str, stop: CancellationToken) -> (bool, Result<(), Failure>) {
         let mut away = false;
         let result = match tokio::time::timeout(self.manner.timeout, Api::connect(addr)).await {
@@ -183,7 +185,7 @@ impl Producer {
                 if !self.manner.pace.is_zero() {
                     tokio::time::sleep(self.manner.pace).await;
                 }
-                // Take what has come without waiting for it, so that the window fills.
+                // Often keep sending without reading responses, so that the window fills.
                 if due + 1 < window && self.rng.random_bool(0.7) {
                     continue;
                 }
@@ -203,13 +205,13 @@ impl Producer {
         }
     }
 
-    /// Whoever resumes is told of what was acknowledged to it.
+    /// Checks that a resumed session reports every sequence that was acknowledged earlier.
     fn is_remembered(&self, opened: &v1::PublishOpened) {
         for (shard, done) in (0..).zip(&self.done) {
             let reported = opened.last_producer_sequence.get(&shard).copied().unwrap_or(0);
             if reported < *done {
                 self.history.violated(format!(
-                    "{} shard {shard}: producer {:?} had {done} acknowledged, and is told {reported}",
+                    "{} shard {shard}: producer {:?} had {done} acknowledged, but the server reports {reported}",
                     self.stream, self.id
                 ));
             }
@@ -218,7 +220,7 @@ impl Producer {
 
     fn take(&mut self, ack: v1::BatchAck) {
         let Some(sent) = self.waiting[ack.shard as usize].pop_front() else {
-            return self.history.violated(format!("an ack for nothing: {ack:?}"));
+            return self.history.violated(format!("unexpected ack: {ack:?}"));
         };
         if ack.producer_sequence != sent.sequence {
             self.history
@@ -226,8 +228,9 @@ impl Producer {
         }
         self.done[ack.shard as usize] = sent.sequence;
         if ack.duplicate && !sent.again && !self.manner.cluster {
-            self.history
-                .violated(format!("sent once and called a duplicate: {ack:?}"));
+            self.history.violated(format!(
+                "a batch that was sent once is reported as a duplicate: {ack:?}"
+            ));
         }
         if ack.durability() != v1::Durability::QuorumSynced {
             self.history
@@ -237,7 +240,7 @@ impl Producer {
             (Some(first), Some(last)) => {
                 if ack.tail <= last {
                     self.history
-                        .violated(format!("a tail that is not behind the batch: {ack:?}"));
+                        .violated(format!("the tail is not after the batch: {ack:?}"));
                 }
                 self.history.acked(sent.number, ack.shard, first, last);
             }
@@ -245,9 +248,9 @@ impl Producer {
         }
     }
 
-    /// A batch was refused: those behind it have no place any more. Their answers are taken, then all starts over.
+    /// Handles a rejected batch by draining the responses to later batches and starting over as a new producer.
     ///
-    /// One that resumes, in a cluster, sends it again instead, under the same number, if that can help.
+    /// In a cluster, a resuming producer instead keeps its state and resends the batch, if the error is retryable.
     async fn refused(&mut self, first: v1::BatchError, session: &mut super::api::Session) -> Result<(), Failure> {
         let failure = Failure::from(first.clone());
         let forgotten = ["UNKNOWN_PRODUCER", "ANSWER_FORGOTTEN"].contains(&failure.reason.as_str());
@@ -268,7 +271,7 @@ impl Producer {
                 let answer = tokio::time::timeout(self.manner.timeout, session.next()).await;
                 let answer = match answer {
                     Err(_) if self.manner.cluster => break,
-                    answer => answer.expect("every batch is answered"),
+                    answer => answer.expect("every batch gets a response"),
                 };
                 match answer {
                     Ok(Some(Frame::Ack(ack))) => self.take(ack),
@@ -296,7 +299,7 @@ fn publish(shard: usize, map_epoch: u64, sent: &Sent) -> v1::PublishBatch {
     }
 }
 
-/// Publishes one message at a time with a message id, and sends it again, with the same id, until it is answered.
+/// Publishes one message at a time, and retries each with the same message ID until it is acknowledged.
 pub struct Unary {
     history: Arc<History>,
     stream: String,
@@ -334,7 +337,7 @@ impl Unary {
             let answer = answer?;
             let ack = &answer.acks[0];
             if ack.sequence == 0 {
-                self.history.violated(format!("a duplicate that is nowhere: {ack:?}"));
+                self.history.violated(format!("an ack without a sequence: {ack:?}"));
             }
             self.history.acked(number, ack.shard, ack.sequence, ack.sequence);
             self.waiting = None;
@@ -345,7 +348,7 @@ impl Unary {
         Ok(())
     }
 
-    /// What is not answered will never be.
+    /// Marks the unacknowledged message, if any, as having an unknown outcome.
     pub fn give_up(&mut self) {
         if let Some((number, _, _)) = self.waiting.take() {
             self.history.gave_up(number);
@@ -364,7 +367,7 @@ impl Unary {
     }
 }
 
-/// Reads a stream from its end, and remembers what it saw.
+/// Tails a stream from its end and records the messages in the history.
 async fn follow(history: Arc<History>, stream: String, addr: String, stop: CancellationToken) {
     let Ok(api) = Api::connect(&addr).await else { return };
     let start = v1::StartPosition {
@@ -388,7 +391,7 @@ async fn follow(history: Arc<History>, stream: String, addr: String, stop: Cance
     }
 }
 
-/// Producers, some that resume and some that do not, unary publishers and followers, on some streams.
+/// A workload with two producers (one resuming), a unary publisher and a tailing reader for each stream.
 pub struct Load {
     pub history: Arc<History>,
     streams: Vec<String>,
@@ -396,15 +399,15 @@ pub struct Load {
     unary: Vec<Unary>,
 }
 
-/// How the load ended.
+/// The outcome of a workload.
 #[derive(Default, Debug)]
 pub struct Ends {
-    /// Producers that were told to go away.
+    /// Number of producers that received `go_away`.
     pub away: usize,
     pub failures: Vec<Failure>,
 }
 
-/// The producer, whether it was told to go away, and why it ended.
+/// The producer, whether it received `go_away`, and its result.
 type ProducerEnd = (Producer, bool, Result<(), Failure>);
 
 pub struct Running {
@@ -485,13 +488,13 @@ impl Running {
         &self.history
     }
 
-    /// No new batches; waits for the answers that are due, or for the connections to break.
+    /// Stops sending, and waits for outstanding responses or for the connections to fail.
     pub async fn stop(self) -> (Load, Ends) {
         self.stop.cancel();
         self.join().await
     }
 
-    /// Waits until everything has ended by itself, as it does when the server is gone.
+    /// Waits for the publishers to exit on their own, which they do when the server stops.
     pub async fn join(self) -> (Load, Ends) {
         let mut ends = Ends::default();
         let mut load = Load {
@@ -504,7 +507,7 @@ impl Running {
         for task in self.producers {
             let (producer, away, result) = tokio::select! {
                 done = task => done.expect("a producer panicked"),
-                () = timeout() => panic!("a producer does not end"),
+                () = timeout() => panic!("a producer did not stop"),
             };
             load.producers.push(producer);
             ends.away += usize::from(away);
@@ -514,7 +517,7 @@ impl Running {
         for task in self.unary {
             let (unary, result) = tokio::select! {
                 done = task => done.expect("a unary publisher panicked"),
-                () = timeout() => panic!("a unary publisher does not end"),
+                () = timeout() => panic!("a unary publisher did not stop"),
             };
             load.unary.push(unary);
             ends.failures.extend(result.err());
@@ -522,13 +525,13 @@ impl Running {
         for task in self.followers {
             tokio::select! {
                 done = task => done.expect("a follower panicked"),
-                () = timeout() => panic!("a follower does not end"),
+                () = timeout() => panic!("a follower did not stop"),
             }
         }
         (load, ends)
     }
 
-    /// The load ends where it is, unanswered.
+    /// Returns a shared handle to the history.
     pub fn history_handle(&self) -> Arc<History> {
         self.history.clone()
     }

@@ -1,4 +1,4 @@
-//! What a load publishes: subjects, records, codecs, at random from a seed.
+//! Generates random subjects, records and codecs for workloads.
 
 use mainstem_client::wire::v1;
 use rand::Rng;
@@ -6,14 +6,14 @@ use rand::rngs::StdRng;
 
 use super::batch::{Codec, Record};
 
-/// How large the load's messages are.
+/// Size limits for generated batches.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     pub records_max: u32,
     pub payload_max: u32,
 }
 
-/// Subjects of a stream, one or more for each of its shards.
+/// Returns, for each shard of a stream, at least three subjects that map to it.
 pub fn subjects(stream: &v1::Stream) -> Vec<Vec<String>> {
     let name = &stream.spec.as_ref().unwrap().name;
     let map = stream.map.as_ref().expect("an active stream has a map");
@@ -66,7 +66,7 @@ pub fn random_codec(rng: &mut StdRng) -> Codec {
     }
 }
 
-/// A record as a simple client sends it.
+/// Converts a record to a message for a unary publish.
 pub fn message_of(r: &Record) -> v1::Message {
     v1::Message {
         subject: r.subject.clone(),

@@ -1,9 +1,7 @@
-//! TCP proxies in front of the nodes' peer listeners: connections that stand still, break, are slow or lossy, in one
-//! direction or in both.
+//! TCP proxies that stall, break, delay or throttle connections between nodes, independently in each direction.
 //!
-//! A node advertises its proxy's address and listens elsewhere. Who connects to a proxy is found out by the owner of the
-//! other end of the connection (`/proc`), so that nothing here knows the product's protocol, and what lies between two
-//! nodes can be told apart from what lies between any others.
+//! A node advertises its proxy's address and listens on another. The proxy identifies the connecting node by looking up
+//! the socket's owner in `/proc`. Faults can therefore target one pair of nodes without any knowledge of the protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -20,18 +18,18 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
     Open,
-    /// Bytes stay where they are, and go on when it opens again: what a cut route does to TCP for a while.
+    /// Bytes are buffered until the link opens again, as in a short network outage.
     Held,
-    /// Connections end, and none is made: what a firewall that rejects, or a long cut, does.
+    /// Connections are closed and new ones fail, as with a rejecting firewall or a long outage.
     Broken,
 }
 
-/// What happens to the bytes that go from one node to another.
+/// The properties of a link in one direction.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Link {
     pub flow: Flow,
     pub delay: Duration,
-    /// Of a piece of up to 64 KiB: how likely it has to be sent again, which takes [`AGAIN`].
+    /// Probability that a chunk of up to 64 KiB is delayed by [`RETRANSMIT_DELAY`], which simulates packet loss.
     pub loss: f64,
     /// The bandwidth of each connection; `None`: unlimited.
     pub bytes_per_second: Option<u32>,
@@ -57,26 +55,26 @@ impl From<Flow> for Link {
     }
 }
 
-/// What a lost packet costs: TCP's least timeout before it sends again.
+/// The cost of a lost packet: TCP's minimum retransmission timeout.
 pub const AGAIN: Duration = Duration::from_millis(200);
 const PIECE: usize = 64 << 10;
-/// Pieces under way in one direction of one connection.
+/// Maximum number of chunks in flight in one direction of a connection.
 const PIECES: usize = 64;
 
-/// The two directions of a connection: from who made it, and back.
+/// The two directions of a connection. `there` is from the initiator, and `back` is towards it.
 #[derive(Clone)]
 struct Pair {
     there: watch::Receiver<Link>,
     back: watch::Receiver<Link>,
 }
 
-/// One proxy, whoever connects.
+/// A single proxy that treats all connections alike.
 pub struct Proxy {
     pub address: String,
     pub connections: Arc<AtomicU64>,
     there: watch::Sender<Link>,
     back: watch::Sender<Link>,
-    /// 0: there is nothing behind it.
+    /// Set to 0 to simulate that the target process has exited.
     pid: Arc<AtomicU32>,
 }
 
@@ -103,32 +101,31 @@ impl Proxy {
         }
     }
 
-    /// What happens from now on to what passes it, in both directions.
+    /// Sets the link properties for both directions.
     pub fn set(&self, link: impl Into<Link>) {
         let link = link.into();
         self.set_each(link, link);
     }
 
-    /// The same for each direction: from who has connected, and back.
+    /// Sets the link properties separately for traffic from and to the initiator.
     pub fn set_each(&self, there: Link, back: Link) {
         self.there.send_replace(there);
         self.back.send_replace(back);
     }
 
-    /// Its connections end and it refuses others, as when the process behind it has ended.
+    /// Closes all connections and refuses new ones, as if the target process had exited.
     pub fn go(&self) {
         self.pid.store(0, Ordering::Release);
         self.set(Flow::Broken);
     }
 
-    /// It accepts, and reads nothing any more.
+    /// Stalls or resumes traffic. A stalled proxy still accepts connections.
     pub fn stall(&self, stalled: bool) {
         self.set(if stalled { Flow::Held } else { Flow::Open });
     }
 }
 
-/// An address of this machine that nobody else uses, so that a node which comes back finds it free: each process of
-/// tests has a loopback address of its own.
+/// Returns an unused address that stays free across node restarts. Each test process has its own loopback IP address.
 pub fn own_address() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     let pid = std::process::id();
@@ -136,11 +133,11 @@ pub fn own_address() -> String {
     format!("127.{}.{}.{}:{port}", 64 + (pid >> 16 & 63), pid >> 8 & 255, pid & 255)
 }
 
-/// How often it is looked whether the process is there.
+/// Interval at which a proxy checks whether its target process is running.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Accepts on a port of its own for as long as the runtime runs, and passes on to `target`. While there is no process
-/// behind it (`pid` is 0), connections are refused, as they would be without a proxy. Returns the address.
+/// Starts a proxy to `target` and returns its address. While `pid` is 0, connections are refused, as they would be
+/// without a proxy.
 async fn serve(
     target: String,
     pid: Arc<AtomicU32>,
@@ -168,7 +165,7 @@ async fn serve(
             connections.fetch_add(1, Ordering::Relaxed);
             let (target, pair_of) = (target.clone(), pair_of.clone());
             tokio::spawn(async move {
-                // Looking it up blocks a little.
+                // The lookup reads `/proc`, which blocks.
                 let pair = tokio::task::spawn_blocking(move || pair_of(from, own)).await;
                 if let Ok(Some(pair)) = pair {
                     pass(inside, target, pair).await;
@@ -194,7 +191,7 @@ async fn pass(inside: TcpStream, target: String, pair: Pair) {
             pump(from_outside, to_inside, back)
         );
     };
-    // Dropping both ends them.
+    // Dropping the streams closes both connections.
     tokio::select! {
         () = work => {}
         _ = cut_there.wait_for(|link| link.flow == Flow::Broken) => {}
@@ -202,7 +199,7 @@ async fn pass(inside: TcpStream, target: String, pair: Pair) {
     }
 }
 
-/// One direction: what is read is due after the link's delay, and written when it is due and the link is open.
+/// Copies one direction of a connection. Each chunk is written after the link's delay, once the link is open.
 async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Receiver<Link>) {
     let (pieces, mut due) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES);
     let mut gate = link.clone();
@@ -219,7 +216,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
             }
             let again = rand::random_bool(now.loss.clamp(0.0, 1.0));
             let at = Instant::now() + now.delay + if again { AGAIN } else { Duration::ZERO };
-            // TCP keeps the order: what comes after a lost piece waits for it.
+            // TCP preserves order, so later chunks wait for a retransmitted one.
             last = last.max(at);
             if pieces.send((last, buffer[..n].to_vec())).await.is_err() {
                 break;
@@ -233,7 +230,7 @@ async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, link: watch::Rece
                 return;
             }
         }
-        // The end travels like everything else.
+        // A held link also delays the close.
         let _ = gate.wait_for(|link| link.flow != Flow::Held).await;
     };
     tokio::join!(take, give);
@@ -247,15 +244,15 @@ pub struct Net {
 
 #[derive(Default)]
 struct Inner {
-    /// By sender and receiver.
+    /// Links by sender and receiver index.
     links: Mutex<HashMap<(usize, usize), watch::Sender<Link>>>,
-    /// The process of each node; 0: none.
+    /// The process ID of each node, or 0 if it is not running.
     pids: Mutex<Vec<Arc<AtomicU32>>>,
 }
 
 impl Net {
-    /// One more node, that listens for its peers at `target`; `pid` will hold its process. Returns the address to be
-    /// advertised.
+    /// Adds a node whose peer listener is at `target` and whose process ID will be stored in `pid`. Returns the address
+    /// that the node must advertise.
     pub async fn add(&self, target: String, pid: Arc<AtomicU32>) -> String {
         let number = {
             let mut pids = self.inner.pids.lock().unwrap();
@@ -278,19 +275,19 @@ impl Net {
         links.entry((from, to)).or_default().clone()
     }
 
-    /// What happens from now on to what `from` sends to `to`.
+    /// Sets the properties of the link from `from` to `to`.
     pub fn set(&self, from: usize, to: usize, link: impl Into<Link>) {
         self.link(from, to).send_replace(link.into());
     }
 
-    /// All links are open and quick again.
+    /// Resets all links to open, with no delay or loss.
     pub fn heal(&self) {
         for link in self.inner.links.lock().unwrap().values() {
             link.send_replace(Link::default());
         }
     }
 
-    /// The node that has the other end of a connection.
+    /// Returns the index of the node that opened a connection.
     fn who(&self, from: SocketAddr, own: SocketAddr) -> Option<usize> {
         let inode = socket_inode(from, own)?;
         let wanted = format!("socket:[{inode}]");
@@ -309,7 +306,7 @@ impl Net {
     }
 }
 
-/// The inode of the socket with these addresses (both IPv4), seen from its own side.
+/// Returns the inode of the IPv4 socket with these local and remote addresses.
 fn socket_inode(local: SocketAddr, remote: SocketAddr) -> Option<String> {
     let hex = |address: SocketAddr| match address {
         SocketAddr::V4(v4) => format!("{:08X}:{:04X}", u32::from_ne_bytes(v4.ip().octets()), v4.port()),

@@ -13,21 +13,21 @@ use tempfile::TempDir;
 use super::api::Api;
 use super::{TIMEOUT, cli, faults};
 
-/// How a node is started.
+/// Options for starting a node.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// Run under the preload library.
+    /// Run under the fault injection library.
     pub faults: bool,
-    /// With power failures (costs some speed).
+    /// Track unsynced writes so that power failures can be injected. This slows the node down.
     pub power: bool,
-    /// Commands of the preload library to begin with.
+    /// Fault library commands to run at startup.
     pub run: Vec<String>,
-    /// More flags of `mainstem server`.
+    /// Extra flags for `mainstem server`.
     pub flags: Vec<String>,
     pub env: Vec<(String, String)>,
     /// The network namespace to run in.
     pub namespace: Option<String>,
-    /// Another program than the one under test, as of a former version.
+    /// A different server binary, such as an earlier release.
     pub program: Option<PathBuf>,
 }
 
@@ -36,7 +36,7 @@ impl Options {
         Self::default()
     }
 
-    /// Under the preload library: slow, full and failing disks, clock jumps.
+    /// Enables fault injection for slow, full and failing disks, and for clock jumps.
     pub fn faulty() -> Self {
         Self {
             faults: true,
@@ -44,7 +44,7 @@ impl Options {
         }
     }
 
-    /// Under the preload library, with power failures.
+    /// Enables fault injection, including power failures.
     pub fn powered() -> Self {
         Self {
             faults: true,
@@ -64,7 +64,7 @@ impl Options {
     }
 }
 
-/// Whether no thread of a process runs. One that has ended has none.
+/// Returns whether all threads of a process are stopped. Also true if the process has exited.
 fn is_stopped(pid: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
@@ -77,20 +77,20 @@ fn is_stopped(pid: u32) -> bool {
     })
 }
 
-/// A server process, or the place of one between two lives.
+/// A server node: its directory and, while it is running, its process.
 pub struct Node {
     pub options: Options,
     name: String,
     place: TempDir,
     data: PathBuf,
-    /// Of a node with peers: where it listens for them. Once known, it stays.
+    /// The peer listener's address, for a cluster node. It is kept across restarts once known.
     peer: Option<String>,
-    /// Where it listens for clients, if that is to stay.
+    /// The client listener's address, if it must be stable across restarts.
     client: Option<String>,
-    /// The process; 0: none. Shared with who has to know.
+    /// The process ID, or 0 if the node is not running. Shared with the proxies.
     pid: Arc<AtomicU32>,
     paused: AtomicBool,
-    /// It is never started again.
+    /// Whether the node will never be started again.
     retired: bool,
     child: Option<Child>,
     lives: u32,
@@ -106,7 +106,7 @@ struct Ports {
 }
 
 impl Node {
-    /// A node with an empty directory, ready to serve.
+    /// Starts a node with an empty directory and waits until it is ready.
     pub async fn start(options: Options) -> Self {
         let mut node = Self::new("node", options);
         node.launch();
@@ -114,7 +114,7 @@ impl Node {
         node
     }
 
-    /// A node that was not started yet.
+    /// Creates a node without starting it.
     pub fn new(name: &str, options: Options) -> Self {
         let place = tempfile::Builder::new().prefix("mainstem-test-").tempdir().unwrap();
         let data = place.path().canonicalize().unwrap().join("data");
@@ -162,18 +162,18 @@ impl Node {
 
     /// Starts the process and does not wait for it.
     pub fn launch(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         self.lives += 1;
         let _ = std::fs::remove_file(self.ports_file());
         self.ports = None;
         let log = File::create(self.log_file()).unwrap();
-        // `MAINSTEM_BIN` names another one.
+        // `MAINSTEM_BIN` overrides the binary.
         let usual = || std::env::var_os("MAINSTEM_BIN").unwrap_or_else(|| crate::binary().into());
         let program = self.options.program.clone().map_or_else(usual, Into::into);
         let mut c = match &self.options.namespace {
             None => Command::new(program),
             Some(namespace) => {
-                // It becomes the program: the process stays the same.
+                // `ip` execs the server, so the process ID stays the same.
                 let mut c = Command::new("ip");
                 c.args(["netns", "exec", namespace]).arg(program);
                 c
@@ -206,14 +206,14 @@ impl Node {
         self.paused.store(false, Ordering::Relaxed);
     }
 
-    /// Waits until the node serves. Panics, with the log, if it ends or takes too long.
+    /// Waits until the node is ready. Panics with its log if it exits or times out.
     pub async fn ready(&mut self) {
         if let Err(status) = self.try_ready().await {
-            panic!("{} ended before it was ready: {status}\n{}", self.name, self.log());
+            panic!("{} exited before it was ready: {status}\n{}", self.name, self.log());
         }
     }
 
-    /// Waits until the node serves, or has ended.
+    /// Waits until the node is ready. Returns the exit status if it exits first.
     pub async fn try_ready(&mut self) -> Result<(), ExitStatus> {
         let start = Instant::now();
         loop {
@@ -239,7 +239,7 @@ impl Node {
         }
     }
 
-    /// Starts the process again after it has ended, and waits until it serves.
+    /// Restarts a node that has exited and waits until it is ready.
     pub async fn restart(&mut self) {
         self.launch();
         self.ready().await;
@@ -254,12 +254,12 @@ impl Node {
         self.child.as_ref().expect("runs").id()
     }
 
-    /// Holds the process's number while there is one, 0 otherwise.
+    /// Returns a shared cell that holds the process ID, or 0 while the node is not running.
     pub fn pid_cell(&self) -> Arc<AtomicU32> {
         self.pid.clone()
     }
 
-    /// Gives it an address for clients that stays over restarts.
+    /// Sets a client address that is stable across restarts.
     pub fn set_client_listen(&mut self, address: &str) {
         self.client = Some(address.into());
     }
@@ -271,19 +271,19 @@ impl Node {
         }
     }
 
-    /// What the command line prints for this line, on both outputs.
+    /// Runs a CLI command against this node and returns its standard output followed by its standard error.
     pub fn says(&self, line: &str) -> String {
         let out = cli(&self.client_addr(), self.place(), line).output().unwrap();
         String::from_utf8([out.stdout, out.stderr].concat()).unwrap()
     }
 
-    /// Where it listens now: a node that is rebuilt starts itself again, at other ports.
+    /// Returns the current addresses. They can change, because a rebuilt node restarts itself.
     fn ports_now(&self) -> Ports {
         let known = self.ports.as_ref().expect("ready");
         self.written_ports().map_or_else(|| known.clone(), |(ports, _)| ports)
     }
 
-    /// What it has written of itself when it became ready; the second is its address for peers.
+    /// Reads the ports file. The second value is the peer address.
     fn written_ports(&self) -> Option<(Ports, Option<String>)> {
         let text = std::fs::read_to_string(self.ports_file()).ok()?;
         let written: serde_json::Value = serde_json::from_str(&text).expect("the ports file is written at once");
@@ -302,7 +302,7 @@ impl Node {
         Some((ports, of("peer")))
     }
 
-    /// Gives it a listener for peers from the next start on.
+    /// Sets the peer address for the next start.
     pub fn set_peer_listen(&mut self, address: &str) {
         self.peer = Some(address.into());
     }
@@ -311,7 +311,7 @@ impl Node {
         self.peer.clone().expect("a node with peers")
     }
 
-    /// Whether a line of this life's log has all of these.
+    /// Returns whether a line in the current run's log contains all of `words`.
     pub fn has_logged(&self, words: &[&str]) -> bool {
         let text = std::fs::read(self.log_file()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -322,7 +322,7 @@ impl Node {
         self.ports_now().monitor
     }
 
-    /// A connection of its own.
+    /// Opens a new connection to the node.
     pub async fn api(&self) -> Api {
         Api::connect(&self.client_addr())
             .await
@@ -333,19 +333,19 @@ impl Node {
         signal(self.pid(), number);
     }
 
-    /// kill -9, and waits for the end.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill9(&mut self) {
         self.signal(libc::SIGKILL);
         let status = self.wait_exit().await;
         assert!(status.signal() == Some(libc::SIGKILL) || !status.success(), "{status}");
     }
 
-    /// Asks for an orderly end.
+    /// Requests a graceful shutdown with SIGTERM.
     pub fn term(&self) {
         self.signal(libc::SIGTERM);
     }
 
-    /// Stops the process; returns when none of its threads runs any more.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
         self.paused.store(true, Ordering::Relaxed);
@@ -364,7 +364,7 @@ impl Node {
         self.paused.load(Ordering::Relaxed)
     }
 
-    /// Waits for the end of the process.
+    /// Waits for the process to exit.
     pub async fn wait_exit(&mut self) -> ExitStatus {
         let start = Instant::now();
         loop {
@@ -372,12 +372,12 @@ impl Node {
                 self.gone();
                 return status;
             }
-            assert!(start.elapsed() < TIMEOUT, "{} does not end\n{}", self.name, self.log());
+            assert!(start.elapsed() < TIMEOUT, "{} did not exit\n{}", self.name, self.log());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    /// How it ended, if it did so by itself since it was started.
+    /// Returns the exit status if the process has exited on its own.
     pub async fn ended(&mut self) -> Option<ExitStatus> {
         match self.was_launched() && !self.runs() {
             true => Some(self.wait_exit().await),
@@ -385,7 +385,7 @@ impl Node {
         }
     }
 
-    /// It is never started again.
+    /// Marks a stopped node as never to be started again.
     pub fn retire(&mut self) {
         assert!(!self.runs(), "{} runs", self.name);
         self.retired = true;
@@ -399,7 +399,7 @@ impl Node {
         &self.name
     }
 
-    /// The last error in this life's log.
+    /// Returns the last error in the current run's log, or the last line if there is none.
     pub fn last_words(&self) -> String {
         let text = std::fs::read(self.log_file()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -407,12 +407,12 @@ impl Node {
         error.or(text.lines().last()).unwrap_or_default().to_string()
     }
 
-    /// Whether it was started and nobody has waited for its end.
+    /// Returns whether the process was started and has not been reaped.
     pub fn was_launched(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Whether the process runs (as far as is known without waiting).
+    /// Returns whether the process is running.
     pub fn runs(&mut self) -> bool {
         match &mut self.child {
             None => false,
@@ -420,45 +420,46 @@ impl Node {
         }
     }
 
-    /// A command to the preload library; panics if it is refused.
+    /// Sends a command to the fault library. Panics if the command fails.
     pub fn faults(&self, line: &str) -> String {
         match faults::command(&self.socket(), line) {
             Some(Ok(answer)) => answer,
             Some(Err(e)) => panic!("{line}: {e}"),
-            None => panic!("{line}: no answer\n{}", self.log()),
+            None => panic!("{line}: no response\n{}", self.log()),
         }
     }
 
-    /// The power fails now; unsynced writes are lost as the seed says.
+    /// Cuts the power and waits for the process to exit. The seed determines which unsynced writes are lost.
     pub async fn power_fail(&mut self, seed: u64) {
         self.power_off(seed);
         self.powered_off().await;
     }
 
-    /// Lets the power fail and does not wait for the end: for several at once. A paused node goes with the others.
+    /// Cuts the power without waiting, so that several nodes can fail at once. A paused node is resumed so that it
+    /// handles the command.
     pub fn power_off(&mut self, seed: u64) {
         let socket = self.socket();
-        // No answer is the answer.
+        // The process dies without responding.
         std::thread::spawn(move || faults::command(&socket, &format!("power-fail {seed}")));
         if self.is_paused() {
             self.resume();
         }
     }
 
-    /// Waits for the end after a power failure.
+    /// Waits for the process to exit after a power failure.
     pub async fn powered_off(&mut self) {
         let status = self.wait_exit().await;
         assert_eq!(status.signal(), Some(libc::SIGKILL), "{status}\n{}", self.log());
     }
 
-    /// What the process has printed in this life.
+    /// Returns the last 200 lines of the current run's log.
     pub fn log(&self) -> String {
         let text = std::fs::read(self.log_file()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<&str> = text.lines().collect();
         let from = lines.len().saturating_sub(200);
         format!(
-            "--- {} (life {}), last {} lines ---\n{}\n",
+            "--- {} (run {}), last {} lines ---\n{}\n",
             self.name,
             self.lives,
             lines.len() - from,
@@ -466,7 +467,7 @@ impl Node {
         )
     }
 
-    /// A page of the monitor listener, over plain HTTP.
+    /// Fetches a page from the monitor listener over plain HTTP.
     pub async fn monitor(&self, path: &str) -> String {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let mut stream = tokio::net::TcpStream::connect(self.monitor_addr()).await.unwrap();
@@ -477,15 +478,14 @@ impl Node {
         answer.split_once("\r\n\r\n").expect("a head and a body").1.to_string()
     }
 
-    /// A metric by its name and labels as they are written (`base_budget_used_bytes{budget="read"}`); 0 if it is not
-    /// there yet.
+    /// Returns the value of a series, such as `base_budget_used_bytes{budget="read"}`, or 0 if it does not exist yet.
     pub async fn metric(&self, name: &str) -> f64 {
         let page = self.monitor("/metrics").await;
         let line = page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' '));
         line.map_or(0.0, |value| value.trim().parse().unwrap())
     }
 
-    /// Peak and present resident memory in bytes.
+    /// Returns the peak and current resident memory in bytes.
     pub fn memory(&self) -> (u64, u64) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         let of = |name: &str| {
@@ -496,7 +496,7 @@ impl Node {
     }
 }
 
-/// To a child that has not been waited for, so that its number is its own.
+/// Sends a signal to a child process. The child must not have been reaped, or its ID could belong to another process.
 #[allow(unsafe_code)]
 pub fn signal(pid: u32, number: i32) {
     // SAFETY: takes numbers only.

@@ -1,13 +1,13 @@
-//! What a shard retains, as plainly as it can be said, and what its readers may be told of it.
+//! A reference model of a shard's retained messages, used to check what readers receive.
 
 use std::ops::Range;
 
-/// Why a message is no more.
+/// How a message was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Gone {
-    /// With everything before it.
+    /// Removed together with all earlier messages.
     Trimmed,
-    /// By its subject.
+    /// Removed by subject.
     Deleted,
 }
 
@@ -15,11 +15,11 @@ enum Gone {
 struct Message {
     subject: String,
     time: u64,
-    /// Why, and by which change.
+    /// How the message was removed, and the number of the change that removed it.
     gone: Option<(Gone, u64)>,
 }
 
-/// Every message that there ever was; the first one has sequence 1.
+/// Every message that was ever published, starting at sequence 1.
 #[derive(Debug, Default)]
 pub struct Retained {
     messages: Vec<Message>,
@@ -27,7 +27,7 @@ pub struct Retained {
 }
 
 impl Retained {
-    /// How many changes were made that took messages away.
+    /// Returns the number of removal operations so far.
     pub fn changes(&self) -> u64 {
         self.changes
     }
@@ -45,7 +45,7 @@ impl Retained {
         });
     }
 
-    /// Each of these gives how many messages went.
+    /// Trims the messages below `sequence`. Like the other removal methods, returns the number of messages removed.
     pub fn trim_below(&mut self, sequence: u64) -> u64 {
         self.take(Gone::Trimmed, |at, _| at < sequence)
     }
@@ -77,16 +77,17 @@ pub enum ReceivedEvent {
     Message {
         sequence: u64,
         subject: String,
-        /// The changes that had been made when the read began.
+        /// The value of `Retained::changes` when the read started.
         since: u64,
     },
     Truncated(Range<u64>),
-    /// It has read everything below.
+    /// The reader has caught up to this sequence.
     Tail(u64),
 }
 
-/// Holds what a reader from the beginning was told against what there was: each message once and in order, none that was gone
-/// before the read began, and each gap reported but for what was deleted by its subject or not asked for.
+/// Checks the events of a reader that started at the beginning. Each message must arrive once and in order, and must
+/// not have been removed before the read started. Every gap must be reported, unless its messages were deleted by
+/// subject or excluded by the filter.
 pub fn check(shard: &Retained, filter: Option<&str>, events: &[ReceivedEvent]) {
     let mut next = 1;
     let message = |sequence: u64| &shard.messages[sequence as usize - 1];
@@ -97,7 +98,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[ReceivedEvent]) {
             let is_deleted = matches!(message.gone, Some((Gone::Deleted, _)));
             assert!(
                 !is_wanted || is_deleted,
-                "nothing was said of message {sequence}, {message:?}, before {before:?}"
+                "message {sequence}, {message:?}, was silently skipped before {before:?}"
             );
         }
     };
@@ -114,11 +115,11 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[ReceivedEvent]) {
                 assert_eq!(*subject, message.subject, "{event:?}");
                 assert!(
                     filter.is_none_or(|filter| filter == subject),
-                    "{event:?} was not asked for"
+                    "{event:?} does not match the filter"
                 );
                 assert!(
                     message.gone.is_none_or(|(_, change)| change > *since),
-                    "{event:?} was gone before: {message:?}"
+                    "{event:?} was removed before the read: {message:?}"
                 );
                 next = sequence + 1;
             }
@@ -134,7 +135,7 @@ pub fn check(shard: &Retained, filter: Option<&str>, events: &[ReceivedEvent]) {
                 next = range.end;
             }
             ReceivedEvent::Tail(tail) => {
-                // One that is behind what the reader was told already says nothing new.
+                // A tail below the reader's position has no effect.
                 step_over(next..*tail, event);
                 next = next.max(*tail);
             }

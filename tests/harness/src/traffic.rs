@@ -1,5 +1,5 @@
-//! A light load for tests of several regions, and a reader that watches a mirror meanwhile. Both go round their addresses
-//! when one fails, so these must stay over restarts.
+//! A light workload for multi-region tests, and a reader that checks a mirror concurrently. Both cycle through their
+//! addresses on failure, so the addresses must be stable across restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::copies::MirrorHistory;
 use super::load::{Manner, Producer, Shape, Unary};
 use super::{History, TIMEOUT};
 
-/// A node that says nothing for so long is left for the next one.
+/// How long to wait for a node before trying the next one.
 const SILENCE: Duration = Duration::from_secs(10);
 const MANNER: Manner = Manner {
     window: 4,
@@ -25,16 +25,16 @@ const SHAPE: Shape = Shape {
     records_max: 4,
     payload_max: 200,
 };
-/// Before a publisher tries the next address.
+/// Delay before a publisher tries the next address.
 const PAUSE: Duration = Duration::from_millis(100);
 const READ_EVERY: Duration = Duration::from_millis(500);
 
-/// Waits; false when it is time to end.
+/// Sleeps for `after`. Returns `false` if `stop` is cancelled first.
 async fn goes_on(stop: &CancellationToken, after: Duration) -> bool {
     stop.run_until_cancelled(tokio::time::sleep(after)).await.is_some()
 }
 
-/// A producer that resumes under its number, and a publisher with message ids. Both send again what has no answer.
+/// A resuming producer and a unary publisher with message IDs. Both retry unacknowledged messages.
 pub struct Writers {
     stop: CancellationToken,
     tasks: [JoinHandle<()>; 2],
@@ -71,7 +71,7 @@ impl Writers {
         }
     }
 
-    /// Takes the answers that are due, and ends.
+    /// Stops both publishers after they have received their outstanding responses.
     pub async fn stop(self) {
         self.stop.cancel();
         for task in self.tasks {
@@ -81,14 +81,14 @@ impl Writers {
     }
 }
 
-/// Reads a mirror again and again, and each time its origin after it.
+/// Repeatedly reads a mirror and then its origin.
 pub struct Watcher {
     stop: CancellationToken,
     task: JoinHandle<MirrorHistory>,
 }
 
 impl Watcher {
-    /// `origin` is empty where the two change places.
+    /// Starts the reader. Pass an empty `origin` if the two streams swap roles during the test.
     pub fn start(stream: &str, mirror: &[String], origin: &[String]) -> Self {
         let stop = CancellationToken::new();
         let (stream, mirror, origin, stopped) = (stream.to_owned(), mirror.to_vec(), origin.to_vec(), stop.clone());
@@ -117,7 +117,7 @@ impl Watcher {
     }
 }
 
-/// A whole stream, if the node whose turn it is gives it.
+/// Reads a whole stream from the address selected by `turn`. Returns `None` on failure.
 async fn read_at(addresses: &[String], turn: usize, stream: &str) -> Option<Vec<Read>> {
     let address = addresses.iter().cycle().nth(turn)?;
     let read = async { Api::connect(address).await.ok()?.read_all(stream).await.ok() };

@@ -1,5 +1,5 @@
-//! The wall clock, which may be off. The monotonic clock never is, and a wait until a wall-clock time waits as long as
-//! its caller meant to.
+//! Offsets the wall clock. The monotonic clock is unchanged, and absolute deadlines are translated so that waits keep
+//! their intended length.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -61,7 +61,8 @@ unsafe extern "C" fn time(out: *mut time_t) -> time_t {
     now
 }
 
-/// A deadline by our wall clock, expressed in the kernel's. Times this small are of the monotonic clock.
+/// Translates a deadline from the offset wall clock to the real one. Small values are assumed to be monotonic times and
+/// are left unchanged.
 unsafe fn deadline(at: *const timespec) -> timespec {
     let at = unsafe { *at };
     if at.tv_sec < 1_000_000_000 {

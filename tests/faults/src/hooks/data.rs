@@ -1,4 +1,4 @@
-//! Writing, cutting and reserving.
+//! Hooks for writing, truncating and preallocating.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,7 +8,8 @@ use crate::fds::{self, Kind};
 use crate::world::{self, stat_fd};
 use crate::{config, paths, real};
 
-/// A write of `n` bytes at `at` (or at the descriptor's own position). `write` does it, for at most so many bytes.
+/// Intercepts a write of `n` bytes at offset `at`, or at the current position if `None`. The `write` closure performs
+/// the real write for the permitted number of bytes.
 fn written(fd: c_int, n: usize, at: Option<off_t>, write: impl FnOnce(usize) -> ssize_t) -> ssize_t {
     config::WRITES.fetch_add(1, Relaxed);
     if let Some(e) = config::FAIL_WRITES.hit(|| paths::of_fd(fd)) {
@@ -88,7 +89,7 @@ unsafe fn length(iov: *const iovec, n: c_int) -> usize {
         .sum()
 }
 
-/// Of several buffers only the first is written where not all fit: a short write, which is allowed.
+/// Intercepts a vectored write. If space is short, only the first buffer is written, which is a valid short write.
 unsafe fn vector(fd: c_int, iov: *const iovec, n: c_int, at: Option<off_t>, all: impl FnOnce() -> ssize_t) -> ssize_t {
     if !watched(fd) {
         return all();
@@ -133,7 +134,7 @@ unsafe extern "C" fn pwritev64v2(fd: c_int, iov: *const iovec, n: c_int, at: off
     unsafe { pwritev2(fd, iov, n, at, flags) }
 }
 
-/// A change of size or of a range, other than by writing.
+/// Intercepts a call that changes a file's size or contents without writing to it.
 fn reshaped(fd: c_int, plan: impl FnOnce(u64) -> Option<(u64, u64, i64)>, act: impl FnOnce() -> c_int) -> c_int {
     if !watched(fd) || !config::slow() {
         return act();
@@ -165,7 +166,7 @@ fn reshaped(fd: c_int, plan: impl FnOnce(u64) -> Option<(u64, u64, i64)>, act: i
 unsafe fn ftruncate_any(fd: c_int, to: off_t) -> c_int {
     let plan = |size: u64| {
         let to = to.max(0) as u64;
-        // Growing makes a hole: it takes no space.
+        // Extending a file creates a hole, which uses no space.
         Some((
             to.min(size),
             to.max(size),
@@ -190,10 +191,10 @@ unsafe fn fallocate_any(fd: c_int, mode: c_int, at: off_t, n: off_t) -> c_int {
         let (from, to) = (at.max(0) as u64, at.saturating_add(n).max(0) as u64);
         let grows = to.saturating_sub(size) as i64;
         match mode {
-            // Space is asked for, nothing can be seen. It is counted when it is written.
+            // Preallocation has no visible effect. The space is charged when it is written.
             libc::FALLOC_FL_KEEP_SIZE => Some((0, 0, grows)),
             0 => Some((size, to, grows)),
-            // Punched, zeroed, collapsed …: everything from there on may change.
+            // Other modes, such as punching or collapsing a range, may change everything from this offset on.
             _ => Some((from.min(size), to.max(size), 0)),
         }
     };
@@ -211,7 +212,7 @@ unsafe extern "C" fn fallocate64(fd: c_int, mode: c_int, at: off_t, n: off_t) ->
 }
 
 unsafe fn posix_fallocate_any(fd: c_int, at: off_t, n: off_t) -> c_int {
-    // Gives the error back instead of setting it.
+    // Unlike `fallocate`, this returns the error code instead of setting `errno`.
     let before = real::errno();
     let r = unsafe { fallocate_any(fd, 0, at, n) };
     let error = if r == 0 { 0 } else { real::errno() };

@@ -1,4 +1,5 @@
-//! Ways round the other hooks: refused so that the caller falls back on writing, or the end of the process.
+//! Hooks for calls that would bypass the simulation. They either fail, so that the caller falls back to `write`, or
+//! abort the process.
 
 use std::ffi::CStr;
 use std::path::Path;
@@ -16,7 +17,7 @@ fn stop(what: &str, fd: c_int) -> ! {
     crate::violation(what, &paths::of_fd(fd).unwrap_or_default())
 }
 
-/// "Not here": callers then read and write.
+/// Fails with `EINVAL`, which makes callers fall back to `read` and `write`.
 fn refuse() -> ssize_t {
     real::set_errno(libc::EINVAL);
     -1
@@ -68,7 +69,7 @@ unsafe extern "C" fn fopen64(path: *const c_char, mode: *const c_char) -> *mut l
     unsafe { fopen_any(path, mode) }
 }
 
-/// Cutting by path, which nothing that we run does.
+/// Truncation by path is not simulated, because the server does not use it.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn truncate(path: *const c_char, to: off_t) -> c_int {
     let c_path = path;
@@ -127,7 +128,7 @@ unsafe extern "C" fn splice(
     unsafe { real::splice(from, from_at, to, to_at, n, flags) }
 }
 
-/// Raw system calls. Six arguments are passed on; a caller that gave fewer does not notice.
+/// Checks raw system calls. Forwarding six arguments is harmless if the caller passed fewer.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn syscall(number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long {
     match number {

@@ -1,5 +1,4 @@
-//! The interposed functions, by theme. Each looks up cheaply whether it concerns a watched file; if not, it calls the
-//! C library's own at once.
+//! The interposed C library functions. Each calls the original directly unless a watched file is involved.
 
 mod clock;
 mod data;

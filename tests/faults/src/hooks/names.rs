@@ -1,4 +1,4 @@
-//! Making, moving and removing names.
+//! Hooks for creating, renaming and removing directory entries.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use crate::names::What;
 use crate::world::{self, is_file, stat_path};
 use crate::{config, paths, real};
 
-/// Bytes that come free when the last name of a file goes.
+/// Returns the bytes that removing this path would free, which is 0 unless it is the file's last link.
 fn freed(path: &std::path::Path) -> u64 {
     stat_path(path)
         .filter(|s| is_file(s) && s.st_nlink == 1)
@@ -26,7 +26,7 @@ unsafe fn rename_any(from_dir: c_int, from: *const c_char, to_dir: c_int, to: *c
         return act();
     }
     if flags & (libc::RENAME_EXCHANGE | libc::RENAME_WHITEOUT) != 0 {
-        crate::violation("an exchange of names is not kept track of:", &to);
+        crate::violation("exchanging two names is not supported:", &to);
     }
     let mut world = world::hold();
     let free = if from == to { 0 } else { freed(&to) };
@@ -127,7 +127,7 @@ unsafe extern "C" fn remove(path: *const c_char) -> c_int {
     r
 }
 
-/// A new name, made by `act`.
+/// Intercepts the creation of a directory entry, which `act` performs.
 unsafe fn made(dir: c_int, path: *const c_char, what: What, act: impl FnOnce() -> c_int) -> c_int {
     if !config::on(&config::POWER) {
         return act();

@@ -1,4 +1,4 @@
-//! Opening, duplicating and closing.
+//! Hooks for opening, duplicating and closing file descriptors.
 
 use libc::{c_char, c_int, mode_t};
 
@@ -8,7 +8,7 @@ use crate::world::{self, is_file, stat_fd, stat_path};
 use crate::{config, paths, real};
 
 unsafe fn open_at(dir: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-    // SAFETY: the caller calls `open` as C tells it to.
+    // SAFETY: the caller upholds the contract of `open`.
     let Some(at) = (unsafe { paths::below(dir, path) }) else {
         let fd = unsafe { real::openat(dir, path, flags, mode) };
         if fd >= 0 {
@@ -132,7 +132,7 @@ fn duplicated(from: c_int, to: c_int) {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn close(fd: c_int) -> c_int {
-    // Before the number is free for another thread to get.
+    // Unregister first, because another thread can reuse the number as soon as it is closed.
     forget(fd);
     unsafe { real::close(fd) }
 }

@@ -1,4 +1,4 @@
-//! How full the disk is said to be.
+//! Hooks that report the simulated free space.
 
 use std::sync::atomic::Ordering::Relaxed;
 

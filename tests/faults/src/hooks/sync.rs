@@ -1,4 +1,4 @@
-//! Syncing.
+//! Hooks for `fsync` and related calls.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -19,7 +19,7 @@ fn delay(fd: c_int) {
             tv_sec: (us / 1_000_000) as i64,
             tv_nsec: (us % 1_000_000 * 1000) as i64,
         };
-        // SAFETY: `time` outlives the call. An interrupted sleep is short by little; a test does not mind.
+        // SAFETY: `time` outlives the call. It does not matter if the sleep is interrupted.
         unsafe { real::clock_nanosleep(libc::CLOCK_MONOTONIC, 0, &time, std::ptr::null_mut()) };
     }
 }
@@ -44,7 +44,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
     let mut names = 0;
     let mut dir = None;
     if power {
-        // What is written while the sync runs is not covered by it.
+        // Writes made during the fsync are not covered by it.
         let mut world = world::hold();
         match kind {
             Some(Kind::File) => file = world.begin_sync(fd),
@@ -71,7 +71,7 @@ fn synced(fd: c_int, sync: impl FnOnce() -> c_int) -> c_int {
             let all = config::on(&config::NAMES_WITH_FILES);
             world.names_durable((!all).then_some(dir.as_path()), names);
         }
-        // Durable, but nobody has been told yet: a good moment for an accident.
+        // Also allow a power failure after the data is durable but before the caller knows.
         world.step();
     }
     real::set_errno(errno);
@@ -89,7 +89,7 @@ unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
     synced(fd, || unsafe { real::fdatasync(fd) })
 }
 
-/// Starts writing back and promises nothing: no metadata, no flush of the disk's cache. So nothing becomes durable.
+/// Makes nothing durable, because this call neither writes metadata nor flushes the disk cache.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn sync_file_range(fd: c_int, at: off_t, n: off_t, flags: c_uint) -> c_int {
     unsafe { real::sync_file_range(fd, at, n, flags) }
