@@ -1,5 +1,5 @@
-//! `docs/reference/cli.md` says what the program says.
-//! `UPDATE_DOCS=1 cargo test --workspace --test house cli_reference` writes it.
+//! Checks that `docs/reference/cli.md` matches the binary, and tests commands that need no server. `UPDATE_DOCS=1 cargo
+//! test --workspace --test house cli_reference` regenerates the page.
 
 use std::process::Command;
 
@@ -22,13 +22,14 @@ fn the_page_is_what_the_program_says() {
     for (at, (written, said)) in (1..).zip(written.lines().zip(reference().lines())) {
         assert_eq!(
             written, said,
-            "line {at}; `UPDATE_DOCS=1 cargo test --workspace --test house cli_reference` writes the page again"
+            "line {at} differs; regenerate the page with `UPDATE_DOCS=1 cargo test --workspace --test house \
+             cli_reference`"
         );
     }
     assert_eq!(
         written.len(),
         reference().len(),
-        "one of them goes on; UPDATE_DOCS=1 writes the page again"
+        "the lengths differ; regenerate the page with UPDATE_DOCS=1"
     );
 }
 
@@ -44,7 +45,7 @@ fn every_shell_gets_its_completions() {
     }
 }
 
-/// Every kind of bad call is refused as such, before anything is asked of a server.
+/// Invalid arguments are rejected before any request is sent.
 #[test]
 fn bad_calls_exit_with_2() {
     for line in [
@@ -83,7 +84,7 @@ fn bad_calls_exit_with_2() {
     }
 }
 
-/// A port where nobody listens.
+/// Uses a port that has no listener.
 #[test]
 fn nobody_there_exits_with_4_and_says_what_to_do() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,5 +1,5 @@
-//! The reference pages are what the code says, and the metrics are what the code counts.
-//! `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync` writes the pages again.
+//! Checks that the generated reference pages and the metric table match the code.
+//! `UPDATE_DOCS=1 cargo test --workspace --test house docs_sync` regenerates the pages.
 
 use std::path::{Path, PathBuf};
 
@@ -28,8 +28,8 @@ pub(super) fn in_sync(page: &str, expected: &str) {
         .position(|(found, expected)| found != expected);
     let line = line.unwrap_or_else(|| found.lines().count().min(expected.lines().count()));
     panic!(
-        "{page} is not what the code says, from line {} on:\n  page: {:?}\n  code: {:?}\n\
-         UPDATE_DOCS=1 cargo test --workspace --test house docs_sync writes it again",
+        "{page} differs from the code at line {}:\n  page: {:?}\n  code: {:?}\nregenerate it with UPDATE_DOCS=1 \
+         cargo test --workspace --test house docs_sync",
         line + 1,
         found.lines().nth(line),
         expected.lines().nth(line),
@@ -49,13 +49,13 @@ fn the_reference_of_the_metrics() {
 #[test]
 fn the_reference_of_the_limits() {
     let mut page = String::from(
-        "# Limits\n\nEvery fixed limit of the server, as `GetServerInfo` tells them. Written from `src/client/model/limits.rs`.\n\n\
-         | name | value | why |\n|---|---|---|\n",
+        "# Limits\n\nThe server's fixed limits, as reported by `GetServerInfo` and `mainstem info --limits`. \
+         Generated from `src/client/model/limits.rs`.\n\n| name | value | description |\n|---|---|---|\n",
     );
     for Limit { name, value, why } in LIMITS {
         page += &format!("| `{name}` | {value} | {why} |\n");
     }
-    page += "\nmessage ≤ batch ≤ entry ≤ gRPC message: asserted when the crate is compiled.\n";
+    page += "\nThe size limits are ordered: message ≤ batch ≤ entry ≤ gRPC message. This is checked at compile time.\n";
     in_sync("docs/reference/limits.md", &page);
 }
 
@@ -82,7 +82,10 @@ fn every_metric_is_in_the_table_and_is_counted_somewhere() {
                 let argument = text[at + kind.len()..].trim_start();
                 if argument.starts_with('"') {
                     let line = text[..at].matches('\n').count() + 1;
-                    wrong.push(format!("{}:{line}: a metric is named by its constant", path.display()));
+                    wrong.push(format!(
+                        "{}:{line}: use the metric's constant instead of a string literal",
+                        path.display()
+                    ));
                 }
             }
         }
@@ -92,16 +95,16 @@ fn every_metric_is_in_the_table_and_is_counted_somewhere() {
             .iter()
             .any(|(path, text)| !path.ends_with("base/metric_names.rs") && text.contains(metric.constant));
         if !is_used {
-            wrong.push(format!("{} is in the table, but nobody counts it", metric.name));
+            wrong.push(format!("{} is declared but never recorded", metric.name));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// What stands in the files of deploy/ is not read by the compiler.
+/// The compiler does not check the files in `deploy/`, so this test does.
 #[test]
 fn deployments_use_settings_that_exist() {
-    // Of the command line, of Compose, and one that Kubernetes would set.
+    // Variables of the client and of Compose, and one that Kubernetes would set.
     let others = ["MAINSTEM_SERVER", "MAINSTEM_IMAGE", "MAINSTEM_PORT"];
     let mut wrong = Vec::new();
     for file in [
@@ -122,5 +125,5 @@ fn deployments_use_settings_that_exist() {
             }
         }
     }
-    assert!(wrong.is_empty(), "no such settings: {wrong:?}");
+    assert!(wrong.is_empty(), "unknown settings: {wrong:?}");
 }

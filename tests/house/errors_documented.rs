@@ -1,4 +1,4 @@
-//! docs/reference/errors.md has the table of `src/base/reason.rs`, and each reason there is given by something.
+//! Checks that `docs/reference/errors.md` lists every error reason, and that every reason is used.
 
 use mainstem::base::RetryClass;
 use mainstem::base::reason;
@@ -12,7 +12,7 @@ const TABLE: &str = "| reason | code | retry | what it means, what to do |\n|---
 fn the_table_of_errors() {
     const PAGE: &str = "docs/reference/errors.md";
     let page = std::fs::read_to_string(root().join(PAGE)).unwrap();
-    let (text, _) = page.split_once(TABLE).expect("the table's head");
+    let (text, _) = page.split_once(TABLE).expect("the page has the table's header");
     let mut expected = format!("{text}{TABLE}");
     for reason in reason::ALL {
         let retry = match reason.or {
@@ -35,7 +35,7 @@ fn every_reason_is_given_by_something() {
         .filter(|r| !is_given(r.word))
         .map(|r| r.word)
         .collect();
-    assert!(unused.is_empty(), "in src/base/reason.rs alone: {unused:?}");
+    assert!(unused.is_empty(), "declared but never returned: {unused:?}");
     let words: Vec<_> = reason::ALL.iter().map(|r| r.word).collect();
     assert!(words.is_sorted() && words.len() > 90);
     assert!(reason::ALL.iter().all(|r| r.or != Some(RetryClass::CannotWork)));

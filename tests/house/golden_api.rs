@@ -1,9 +1,9 @@
-//! The public protocol may grow, but what was there stays: clients that were built against an older version go on.
+//! Checks that the public protocol stays backward compatible with older clients.
 //!
-//! `tests/golden/mainstem.v1.bin` is the protocol as it was last agreed on, an encoded `FileDescriptorSet` without
-//! comments. Additions pass. `UPDATE=1 cargo test --workspace --test house golden_api` takes them up, so that they are
-//! kept from then on; it also takes up a break, which is then seen in review by the change of that file: never after a
-//! release.
+//! `tests/golden/mainstem.v1.bin` is the last accepted protocol, as an encoded `FileDescriptorSet` without comments.
+//! Additions pass. `UPDATE=1 cargo test --workspace --test house golden_api` rewrites the file, so that the additions
+//! are protected too. It also accepts breaking changes, which must never happen after a release: review every change to
+//! that file.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use prost_types::{
 
 const PACKAGE: &str = "mainstem.v1";
 
-/// Everything of the package, by full name.
+/// The definitions of the package, by full name.
 #[derive(Default)]
 struct Protocol {
     messages: BTreeMap<String, DescriptorProto>,
@@ -55,7 +55,8 @@ impl Protocol {
     }
 }
 
-/// What a field is to those who speak the protocol: name (JSON, generated code), type, how often, and in which oneof.
+/// Describes the properties of a field that clients depend on: name (for JSON and generated code), type, cardinality
+/// and oneof.
 fn nature(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let oneof = field
         .oneof_index
@@ -102,12 +103,12 @@ fn breaking_fields(name: &str, old: &DescriptorProto, new: &DescriptorProto, wro
             Some(_) => {}
         }
     }
-    // A number or a name that was given up must stay so.
+    // Reserved numbers and names must stay reserved.
     for range in &old.reserved_range {
         let kept = |n: i32| new.reserved_range.iter().any(|r| (r.start()..r.end()).contains(&n));
         if !(range.start()..range.end()).all(kept) {
             wrong.push(format!(
-                "{name}: {}..{} is reserved no more",
+                "{name}: {}..{} is no longer reserved",
                 range.start(),
                 range.end()
             ));
@@ -115,12 +116,12 @@ fn breaking_fields(name: &str, old: &DescriptorProto, new: &DescriptorProto, wro
     }
     for reserved in &old.reserved_name {
         if !new.reserved_name.contains(reserved) {
-            wrong.push(format!("{name}: the name {reserved:?} is reserved no more"));
+            wrong.push(format!("{name}: the name {reserved:?} is no longer reserved"));
         }
     }
 }
 
-/// What a client of `old` could not live with in `new`.
+/// Lists the changes from `old` to `new` that would break a client.
 fn breaking(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<String> {
     let (old, new) = (Protocol::of(old), Protocol::of(new));
     let mut wrong = Vec::new();
@@ -164,7 +165,7 @@ fn breaking(old: &FileDescriptorSet, new: &FileDescriptorSet) -> Vec<String> {
     wrong
 }
 
-/// The protocol of this build, without comments and without what it imports.
+/// Returns this build's protocol, without comments or imports.
 fn current() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(mainstem::wire::DESCRIPTOR_SET).unwrap();
     set.file.retain(|f| f.package() == PACKAGE);
@@ -190,12 +191,13 @@ fn the_protocol_breaks_nobody() {
     let wrong = breaking(&golden, &current);
     assert!(
         wrong.is_empty(),
-        "these changes break clients of an earlier version:\n{}\nGive a new field a new number and leave the old one as it \
-         is.",
+        "these changes break older clients:\n{}\nGive a new field a new number, and leave the old field unchanged.",
         wrong.join("\n")
     );
     if golden != current {
-        println!("the protocol has grown; UPDATE=1 cargo test --workspace --test house golden_api keeps the additions");
+        println!(
+            "the protocol has additions; protect them with UPDATE=1 cargo test --workspace --test house golden_api"
+        );
     }
 }
 
@@ -217,7 +219,7 @@ fn rpc<'a>(set: &'a mut FileDescriptorSet, of: &str, name: &str) -> &'a mut Meth
 
 type Change = (&'static str, fn(&mut FileDescriptorSet));
 
-/// The test above would find each of these.
+/// Checks the compatibility check itself.
 #[test]
 fn every_kind_of_break_is_found() {
     use prost_types::field_descriptor_proto::Type;

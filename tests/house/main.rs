@@ -1,4 +1,4 @@
-//! Rules about the sources, the documentation and the protocol. Quick, and without a server.
+//! Fast checks of the sources, the reference pages and the protocol. None of them starts a server.
 #![allow(clippy::unwrap_used)]
 
 mod cli_reference;

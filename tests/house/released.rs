@@ -1,7 +1,11 @@
-//! Commands, flags, settings, metrics and reasons of errors that were released stay: who wrote scripts and alerts against them keeps
-//! them. `tests/golden/released.txt` has the names as of the first release; it only ever grows.
+//! Checks that released commands, flags, settings, metrics and error reasons still exist, because scripts and alerts
+//! depend on them. `tests/golden/released.txt` lists the released names; entries are never removed from it.
 
 use std::collections::BTreeSet;
+
+use clap::{Args as _, Command, Subcommand as _};
+use mainstem::cli;
+use mainstem::node::{DevArgs, RescueArgs, ServerArgs};
 
 use super::docs_sync::root;
 
@@ -14,24 +18,44 @@ fn page(name: &str) -> Vec<String> {
         .collect()
 }
 
-/// What stands in the first column of a table's line.
+/// Returns the name in the first column of a Markdown table row.
 fn named(line: &str) -> Option<&str> {
     line.strip_prefix("| `")?.split('`').next()
 }
 
-/// The names that the reference pages have, in the form of the golden file. Tests hold the pages against the program.
-fn today() -> BTreeSet<String> {
+/// Returns the command tree, assembled from the same argument types as in `main.rs`.
+fn command_tree() -> Command {
+    let mut tree = cli::Command::augment_subcommands(Command::new("mainstem")).subcommands([
+        DevArgs::augment_args(Command::new("dev")),
+        ServerArgs::augment_args(Command::new("server")),
+        RescueArgs::augment_args(Command::new("rescue")),
+    ]);
+    tree.build();
+    tree
+}
+
+/// Adds the visible flags of a command and of its subcommands.
+fn add_flags(command: &Command, path: &str, all: &mut BTreeSet<String>) {
+    for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
+        let longs = arg.get_long_and_visible_aliases().unwrap_or_default();
+        all.extend(longs.iter().map(|long| format!("flag {path} --{long}")));
+        all.extend(arg.get_short().map(|short| format!("flag {path} -{short}")));
+    }
+    for subcommand in command.get_subcommands() {
+        add_flags(subcommand, &format!("{path} {}", subcommand.get_name()), all);
+    }
+}
+
+/// Returns the current names in the format of the golden file. Flags come from the command tree, because the reference
+/// lists shared flags only once. The rest comes from the reference pages, which other tests check against the binary.
+fn current_names() -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    let mut command = String::new();
     for line in page("cli") {
         if let Some(title) = line.trim_start_matches('#').strip_prefix(" mainstem") {
-            command = format!("mainstem{title}");
-            all.insert(format!("command {command}"));
+            all.insert(format!("command mainstem{title}"));
         }
-        let flags = named(&line).into_iter().flat_map(|named| named.split([' ', ',']));
-        let flags = flags.filter(|word| word.starts_with('-'));
-        all.extend(flags.map(|flag| format!("flag {command} {flag}")));
     }
+    add_flags(&command_tree(), "mainstem", &mut all);
     let mut section = String::new();
     for line in page("config") {
         if let Some(title) = line.strip_prefix("## [") {
@@ -39,7 +63,7 @@ fn today() -> BTreeSet<String> {
         }
         all.extend(named(&line).map(|key| format!("setting {section}.{key}")));
     }
-    // Each is also served under its former name.
+    // Metrics were released without the prefix, and are still served under those names too.
     let metrics = page("metrics");
     let metrics = metrics.iter().filter_map(|line| named(line)?.strip_prefix("mainstem_"));
     all.extend(metrics.map(|name| format!("metric {name}")));
@@ -54,10 +78,10 @@ fn today() -> BTreeSet<String> {
 }
 
 #[test]
-fn what_was_released_stays() {
+fn released_names_still_exist() {
     let released = std::fs::read_to_string(root().join("tests/golden/released.txt")).unwrap();
-    let today = today();
-    let gone: Vec<_> = released.lines().filter(|name| !today.contains(*name)).collect();
-    assert!(gone.is_empty(), "released, and gone: {gone:#?}");
+    let current = current_names();
+    let gone: Vec<_> = released.lines().filter(|name| !current.contains(*name)).collect();
+    assert!(gone.is_empty(), "released names are missing: {gone:#?}");
     assert!(released.lines().count() > 500);
 }
