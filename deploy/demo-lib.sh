@@ -1,5 +1,5 @@
-# What the demonstrations have in common: how they tell what they do, and where they end. Not run by itself: it needs `mainstem`
-# and `dir`, and `pid`, the running nodes by name.
+# Output helpers shared by the demo scripts. Source this file; it expects `mainstem` (the binary) and `dir` (the
+# temporary directory) to be set.
 # shellcheck shell=bash disable=SC2154
 
 if [[ -z "${NO_COLOR:-}" && ( -t 1 || -n "${FORCE_COLOR:-}" ) ]]; then
@@ -23,8 +23,8 @@ fail() {
 }
 shown() { printf "%'d" "$1" 2>/dev/null || printf '%d' "$1"; }
 size_of() { stat -c %s "$1"; }
-# `run command …`: shows the command, then does it.
-# The line that says what is run goes to the terminal, even where the output of the command goes to a file.
+# `run ARGS…`: prints a mainstem command, then runs it. The command line is printed to descriptor 3, so that it stays
+# visible when the output is redirected.
 exec 3>&1
 run() {
     {
@@ -36,5 +36,5 @@ run() {
 }
 
 now_us() { echo "${EPOCHREALTIME/[.,]/}"; }
-# Whether nobody listens at a port of this machine.
+# Succeeds if a local port has no listener.
 free() { ! (exec 4<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Two regions on this machine, each a cluster of three nodes, linked with certificates: a stream of eu is read in us, mirrored,
-# taken over when eu is killed, and given back. In the end every acknowledged message is accounted for.
+# Demonstrates region failover on this machine, with two three-node clusters that are linked over TLS. A stream of eu is
+# read in us, mirrored, promoted when eu is killed, and failed back. Finally, every acknowledged message is accounted
+# for.
 #
-#   deploy/demo-regions.sh [path of the mainstem program]        KEEP=1 keeps the temporary directory
+#   deploy/demo-regions.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
 set -euo pipefail
 
 mainstem=${1:-mainstem}
@@ -34,7 +35,7 @@ choose_ports() {
     done
 }
 
-# `region NAME`: starts its three nodes, or starts them again, and waits until they are a cluster.
+# `region NAME`: starts or restarts the region's three nodes, and waits until the cluster is healthy.
 region() {
     local region=$1 name
     for name in "${region}1" "${region}2" "${region}3"; do
@@ -54,16 +55,16 @@ in_region() {
     shift
     MAINSTEM_SERVER=$(at "$region") "$mainstem" "$@"
 }
-# The same, and tells what is run and where.
+# Like `in_region`, but also prints the region and the command.
 show() {
     local region=$1
     shift
     printf '  %s%s$ mainstem %s%s\n' "$dim" "$region" "${*//"$dir/"/}" "$off"
     MAINSTEM_SERVER=$(at "$region") "$mainstem" "$@" 2>&1 | sed 's/^/    /'
 }
-# How many messages a stream has in a region.
+# `count REGION STREAM`: prints the stream's message count.
 count() { in_region "$1" stream info "$2" --format json 2>/dev/null | grep -oE '"messages": *[0-9]+' | head -1 | grep -oE '[0-9]+'; }
-# `wait_for WHAT COMMAND …`: until the command succeeds.
+# `wait_for DESCRIPTION COMMAND…`: retries the command for up to a minute.
 wait_for() {
     local what=$1 tries
     shift
@@ -71,7 +72,7 @@ wait_for() {
         "$@" && return
         sleep 0.1
     done
-    fail "it took over a minute: $what"
+    fail "timed out waiting for $what"
 }
 has() { [[ "$(count "$1" "$2")" == "$3" ]]; }
 role() { in_region "$1" mirror ls 2>/dev/null | grep -q "$2"; }
@@ -85,16 +86,16 @@ region us
 show eu gateway add us --url "${gateway[us1]}" --allow read,publish,mirror,take-over
 show us gateway add eu --url "${gateway[eu1]}" --allow read,publish,mirror,take-over
 wait_for 'the links' eval 'in_region eu gateway ls | grep -q " up " && in_region us gateway ls | grep -q " up "'
-good 'two clusters of three nodes, which know each other by their certificates'
+good 'two clusters of three nodes, authenticated by their certificates'
 
-chapter '2  A stream of eu, used in us'
+chapter '2  Read a stream of eu from us'
 show eu stream create orders --replicas 3
 publish eu orders 'from eu' 10000
-wait_for 'its name' eval 'in_region us sub orders --from last-1 --count 1 >"$dir/read.txt" 2>&1'
+wait_for 'the stream' eval 'in_region us sub orders --from last-1 --count 1 >"$dir/read.txt" 2>&1'
 show us sub orders --from last-1 --count 1
-good 'read in us through its own nodes'
+good 'read through the nodes of us'
 
-chapter '3  A mirror in us, and a link that breaks'
+chapter '3  Mirror the stream in us, and interrupt the link'
 show us mirror create orders --from eu
 wait_for 'the mirror' has us orders 10000
 show us gateway pause eu
@@ -102,7 +103,7 @@ publish eu orders 'while the link was cut' 5000
 show us gateway resume eu
 began=$(now_us)
 wait_for 'the mirror' has us orders 15000
-good "5,000 messages that were missed are there $((($(now_us) - began) / 1000)) ms after the link was back"
+good "the mirror caught up on 5,000 messages $((($(now_us) - began) / 1000)) ms after the link resumed"
 
 chapter '4  Region eu is lost'
 in_region us gateway pause eu >/dev/null
@@ -113,14 +114,14 @@ for name in eu1 eu2 eu3; do
     unset "pid[$name]"
 done
 in_region us gateway resume eu >/dev/null 2>&1 || true
-say 'killed all of its nodes; 19 messages had not crossed the link'
+say 'killed all nodes of eu; 19 messages were not mirrored yet'
 show us mirror promote orders --force --yes
 publish us orders 'from us' 1000
-good 'us goes on with the stream'
+good 'us now accepts publishes'
 
-chapter '5  eu comes back, and gets its stream back'
+chapter '5  Restart eu and fail back'
 region eu
-wait_for 'eu to hear of it' role eu 'taken over'
+wait_for 'eu to detect the promotion' role eu 'taken over'
 show eu mirror ls
 show eu mirror failback orders --yes
 publish eu orders 'eu again' 10
@@ -129,8 +130,8 @@ kept=$(in_region eu sub orders-aside-1 --from beginning 2>/dev/null | grep -c 'o
 [[ "$(count eu orders)" == 16010 ]] || fail "eu has $(count eu orders) messages"
 [[ "$kept" == 19 ]] || fail "$kept of 19 messages were kept"
 good 'every message that was mirrored is in the stream: 15,000 from before, 1,000 from us, 10 from eu again; lost: 0'
-good 'the 19 that only eu had are kept in orders-aside-1'
+good 'the 19 messages that only eu had are kept in orders-aside-1'
 
-chapter 'What was seen'
+chapter 'Summary'
 for line in "${seen[@]}"; do printf '  %s✔%s %s\n' "$green" "$off" "$line"; done
 printf '\n  %sTry it yourself:%s %s dev --regions eu,us --nodes 3\n' "$bold" "$off" "$mainstem"

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# The main job on real input: three nodes on this machine, a replicated stream, a real file published to it and read back,
-# every byte compared; then once more, while the node that leads the stream is killed with -9 in the middle of it: the
-# publish goes on, and every acknowledged message is there, once and in order.
+# Demonstrates replication on this machine. Starts three nodes, publishes a real file to a replicated stream, reads it
+# back, and compares every byte. Then repeats the publish and kills the leader halfway through, to show that every
+# acknowledged message is stored once and in order.
 #
-#   deploy/demo.sh [path of the mainstem program]        KEEP=1 keeps the temporary directory
+#   deploy/demo.sh [path of the mainstem binary]        KEEP=1 keeps the temporary directory
 set -euo pipefail
 
 mainstem=${1:-mainstem}
@@ -25,7 +25,7 @@ end() {
 trap end EXIT
 trap 'exit 130' INT TERM
 
-# Six ports in a row that nobody listens at, below those that the system gives to connections: the nodes keep theirs.
+# Picks six consecutive free ports below the ephemeral range, so that a restarted node can bind its ports again.
 choose_ports() {
     local first port
     while :; do
@@ -39,7 +39,7 @@ choose_ports() {
     done
 }
 
-# `launch NAME FLAG…`: starts a node, and does not wait for it.
+# `launch NAME FLAG…`: starts a node in the background.
 launch() {
     local name=$1
     shift
@@ -58,7 +58,7 @@ ready() {
     done
 }
 
-# Who leads the only shard of a stream.
+# Prints the leader of a single-shard stream.
 leader_of() { "$mainstem" shard ls "$1" 2>/dev/null | grep -oE 'n[1-3]\*' | head -1 | tr -d '*'; }
 
 well() {
@@ -66,7 +66,7 @@ well() {
         { cat "$dir/health.txt" >&2; fail 'the cluster is not healthy'; }
 }
 
-# Real text that is on any Debian machine, in records separated by blank lines or in lines.
+# Finds a large text that exists on any Debian machine. Its records are lines, or paragraphs separated by blank lines.
 find_input() {
     local enough
     enough() { [[ -s "$dir/input" && $(wc -l <"$dir/input") -ge $lines_min ]]; }
@@ -97,7 +97,7 @@ find_input() {
     enough || fail "no text of $lines_min lines found on this machine"
 }
 
-# How many records a file holds.
+# Prints the number of records in a file.
 count() { if [[ $records == blank-line ]]; then awk -v RS= 'END { print NR }' "$1"; else wc -l <"$1"; fi; }
 
 chapter '1  A real file'
@@ -115,7 +115,7 @@ fi
 total=$(count "$dir/records")
 bytes=$(size_of "$dir/records")
 as_found=''
-cmp -s "$dir/input" "$dir/records" || as_found=' (blank lines evened out)'
+cmp -s "$dir/input" "$dir/records" || as_found=' (blank lines normalized)'
 good "$source_name: $(shown "$(wc -l <"$dir/input")") lines, $(shown "$total") $what, $((bytes / 1048576)) MiB$as_found"
 
 chapter '2  Three nodes, one cluster'
@@ -130,27 +130,27 @@ well
 good "a cluster of three processes after $((($(now_us) - began) / 1000)) ms, each with its own directory; MAINSTEM_SERVER=$MAINSTEM_SERVER"
 run cluster nodes | sed 's/^/    /'
 
-chapter '3  A stream on three replicas, and the file in it'
+chapter '3  Publish the file to a stream with three replicas'
 began=$(now_us)
 run stream create PACKAGES --replicas 3 >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
-good "created in $((($(now_us) - began) / 1000)) ms, the command line's own start included"
+good "created in $((($(now_us) - began) / 1000)) ms, including the client's startup"
 began=$(now_us)
 run pub PACKAGES --file "$dir/records" --record-separator "$records" 2>"$dir/pub.txt" || { cat "$dir/pub.txt" >&2; fail 'publishing failed'; }
 us=$(($(now_us) - began))
 sed 's/^/    /' "$dir/pub.txt" | tail -1
-good "published $(shown "$total") $what, each acknowledged after two of three nodes had it on disk: $(shown $((total * 1000000 / us))) a second, $((bytes / us)) MB/s, overall"
+good "published $(shown "$total") $what, each acknowledged after two of three nodes had it on disk: $(shown $((total * 1000000 / us))) per second, $((bytes / us)) MB/s"
 began=$(now_us)
 run sub PACKAGES --from beginning --count "$total" --raw --delimiter "$separator" >"$dir/back" 2>"$dir/sub.txt" || { cat "$dir/sub.txt" >&2; fail 'reading failed'; }
 us=$(($(now_us) - began))
-cmp "$dir/records" "$dir/back" || fail 'what was read differs from what was published'
-good "read $(shown "$total") $what back: $(shown $((total * 1000000 / us))) a second, $((bytes / us)) MB/s; every byte is the same"
+cmp "$dir/records" "$dir/back" || fail 'the data read differs from the data published'
+good "read $(shown "$total") $what back: $(shown $((total * 1000000 / us))) per second, $((bytes / us)) MB/s; every byte is the same"
 
-chapter '4  kill -9 of its leader in the middle of a publish'
+chapter '4  Kill the leader during a publish'
 run stream create AGAIN --replicas 3 >"$dir/create.txt" 2>&1 || { cat "$dir/create.txt" >&2; fail 'no stream'; }
 run shard ls AGAIN | sed 's/^/    /'
 enough_acks=$((total / 4))
 acked() { [[ -s "$dir/acks" ]] && tail -n 2 "$dir/acks" | sed -nE 's/.*"last" *: *([0-9]+).*/\1/p' | tail -1; }
-# Small batches: many acknowledgements, and time to interrupt them.
+# Use small batches, so that there are many acks and enough time to interrupt the publish.
 run pub AGAIN --file "$dir/records" --record-separator "$records" --batch-bytes 16KiB --acks "$dir/acks" --quiet 2>"$dir/pub.txt" &
 publisher=$!
 while kill -0 "$publisher" 2>/dev/null; do
@@ -159,16 +159,16 @@ while kill -0 "$publisher" 2>/dev/null; do
     sleep 0.005
 done
 leader=$(leader_of AGAIN || true)
-[[ -n "$leader" ]] || fail 'nobody leads the stream'
+[[ -n "$leader" ]] || fail 'the stream has no leader'
 killed=$(now_us)
-kill -9 "${pid[$leader]}" 2>/dev/null || fail "node $leader was gone already"
-# Reaped here, where nothing is said of it.
+kill -9 "${pid[$leader]}" 2>/dev/null || fail "node $leader had already exited"
+# Reap the process here, so that the shell does not print a "Killed" message.
 wait "${pid[$leader]}" 2>/dev/null || true
 unset "pid[$leader]"
 before=$(acked || true)
 interrupted=''
 kill -0 "$publisher" 2>/dev/null && interrupted=yes
-# The longest pause between acknowledgements from then on, as seen every few milliseconds.
+# Measure the longest gap between acks after the kill, by polling every few milliseconds.
 last=$killed longest=0 size=$(size_of "$dir/acks")
 while kill -0 "$publisher" 2>/dev/null; do
     now=$(size_of "$dir/acks")
@@ -182,17 +182,17 @@ done
 wait "$publisher" || { cat "$dir/pub.txt" >&2; fail 'the publish failed'; }
 publisher=''
 if [[ -n "$interrupted" ]]; then
-    good "killed $leader, which led, with -9 when $(shown "${before:-0}") of $(shown "$total") $what were acknowledged; the publish went on"
+    good "killed the leader $leader after $(shown "${before:-0}") of $(shown "$total") $what were acknowledged; the publish continued"
     good "the longest pause between two acknowledgements was $((longest / 1000)) ms"
 else
-    say "this machine was too quick: all $(shown "$total") $what were acknowledged when the kill came"
+    say "this machine was too fast: all $(shown "$total") $what were acknowledged before the kill"
 fi
 run shard ls AGAIN | sed 's/^/    /'
 run sub AGAIN --from beginning --raw --delimiter "$separator" >"$dir/back" 2>"$dir/sub.txt" || { cat "$dir/sub.txt" >&2; fail 'reading failed'; }
-cmp "$dir/records" "$dir/back" || fail 'what is there is not what was published'
-good "all $(shown "$total") acknowledged $what are there, once and in order, every byte the same"
+cmp "$dir/records" "$dir/back" || fail 'the stored data differs from the data published'
+good "all $(shown "$total") acknowledged $what are stored once, in order, and byte for byte"
 
-chapter "5  $leader comes back"
+chapter "5  Restart $leader"
 began=$(now_us)
 launch "$leader" $([[ "$leader" == n1 ]] && echo --bootstrap || echo "--join ${peer[n1]}")
 ready "$leader"
@@ -207,10 +207,10 @@ done
 good "both streams read through $leader: every byte the same"
 for name in n1 n2 n3; do kill "${pid[$name]}"; done
 for name in n1 n2 n3; do
-    wait "${pid[$name]}" || fail "node $name did not end well"
+    wait "${pid[$name]}" || fail "node $name did not exit cleanly"
     unset "pid[$name]"
 done
 
-chapter 'What was seen'
+chapter 'Summary'
 for line in "${seen[@]}"; do printf '  %s✔%s %s\n' "$green" "$off" "$line"; done
 printf '\n  %sTry it yourself:%s %s dev --nodes 3\n' "$bold" "$off" "$mainstem"

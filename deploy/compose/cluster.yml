@@ -1,4 +1,4 @@
-# Three nodes on one machine, to try a cluster in containers. Build the image first: deploy/Dockerfile.
+# A three-node cluster on one machine, for testing. Build the image first, from deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
 #   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
@@ -7,9 +7,9 @@
 #   export MAINSTEM_SERVER=127.0.0.1:7411,127.0.0.1:7421,127.0.0.1:7431
 #   mainstem stream create orders --subjects 'orders.>' --replicas 3
 #
-# `docker compose ... kill n2` shows a failover, `up -d n2` brings it back. The network between the nodes is private to
-# them and not encrypted (MAINSTEM_INSECURE): over any other, give nodes certificates instead (--tls-cert, --tls-key,
-# --tls-peer-ca). docs/guides/cluster.md tells how a cluster is run.
+# `docker compose ... kill n2` triggers a failover, and `up -d n2` restarts the node. The nodes use a private network
+# without encryption (MAINSTEM_INSECURE). On any other network, configure TLS (--tls-cert, --tls-key, --tls-peer-ca).
+# See docs/operate/deploy.md.
 
 x-node: &node
   image: ${MAINSTEM_IMAGE:-mainstem}
@@ -28,8 +28,8 @@ x-environment: &environment
 services:
   n1:
     <<: *node
-    # It founds the cluster when both others have said that there is none. So this can stay: with an emptied volume it asks
-    # them to be let in again.
+    # n1 bootstraps only after both other nodes confirm that no cluster exists. The flag can therefore stay: if n1 loses
+    # its volume, it rejoins the cluster.
     command: [server, --bootstrap, --join, "n1:7412,n2:7412,n3:7412"]
     environment:
       <<: *environment
@@ -41,7 +41,7 @@ services:
     volumes: ["n1:/var/lib/mainstem"]
   n2:
     <<: *node
-    # Any node serves as the one to join; of several, one must answer.
+    # A node can join through any member; one reachable address is enough.
     command: [server, --join, "n1:7412,n3:7412"]
     environment:
       <<: *environment

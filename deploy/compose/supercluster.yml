@@ -1,5 +1,5 @@
-# Two regions of three nodes on one machine, linked with certificates that are made on the way. Build the image first:
-# deploy/Dockerfile.
+# Two regions of three nodes each on one machine, linked over TLS with generated certificates. Build the image first,
+# from deploy/Dockerfile.
 #
 #   openssl rand -hex 32 > deploy/compose/token
 #   chmod 644 deploy/compose/token    # the nodes run as uid 10001; on a shared machine, use `sudo chown 10001` instead
@@ -9,9 +9,10 @@
 #   docker compose -f deploy/compose/supercluster.yml exec eu1 mainstem stream create orders --replicas 3
 #   docker compose -f deploy/compose/supercluster.yml exec us1 mainstem mirror create orders --from eu
 #
-# `docker compose ... kill eu1 eu2 eu3` takes a region away, `up -d` brings it back: docs/guides/regions.md tells what to do in
-# between. Links between the regions are encrypted. Clients and the nodes of one region talk in plain text (MAINSTEM_INSECURE), and
-# all nodes are in the network `wan`: over any other network than this machine's own, protect these, too, as cluster.yml says.
+# `docker compose ... kill eu1 eu2 eu3` simulates the loss of a region, and `up -d` restarts it;
+# docs/operate/multi-region.md describes the failover. Links between the regions are encrypted. Client and peer traffic
+# is not (MAINSTEM_INSECURE), and all nodes share the network `wan`. On any other network, configure TLS as described in
+# cluster.yml.
 
 x-node: &node
   image: ${MAINSTEM_IMAGE:-mainstem}
@@ -45,7 +46,7 @@ x-us: &us
   MAINSTEM_GATEWAY_KEY: /certs/us-key.pem
 
 services:
-  # Signs again with the same authority when it is run again.
+  # Reuses the existing CA and certificates when it runs again.
   certs:
     image: ${MAINSTEM_IMAGE:-mainstem}
     command: [certs, --clusters, "eu,us", --hosts, "eu1,eu2,eu3,us1,us2,us3", --out, /certs]

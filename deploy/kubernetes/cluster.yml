@@ -1,16 +1,18 @@
-# Three nodes as a StatefulSet. Build the image first (deploy/Dockerfile), put it where the cluster finds it, and name it below.
+# A three-node cluster as a StatefulSet. Build the image from deploy/Dockerfile, push it, and set `image` below.
 #
 #   kubectl create namespace mainstem
 #   kubectl -n mainstem create secret generic mainstem-token --from-literal=token="$(openssl rand -hex 32)"
 #   kubectl -n mainstem apply -f deploy/kubernetes/cluster.yml
 #   kubectl -n mainstem exec mainstem-0 -- mainstem cluster health --exit-when-healthy --nodes 3
 #
-# Clients in the same namespace use mainstem:7411. MAINSTEM_INSECURE allows plain text within the Kubernetes cluster. For TLS,
-# mount a secret with tls.crt, tls.key and ca.crt, set MAINSTEM_TLS_CERT, MAINSTEM_TLS_KEY and MAINSTEM_TLS_PEER_CA to its files, and
-# have the certificate signed for mainstem, mainstem-0.mainstem-nodes, mainstem-1.mainstem-nodes and mainstem-2.mainstem-nodes, to be
-# used by servers and clients. A renewed secret is used by itself within a minute or two.
+# Clients in the same namespace connect to mainstem:7411. MAINSTEM_INSECURE allows plaintext inside the Kubernetes
+# cluster. For TLS, mount a secret with tls.crt, tls.key and ca.crt, and point MAINSTEM_TLS_CERT, MAINSTEM_TLS_KEY and
+# MAINSTEM_TLS_PEER_CA at its files. Issue the certificate for mainstem, mainstem-0.mainstem-nodes,
+# mainstem-1.mainstem-nodes and mainstem-2.mainstem-nodes, with both server and client usage. A renewed secret is
+# reloaded automatically within about two minutes.
 
-# Names of the nodes. They must resolve before a node is ready: none is before all have found each other.
+# DNS names of the nodes. They must resolve before the pods are ready, because the nodes become ready only after they
+# have found each other.
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +26,7 @@ spec:
     - { name: clients, port: 7411 }
     - { name: peers, port: 7412 }
 ---
-# For clients: any node that is ready.
+# The client service, which routes to any ready node.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +37,7 @@ spec:
   ports:
     - { name: clients, port: 7411, appProtocol: kubernetes.io/h2c }
 ---
-# Nodes that are moved by Kubernetes go one at a time: a quorum stays.
+# Evict one node at a time, to keep a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -54,10 +56,10 @@ metadata:
 spec:
   serviceName: mainstem-nodes
   replicas: 3
-  # All at once: one of them founds the cluster when all have said that there is none.
+  # Start all pods at once: the cluster is bootstrapped only after every node has confirmed that none exists.
   podManagementPolicy: Parallel
-  # In a rolling update the next node waits until this one has caught up, as a rule. To be sure, use `updateStrategy: OnDelete`, and
-  # delete a pod when `mainstem cluster health` says that all is well.
+  # This usually lets a restarted node catch up before a rolling update continues. To be certain, use
+  # `updateStrategy: OnDelete`, and delete the next pod only when `mainstem cluster health` succeeds.
   minReadySeconds: 30
   selector:
     matchLabels: { app.kubernetes.io/name: mainstem }
@@ -67,7 +69,7 @@ spec:
     spec:
       # Otherwise Kubernetes sets variables such as MAINSTEM_PORT, which look like settings.
       enableServiceLinks: false
-      # A node hands over what it leads, lets its clients go and closes its store.
+      # Time for a node to transfer its leaderships, drain its clients and close its store.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
@@ -109,7 +111,7 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: monitor }
             periodSeconds: 5
-          # No livenessProbe: a node that cannot go on ends by itself, and one that is damaged or short of space must not be killed.
+          # No livenessProbe: a node that cannot continue exits by itself, and a damaged or full one must not be killed.
           resources:
             requests: { cpu: "1", memory: 1Gi }
             limits: { memory: 2Gi }
