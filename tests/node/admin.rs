@@ -1,4 +1,4 @@
-//! Administration through the API of a real node: what a repeated request is answered.
+//! Idempotency of stream administration requests.
 
 use mainstem::wire::v1;
 
@@ -62,8 +62,8 @@ fn revision_and_description(stream: &v1::Stream) -> (u64, String) {
     (stream.revision, stream.spec.clone().unwrap().description)
 }
 
-/// A client that lost an answer asks again with the same request id. What it expected is no longer so, because its own
-/// request was carried out: it must get the answer it lost, not a refusal.
+/// A client that lost a response retries with the same request ID. Its expected revision is stale because of its own
+/// request, so it must receive the original response instead of an error.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_request_gets_the_answer_it_lost() {
     let mut node = Node::start(Options::plain()).await;
@@ -71,13 +71,13 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     api.create_simple("s", 1).await;
     let first = update(&api, "one", Some(1), "r1").await.unwrap();
     assert_eq!(revision_and_description(&first), (2, "one".into()));
-    // Another request with the same expectation is refused …
+    // A different request with the same expected revision is rejected.
     let e = update(&api, "two", Some(1), "r2").await.unwrap_err();
     assert_eq!(
         (e.reason.as_str(), e.metadata["actual"].as_str()),
         ("REVISION_MISMATCH", "2")
     );
-    // … the repeated one is answered as before; also after a restart, and when others have changed the stream since.
+    // The retry receives the original response, even after a restart or a later change.
     assert_eq!(
         revision_and_description(&update(&api, "one", Some(1), "r1").await.unwrap()),
         (2, "one".into())
@@ -98,10 +98,10 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     assert_eq!(
         revision_and_description(&api.stream("s").await.unwrap()),
         (3, "three".into()),
-        "nothing was done again"
+        "the retry changed nothing"
     );
 
-    // A removal, and a return.
+    // Delete and undelete are idempotent too.
     let removed = delete(&api, 3_600_000_000, Some(3), "d1").await.unwrap();
     assert_eq!((removed.revision, removed.state()), (4, v1::StreamState::Removed));
     let again = delete(&api, 3_600_000_000, Some(3), "d1").await.unwrap();
@@ -112,17 +112,17 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     assert_eq!(
         delete(&api, 3_600_000_000, Some(3), "d1").await.unwrap().revision,
         4,
-        "reported as it was; it is not removed a second time"
+        "the retry returns the original response and does not delete again"
     );
     assert_eq!(api.stream("s").await.unwrap().state(), v1::StreamState::Active);
 
-    // Even when there is no such stream any more.
+    // Retries work even after the stream is permanently deleted.
     delete(&api, 0, None, "d2").await.unwrap();
     let list = || v1::ListStreamsRequest {
         include_removed: true,
         ..Default::default()
     };
-    until("the stream is forgotten", async || {
+    until("the stream is permanently deleted", async || {
         api.streams()
             .list_streams(list())
             .await
@@ -140,7 +140,7 @@ async fn a_repeated_request_gets_the_answer_it_lost() {
     let e = update(&api, "four", None, "r4").await.unwrap_err();
     assert_eq!(e.reason, "STREAM_NOT_FOUND");
 
-    // An id is of one request.
+    // A request ID cannot be reused for a different request.
     let e = delete(&api, 0, None, "r1").await.unwrap_err();
     assert_eq!(e.reason, "REQUEST_ID_REUSED");
     let e = update(&api, "five", None, "d1").await.unwrap_err();

@@ -1,4 +1,4 @@
-//! What a server takes in hand, and what it refuses: all of a publish or nothing of it, and no more memory than configured.
+//! Admission control: a publish is admitted entirely or not at all, and memory stays within the configured budgets.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
     }
 }
 
-/// A subject of each of the two shards of stream `s`.
+/// Returns one subject for each of the two shards of stream `s`.
 async fn a_subject_in_each(api: &Api) -> [String; 2] {
     let mut found = [None, None];
     for n in 0.. {
@@ -34,8 +34,8 @@ async fn a_subject_in_each(api: &Api) -> [String; 2] {
     unreachable!("some subject hashes to each shard")
 }
 
-/// A publish over two shards for whose second part there is no memory is refused as not processed, and the first part
-/// is not stored either.
+/// If there is no memory for the second part of a publish to two shards, the publish is rejected as not processed and
+/// the first part is not stored either.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publish_over_shards_is_refused_before_any_shard_has_it() {
     const PUBLISH_USED: &str = "base_budget_used_bytes{budget=\"publish\"}";
@@ -43,9 +43,12 @@ async fn a_publish_over_shards_is_refused_before_any_shard_has_it() {
     let api = node.api().await;
     api.create_simple("s", 2).await;
     let subjects = a_subject_in_each(&api).await;
-    until("nothing is in hand", async || node.metric(PUBLISH_USED).await == 0.0).await;
+    until("no publish is in flight", async || {
+        node.metric(PUBLISH_USED).await == 0.0
+    })
+    .await;
     let before = api.read_all("s").await.unwrap().len();
-    // While the disk is busy a session's batch holds half of the memory.
+    // With a slow disk, one batch of a session holds half of the memory.
     node.faults("sync-delay-us 10000000");
     let mut session = api.session_on("s").await.unwrap();
     let shard = api.stream("s").await.unwrap().shards[0].index;
@@ -60,8 +63,8 @@ async fn a_publish_over_shards_is_refused_before_any_shard_has_it() {
         ..v1::PublishBatch::default()
     };
     assert!(session.send(batch).await);
-    until("the batch is in hand", async || node.metric(PUBLISH_USED).await > 8e6).await;
-    // Either part would fit, both do not.
+    until("the batch is in flight", async || node.metric(PUBLISH_USED).await > 8e6).await;
+    // Either part would fit, but not both.
     let parts = |payload: &[u8]| -> Vec<v1::Message> {
         let messages = subjects.iter().flat_map(|s| [s, s]);
         messages.map(|s| message(s, payload.to_vec())).collect()
@@ -80,14 +83,17 @@ async fn a_publish_over_shards_is_refused_before_any_shard_has_it() {
     let stored = api.read_all("s").await.unwrap();
     assert_eq!(stored.len(), before + 2, "only the session's batch was stored");
     assert!(stored.iter().all(|m| m.record.payload.first() != Some(&9)));
-    // With room again, the same publish is stored whole.
-    until("the memory is back", async || node.metric(PUBLISH_USED).await == 0.0).await;
+    // Once memory is free, the same publish succeeds.
+    until("the memory is released", async || {
+        node.metric(PUBLISH_USED).await == 0.0
+    })
+    .await;
     let acks = api.publish("s", parts(&vec![9; 2_500_000])).await.unwrap().acks;
     assert_eq!(acks.len(), 4);
     assert_eq!(api.read_all("s").await.unwrap().len(), before + 6);
 }
 
-/// 300 MiB in stream `s`, in batches of the largest size.
+/// Stores 300 MiB in stream `s`, in batches of the maximum size.
 async fn fill(api: &Api) -> u64 {
     const BATCHES: u64 = 38;
     let mut session = api.session_on("s").await.unwrap();
@@ -117,7 +123,7 @@ fn greedy(stream: &str) -> v1::ReadSessionRequest {
     }
 }
 
-/// A client process that is stopped while it reads: its socket stays open, and nobody reads from it.
+/// A client process that is suspended while it reads, so that its socket stays open but is not read.
 struct Stopped(std::process::Child);
 
 impl Stopped {
@@ -130,14 +136,14 @@ impl Stopped {
             .spawn()
             .unwrap();
         let mut stopped = Self(child);
-        // It has begun to read when it has written something.
+        // Output shows that it has started reading.
         let mut out = stopped.0.stdout.take().unwrap();
         let out = tokio::task::spawn_blocking(move || {
             std::io::Read::read_exact(&mut out, &mut [0; 1000]).unwrap();
             out
         });
         stopped.0.stdout = Some(out.await.unwrap());
-        // SAFETY: takes numbers only; the child has not been waited for, so its number is its own.
+        // SAFETY: `kill` takes no pointers, and the child has not been reaped, so its PID is still valid.
         assert_eq!(unsafe { libc::kill(stopped.0.id() as i32, libc::SIGSTOP) }, 0);
         stopped
     }
@@ -155,8 +161,8 @@ type Idle = (
     tonic::Streaming<v1::ReadSessionResponse>,
 );
 
-/// Sessions that may be sent all of stream `s` and are not read from. A connection each, so that they do not share a
-/// window.
+/// Opens sessions that have credit for all of stream `s` and are never read. Each has its own connection, so that they
+/// do not share a flow control window.
 async fn idle_readers(node: &Node, count: usize) -> Vec<Idle> {
     let mut idle = Vec::new();
     for _ in 0..count {
@@ -169,7 +175,7 @@ async fn idle_readers(node: &Node, count: usize) -> Vec<Idle> {
     idle
 }
 
-/// Reads all messages of stream `s`, and tells how long it took.
+/// Reads all messages of stream `s`, and returns the time taken.
 async fn read_whole(node: &Node, messages: u64) -> Duration {
     let begun = Instant::now();
     let api = node.api().await;
@@ -192,12 +198,13 @@ async fn read_whole(node: &Node, messages: u64) -> Duration {
     begun.elapsed()
 }
 
-/// Two dozen clients ask for 300 MiB each and read none of it; others publish and never look at their acks. The server's
-/// memory stays within its budget, other clients go on, and when the idle ones are gone so is what they held.
+/// Two dozen clients request 300 MiB each and read nothing, while others publish and never read their acks. The
+/// server's memory stays within its budget, other clients make progress, and the memory is released when the idle
+/// clients disconnect.
 ///
-/// The bound: the budgets for reads (64 MiB) and publishes (64 MiB), the session windows, one encoded frame in the
-/// transport for each session (4 MiB at most, 1 MiB while memory is short), and slack for the allocator. Without the
-/// budget each of these sessions holds some 50 MiB, 1.2 GiB together.
+/// The bound consists of the read and publish budgets (64 MiB each), the session windows, one encoded frame per session
+/// in the transport (at most 4 MiB, or 1 MiB if memory is scarce), and allocator slack. Without the budget, each
+/// session would hold about 50 MiB, or 1.2 GiB in total.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
@@ -216,8 +223,8 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     let (_, before) = node.memory();
     let idle = idle_readers(&node, READERS).await;
     let stopped = Stopped::start(&node).await;
-    // Publishers that never take an ack: their sessions stop reading in turn. They have a runtime of their own, so that
-    // their sockets close when they are dropped.
+    // These publishers never read acks, so their sessions stop reading batches. They have their own runtime, so that
+    // dropping it closes their sockets.
     let deaf = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -246,7 +253,7 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
             }
         });
     }
-    until("the deaf publishers publish", async || {
+    until("the publishers have started", async || {
         sent.load(Ordering::Relaxed) > 1_000
     })
     .await;
@@ -255,12 +262,12 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
     })
     .await;
 
-    // Others go on meanwhile: the whole stream is read, several times over, and publishes are answered. Had they to wait
-    // for the idle ones to be given up, it would take half a minute each time.
+    // Other clients can still read the whole stream and publish. If they had to wait for the idle sessions to time out,
+    // each round would take half a minute.
     let mut peak = 0;
     for round in 0..4 {
         let took = read_whole(&node, messages + round).await;
-        println!("300 MiB were read in {took:?}; with nobody else there, in {alone:?}");
+        println!("300 MiB were read in {took:?}; without other clients, in {alone:?}");
         assert!(
             took < alone * 8 + Duration::from_secs(10),
             "{took:?} instead of {alone:?}"
@@ -283,18 +290,18 @@ async fn clients_that_do_not_read_do_not_take_the_servers_memory() {
         peak >> 20
     );
 
-    // They can be dropped, and what they held is free again.
+    // Disconnecting the idle clients releases their memory.
     drop(idle);
     drop(stopped);
     deaf.shutdown_background();
-    until("the memory is back", async || node.metric(READ_USED).await == 0.0).await;
+    until("the memory is released", async || node.metric(READ_USED).await == 0.0).await;
     for kind in ["read", "publish"] {
         let open = format!("api_open_sessions{{kind=\"{kind}\"}}");
         until("the sessions are gone", async || node.metric(&open).await == 0.0).await;
     }
 }
 
-/// Single reads hold memory as well, until their answer is sent, and are refused where there is none.
+/// Unary reads also hold memory until their response is sent, and are rejected if none is available.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_that_nobody_reads_are_bounded() {
     const READ_USED: &str = "base_budget_used_bytes{budget=\"read\"}";
@@ -306,7 +313,7 @@ async fn answers_that_nobody_reads_are_bounded() {
     }
     let get = async || api.get("s", 0, 1).await;
     get().await.unwrap();
-    until("an answer that was read holds nothing", async || {
+    until("a delivered response holds no memory", async || {
         node.metric(READ_USED).await == 0.0
     })
     .await;
@@ -332,10 +339,11 @@ async fn answers_that_nobody_reads_are_bounded() {
     let e: harness::Failure = api.reader().fetch(fetch).await.unwrap_err().into();
     assert_eq!((e.code, e.reason, e.retry), expected);
     drop(stopped);
-    until("a get is answered again", async || get().await.is_ok()).await;
+    until("a get succeeds again", async || get().await.is_ok()).await;
 }
 
-/// Where idle clients hold all of the memory, those who have waited for half a minute get theirs.
+/// If idle clients hold all the memory, they are disconnected after half a minute, so that waiting readers can
+/// continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_clients_are_ended_when_others_wait() {
     let node = Node::start(Options::plain().flag("--read-memory", "16MiB")).await;
@@ -347,7 +355,7 @@ async fn idle_clients_are_ended_when_others_wait() {
     let mut idle = idle_readers(&node, 6).await;
     let took = read_whole(&node, 30).await;
     println!("read after {took:?}");
-    // Whoever is ended is told when it reads again; at the latest now all can go on.
+    // A client sees the error when it next reads. All other sessions can now finish.
     let mut ended = 0;
     for (to, answers) in &mut idle {
         let mut bytes = 0;
@@ -363,7 +371,7 @@ async fn idle_clients_are_ended_when_others_wait() {
                     break;
                 }
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("a session must say why it ends"),
+                Ok(None) => panic!("a session must end with an error"),
                 Err(status) => {
                     let e = harness::Failure::from(status);
                     assert_eq!(

@@ -1,5 +1,4 @@
-//! Things that happen to a server: its disk fills up, fails, is damaged or is another's; its clock jumps; it is told to
-//! stop while it is busy.
+//! Fault handling on a single node: full, failing or corrupt disks, clock jumps, and shutdown under load.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +23,7 @@ fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
     }
 }
 
-/// The n-th payload of a stream: determined by its number alone.
+/// Returns the deterministic payload of message `n`.
 fn payload(n: u64, size: usize) -> Vec<u8> {
     let mut out = vec![0; size.max(8)];
     StdRng::seed_from_u64(n).fill_bytes(&mut out);
@@ -32,14 +31,14 @@ fn payload(n: u64, size: usize) -> Vec<u8> {
     out
 }
 
-/// Publishes payload `n` to `s`; it must get sequence `n`.
+/// Publishes payload `n` to stream `s`, and asserts that it gets sequence `n`.
 async fn publish(api: &Api, n: u64, size: usize) -> Result<(), Failure> {
     let answer = api.publish("s", vec![message("s", payload(n, size))]).await?;
     assert_eq!(answer.acks[0].sequence, n);
     Ok(())
 }
 
-/// Sequences 1..=last are there with their payloads, and nothing else; `more` more may be.
+/// Asserts that sequences `1..=last` are stored with their payloads, followed by at most `more` further messages.
 fn check(stored: &[Read], last: u64, more: u64, size: usize) {
     let n = stored.len() as u64;
     assert!(
@@ -56,7 +55,7 @@ fn alarmed(info: &v1::GetServerInfoResponse, alarm: &str) -> bool {
     info.alarms.iter().any(|a| a == alarm)
 }
 
-/// Nothing else is written on a full disk that could give the space back.
+/// Deleting a stream must free space on a full disk, where no other write would trigger reclamation.
 #[tokio::test(flavor = "multi_thread")]
 async fn removing_a_stream_helps_a_full_disk() {
     const SIZE: usize = 100_000;
@@ -98,7 +97,7 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
     let mut n = 0;
     for round in 0..2 {
         node.faults("space 100000000");
-        // What the log does not need any more is given back first.
+        // Retry a few times, because purging the log frees some space first.
         let mut refused = 0;
         let refusal = loop {
             match publish(&api, n + 1, SIZE).await {
@@ -118,7 +117,7 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
             "{refusal:?}"
         );
         assert!(n > 0);
-        // It stays so, in every way of publishing; and reads go on.
+        // Sessions are rejected too, while reads still work.
         let mut session = api.session_on("s").await.unwrap();
         let batch = harness::batch::encode(&[harness::batch::Record::new("s", "x")], harness::batch::Codec::None);
         let e = session.ask(1, batch).await.unwrap_err();
@@ -130,18 +129,18 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
         check(&api.read_all("s").await.unwrap(), n, 0, SIZE);
         let last = api.get("s", 0, n).await.unwrap();
         assert_eq!(last.message.unwrap().payload, payload(n, SIZE));
-        // If the log has given some space back meanwhile, it is used up again.
+        // If a log purge has freed space in the meantime, fill it again.
         let mut looks = 0;
         while !alarmed(&api.info().await.unwrap(), "disk_low") {
             n += u64::from(publish(&api, n + 1, SIZE).await.is_ok());
             looks += 1;
             assert!(looks < 1_000, "no alarm: {}", node.faults("stats"));
         }
-        // Space returns, and with it publishing; the second time after a restart.
+        // Publishing resumes when space is available. The second round ends with a restart.
         node.faults("space unlimited");
-        until("publishing goes on", async || publish(&api, n + 1, SIZE).await.is_ok()).await;
+        until("publishing resumes", async || publish(&api, n + 1, SIZE).await.is_ok()).await;
         n += 1;
-        until("the alarm ends", async || {
+        until("the alarm clears", async || {
             !alarmed(&api.info().await.unwrap(), "disk_low")
         })
         .await;
@@ -155,14 +154,14 @@ async fn a_full_disk_refuses_publishes_serves_reads_and_recovers() {
     publish(&api, n + 1, SIZE).await.unwrap();
 }
 
-/// A write that fails although free space was reported stops the node; nothing that was acknowledged is lost.
+/// A write or fsync that fails despite reported free space stops the node. No acknowledged message is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_sync_stops_the_node_and_loses_nothing() {
     for (what, fault) in [
-        ("a sync of the log", "fail-sync 1 1000000 EIO /log/"),
+        ("an fsync of the log", "fail-sync 1 1000000 EIO /log/"),
         ("a write to the log", "fail-write 1 1000000 EIO /log/"),
         ("a write to the log, disk full", "fail-write 1 1000000 ENOSPC /log/"),
-        ("the third sync from now, and only that", "fail-sync 3 1 EIO /log/"),
+        ("only the third fsync from now", "fail-sync 3 1 EIO /log/"),
     ] {
         let mut node = Node::start(Options::faulty()).await;
         let api = node.api().await;
@@ -177,7 +176,7 @@ async fn a_failed_sync_stops_the_node_and_loses_nothing() {
                 Ok(()) => last += 1,
                 Err(e) => break e,
             }
-            assert!(last < 10_000, "{what}: nothing fails");
+            assert!(last < 10_000, "{what}: the fault had no effect");
         };
         assert_ne!(failure.retry, "cannot_work", "{what}: {failure:?}");
         assert_ne!(
@@ -188,7 +187,7 @@ async fn a_failed_sync_stops_the_node_and_loses_nothing() {
         assert!(!status.success(), "{what}: {status}");
         assert!(
             node.log().contains("restart"),
-            "{what}: says what to do:\n{}",
+            "{what}: the log names the next step:\n{}",
             node.log()
         );
         node.restart().await;
@@ -199,7 +198,7 @@ async fn a_failed_sync_stops_the_node_and_loses_nothing() {
     }
 }
 
-/// The state's own disk trouble loses nothing either: it is made again from the log.
+/// A failed flush of the state database loses nothing, because the state is rebuilt from the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_flush_of_the_state_loses_nothing() {
     let options = Options::faulty()
@@ -243,7 +242,7 @@ async fn one_process_per_directory() {
     check(&api.read_all("s").await.unwrap(), 1, 0, 10);
 }
 
-/// A node with some of everything on disk, killed; acknowledged: 1..=the number returned.
+/// Returns a killed node that has every kind of file on disk, and its last acknowledged sequence.
 async fn node_with_data(size: usize) -> (Node, u64) {
     let options = Options::plain()
         .flag("--storage-log-write-buffer", "16MiB")
@@ -270,7 +269,7 @@ async fn node_with_data(size: usize) -> (Node, u64) {
     (node, last + 20)
 }
 
-/// Immutable files are linked, the others copied.
+/// Copies a data directory, using hard links for immutable files.
 fn clone_data(from: &Path, to: &Path) {
     for file in harness::files(from) {
         let target = to.join(file.strip_prefix(from).unwrap());
@@ -283,7 +282,7 @@ fn clone_data(from: &Path, to: &Path) {
     }
 }
 
-/// `log/000012.log` and `log/000015.log` are of one kind.
+/// Returns the file name without its digits, so that `log/000012.log` and `log/000015.log` are the same kind.
 fn kind(file: &Path) -> String {
     let name: String = file
         .to_str()
@@ -300,9 +299,9 @@ fn kind(file: &Path) -> String {
 
 #[derive(Clone, Copy, Debug)]
 enum Damage {
-    /// A bit at this part of the file, in thousandths.
+    /// Flips a bit at this position, in thousandths of the file's length.
     Flip(u64),
-    /// A bit so many bytes before the end.
+    /// Flips a bit this many bytes before the end.
     FlipFromEnd(u64),
     Cut(u64),
     CutFromEnd(u64),
@@ -324,19 +323,19 @@ fn damage(file: &Path, how: Damage) {
         Damage::CutFromEnd(back) => bytes.truncate(n.saturating_sub(back) as usize),
         Damage::Remove => {}
     }
-    // Not in place: the file may be a link to the original.
+    // Replace the file instead of writing in place, because it may be a hard link to the original.
     std::fs::remove_file(file).unwrap();
     if !matches!(how, Damage::Remove) {
         std::fs::write(file, bytes).unwrap();
     }
 }
 
-/// Nobody else has what a lone node has: what is damaged is reported as that, and nothing new is taken.
+/// A standalone node has no replica to recover from, so it reports the corruption and rejects new publishes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_alone_withholds_what_is_damaged() {
     const SIZE: usize = 20_000;
     const COUNT: u64 = 20;
-    let mut rng = StdRng::seed_from_u64(harness::seed("a_node_alone_withholds_what_is_damaged"));
+    let mut rng = StdRng::seed_from_u64(harness::seed("standalone_node_withholds_corrupt_data"));
     let mut node = Node::start(Options::plain()).await;
     let api = node.api().await;
     api.create_simple("s", 1).await;
@@ -359,7 +358,7 @@ async fn a_node_alone_withholds_what_is_damaged() {
             }
         }
     }
-    // A bit between two records, which nobody reads, is possible and rare.
+    // In rare cases the flipped bit is in padding that is never read.
     assert!(refused <= 1, "{refused} of {COUNT} are withheld for one bit");
     if refused == 1 {
         let failure = api.read_all("s").await.unwrap_err();
@@ -374,14 +373,14 @@ async fn a_node_alone_withholds_what_is_damaged() {
     assert!(node.runs());
 }
 
-/// What became of a node with a damaged file.
+/// The behavior of a node that has a corrupt file.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Clone, Copy)]
 enum Verdict {
-    /// It did not start, with exit code 6, and said why.
+    /// The node exited with code 6 and logged the cause.
     Stopped,
-    /// It started, and does not serve what is damaged.
+    /// The node started, and does not serve the corrupt data.
     Withheld,
-    /// Everything that was acknowledged is served, unchanged.
+    /// The node serves every acknowledged message unchanged.
     Unhurt,
 }
 
@@ -391,25 +390,25 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
         let log = node.log();
         let lower = log.to_lowercase();
         if status.code() != Some(6) {
-            return Err(format!("ended with {status} instead of exit code 6:\n{log}"));
+            return Err(format!("exited with {status} instead of code 6:\n{log}"));
         }
         if !["damage", "corrupt", "missing", "does not match", "cannot be read"]
             .iter()
             .any(|w| lower.contains(w))
         {
-            return Err(format!("does not say what is wrong:\n{log}"));
+            return Err(format!("the log does not name the cause:\n{log}"));
         }
         if !["restore", "backup", "replace", "remove", "to do"]
             .iter()
             .any(|w| lower.contains(w))
         {
-            return Err(format!("does not say what to do:\n{log}"));
+            return Err(format!("the log does not name the next step:\n{log}"));
         }
         return Ok(Verdict::Stopped);
     }
     let api = node.api().await;
     let result = api.read_all("s").await;
-    // Also by way of the indexes.
+    // Also read through the indexes.
     let get = api.get("s", 0, last).await;
     if node.runs() {
         node.kill9().await;
@@ -422,7 +421,7 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
         let said = said.contains("damage") || said.contains("corrupt");
         match (e.code, said) {
             (Code::DataLoss, true) => Ok(Verdict::Withheld),
-            // Its catalog is the damaged part: it is reported, and the shard is not served.
+            // The catalog is corrupt. The node reports it and does not serve the shard.
             (Code::Unavailable, true) => Ok(Verdict::Withheld),
             _ => Err(format!("reading fails with {e:?}, log:\n{log}")),
         }
@@ -438,19 +437,20 @@ async fn verdict(node: &mut Node, last: u64, size: usize) -> Result<Verdict, Str
             }
             for (m, n) in stored.iter().zip(1..) {
                 if m.sequence != n || m.record.payload != payload(n, size) {
-                    return Err(format!("sequence {n} is served with another content"));
+                    return Err(format!("sequence {n} is served with different content"));
                 }
             }
             match get {
                 Err(e) => withheld(&e),
                 Ok(m) if m.message.as_ref().unwrap().payload == payload(last, size) => Ok(Verdict::Unhurt),
-                Ok(m) => Err(format!("get({last}) is served wrong: {:?}", m.sequence)),
+                Ok(m) => Err(format!("get({last}) returned the wrong message: {:?}", m.sequence)),
             }
         }
     }
 }
 
-/// Every kind of file, each kind of damage. `DAMAGE=all` takes every file instead of one or two of each kind.
+/// Applies each kind of corruption to each kind of file. `DAMAGE=all` tests every file instead of one or two of each
+/// kind.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_to_any_file_is_found_out_or_does_no_harm() {
     const SIZE: usize = 30_000;
@@ -498,7 +498,7 @@ async fn damage_to_any_file_is_found_out_or_does_no_harm() {
     for (kind, verdicts) in &table {
         let count = |v| verdicts.iter().filter(|x| **x == v).count();
         println!(
-            "{kind}: {} stopped, {} withheld, {} unhurt",
+            "{kind}: {} stopped, {} withheld, {} intact",
             count(Verdict::Stopped),
             count(Verdict::Withheld),
             count(Verdict::Unhurt)
@@ -510,7 +510,7 @@ async fn damage_to_any_file_is_found_out_or_does_no_harm() {
         wrong.len(),
         wrong.join("\n====\n")
     );
-    // The test itself must bite: damage to what holds the data cannot go unnoticed.
+    // Check that the test is effective: corruption of the files that hold messages must be detected.
     for must in ["log/#.log", "state/#.sst"] {
         let verdicts = table
             .get(must)
@@ -543,7 +543,10 @@ async fn a_directory_of_a_newer_version_is_left_alone() {
     let status = node.try_ready().await.unwrap_err();
     assert!(!status.success());
     let log = node.log();
-    assert!(log.contains('9') && log.contains("newer"), "says what and why:\n{log}");
+    assert!(
+        log.contains('9') && log.contains("newer"),
+        "the log names the version:\n{log}"
+    );
     for (bytes, file) in before {
         if file.file_name().is_some_and(|n| n != "LOCK") {
             assert!(std::fs::read(&file).unwrap() == bytes, "{} was changed", file.display());
@@ -551,7 +554,7 @@ async fn a_directory_of_a_newer_version_is_left_alone() {
     }
 }
 
-/// Parts of different directories do not make one: another node's, or the same node's of another day.
+/// A data directory that mixes in parts from another node, or from an older copy of itself, is detected.
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_of_another_directory_are_found_out() {
     let mut old = Node::start(Options::plain()).await;
@@ -580,8 +583,8 @@ async fn parts_of_another_directory_are_found_out() {
     for (what, from, part) in [
         ("another node's log", other.data().to_path_buf(), "log"),
         ("another node's state", other.data().to_path_buf(), "state"),
-        ("its own log of yesterday", older.clone(), "log"),
-        ("its own state of yesterday", older, "state"),
+        ("an older copy of its log", older.clone(), "log"),
+        ("an older copy of its state", older, "state"),
     ] {
         let place = old.place().join("mixed");
         let _ = std::fs::remove_dir_all(&place);
@@ -613,7 +616,7 @@ async fn a_clock_a_year_ahead_expires_nothing() {
     for n in 1..=100 {
         publish(&api, n, 100).await.unwrap();
     }
-    // Expiry as such works, or the rest would prove nothing.
+    // Check that expiry works at all. Otherwise the rest of the test proves nothing.
     api.create(aged("short", 500_000)).await.unwrap();
     api.publish("short", vec![message("short", vec![1])]).await.unwrap();
     until("a message of the short stream expires", async || {
@@ -624,16 +627,16 @@ async fn a_clock_a_year_ahead_expires_nothing() {
     for offset in [format!("{year_us}"), format!("-{year_us}")] {
         node.faults(&format!("clock-offset-us {offset}"));
         until("the alarm", async || alarmed(&api.info().await.unwrap(), "clock_jump")).await;
-        // Long enough for every periodic thing to have happened. There is no event to wait for: nothing happens.
+        // Sleep through every periodic task. There is no event to wait for, because nothing should happen.
         tokio::time::sleep(Duration::from_secs(3)).await;
         check(&api.read_all("s").await.unwrap(), 100, 0, 100);
         node.faults("clock-offset-us 0");
-        until("the end of the alarm", async || {
+        until("the alarm clears", async || {
             !alarmed(&api.info().await.unwrap(), "clock_jump")
         })
         .await;
     }
-    // Time has not run away in between: what is published now is stamped with now.
+    // The node's clock did not follow the jump, so a new message gets the current time.
     publish(&api, 101, 100).await.unwrap();
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -644,8 +647,8 @@ async fn a_clock_a_year_ahead_expires_nothing() {
     check(&api.read_all("s").await.unwrap(), 101, 0, 100);
 }
 
-/// The same for a restart: the time at which the node last ran is known, and a wall clock that is far from it is not
-/// believed until somebody vouches for it.
+/// The node records when it last ran. After a restart, it does not trust a wall clock far from that time until an
+/// operator accepts it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
     let year_us = 365 * 24 * 3600 * 1_000_000u64;
@@ -682,12 +685,12 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
         until("the alarm", async || alarmed(&api.info().await.unwrap(), "clock_jump")).await;
         assert!(
             node.log().contains("--accept-clock"),
-            "says what to do:\n{}",
+            "the log names the next step:\n{}",
             node.log()
         );
-        // Long enough for every periodic thing to have happened. There is no event to wait for: nothing happens.
+        // Sleep through every periodic task. There is no event to wait for, because nothing should happen.
         tokio::time::sleep(Duration::from_secs(3)).await;
-        // What is published meanwhile is stamped by the time that went on, not by the clock that is off.
+        // New messages get their timestamps from the node's own clock, not from the wrong wall clock.
         last += 1;
         publish(&api, last, 100).await.unwrap();
         let stamped = api.get("s", 0, last).await.unwrap().append_time_us;
@@ -697,9 +700,9 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
             now_us()
         );
         check(&api.read_all("s").await.unwrap(), last, 0, 100);
-        // The clock is put right: no restart is needed.
+        // Correcting the wall clock clears the alarm without a restart.
         node.faults("clock-offset-us 0");
-        until("the end of the alarm", async || {
+        until("the alarm clears", async || {
             !alarmed(&api.info().await.unwrap(), "clock_jump")
         })
         .await;
@@ -707,7 +710,7 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
         publish(&api, last, 100).await.unwrap();
         check(&api.read_all("s").await.unwrap(), last, 0, 100);
     }
-    // An operator vouches for the clock: then what is a year old expires. So it was this that kept it.
+    // Once an operator accepts the clock, the messages expire. This shows that the clock check was what kept them.
     node.kill9().await;
     node.options = Options::faulty().run(&format!("clock-offset-us {year_us}"));
     node.options.flags.push("--accept-clock".into());
@@ -721,8 +724,8 @@ async fn a_restart_under_a_clock_a_year_ahead_expires_nothing() {
     assert!(!alarmed(&api.info().await.unwrap(), "clock_jump"));
 }
 
-/// A machine was off for a month, and its node does not believe the clock until somebody vouches for it. What it stored
-/// before is a month old then; what it stored meanwhile is not.
+/// After a month of downtime, the node does not trust the clock until an operator accepts it. Messages from before the
+/// downtime then expire, but those stored since the restart do not.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_accepted_clock_expires_what_is_old_and_keeps_what_was_just_stored() {
     let month_us = 30 * 24 * 3600 * 1_000_000u64;
@@ -738,8 +741,8 @@ async fn an_accepted_clock_expires_what_is_old_and_keeps_what_was_just_stored() 
     };
     api.create(spec).await.unwrap();
     publish(&api, 1, 100).await.unwrap();
-    // The node notes the time as it ends. What is stamped in the last second before, for which expiry waits to remove many
-    // messages with one entry, counts as young.
+    // The node records the time at shutdown. Messages from the last second before that count as new, because expiry
+    // rounds to remove many messages with one entry.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     node.term();
     assert!(node.wait_exit().await.success());
@@ -760,9 +763,9 @@ async fn an_accepted_clock_expires_what_is_old_and_keeps_what_was_just_stored() 
     }
     let api = node.api().await;
     let floor = async || api.stream("s").await.unwrap().shards[0].floor;
-    until("what is a month old expires", async || floor().await > 1).await;
+    until("the month-old message expires", async || floor().await > 1).await;
     publish(&api, 3, 100).await.unwrap();
-    // Long enough for expiry to have looked again. There is no event to wait for: nothing happens.
+    // Sleep until expiry has run again. There is no event to wait for, because nothing should happen.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let left: Vec<u64> = api.read_all("s").await.unwrap().iter().map(|m| m.sequence).collect();
     assert_eq!(left, [2, 3]);
@@ -790,16 +793,16 @@ async fn sigterm_under_load_says_go_away_and_keeps_everything() {
             match follower.next().await {
                 Ok(Some(Event::GoAway(away))) => return away,
                 Ok(Some(_)) => {}
-                other => panic!("the reader was not told: {other:?}"),
+                other => panic!("the reader did not receive go_away: {other:?}"),
             }
         }
     };
     let away = tokio::time::timeout(harness::TIMEOUT, going_away)
         .await
-        .expect("a reader is told");
-    assert!(!away.cursor.is_empty(), "and where to go on: {away:?}");
+        .expect("the reader receives go_away");
+    assert!(!away.cursor.is_empty(), "go_away has a cursor: {away:?}");
     let (_load, ends) = running.join().await;
-    assert_eq!(ends.away, 4, "every producer is told: {:?}", ends.failures);
+    assert_eq!(ends.away, 4, "every producer receives go_away: {:?}", ends.failures);
     for failure in &ends.failures {
         assert_ne!(failure.retry, "cannot_work", "{failure:?}");
     }

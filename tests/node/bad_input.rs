@@ -1,4 +1,4 @@
-//! Whatever a client sends, the answer says what is wrong with it and that nothing was stored; and nothing is stored.
+//! Invalid requests are rejected with a specific error, and nothing is stored.
 
 use mainstem::wire::v1;
 use rand::rngs::StdRng;
@@ -24,7 +24,10 @@ fn expect(what: &str, got: Result<impl std::fmt::Debug, Failure>, code: Code, re
         (code, reason, retry),
         "{what}: {e:?}"
     );
-    assert!(e.message.len() > 10, "{what}: the message says nothing: {e:?}");
+    assert!(
+        e.message.len() > 10,
+        "{what}: the message is too short to be useful: {e:?}"
+    );
 }
 
 #[track_caller]
@@ -32,7 +35,7 @@ fn refused(what: &str, got: Result<impl std::fmt::Debug, Failure>, reason: &str)
     expect(what, got, Code::InvalidArgument, reason, "cannot_work");
 }
 
-/// The batches that break the format, each with the rule it breaks.
+/// Returns malformed batches, each with a description of the rule that it violates.
 fn broken_batches() -> Vec<(String, Vec<u8>)> {
     let records: Vec<Record> = (0..5).map(|i| Record::new("s.a", vec![i; 100])).collect();
     let good = batch::encode(&records, Codec::None).to_vec();
@@ -60,7 +63,7 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
     ] {
         let mut bytes = good.clone();
         bytes[at] = value;
-        add(&format!("{what}, CRC as it was"), bytes.clone());
+        add(&format!("{what}, CRC unchanged"), bytes.clone());
         add(&format!("{what}, CRC correct"), batch::fix_crc(&bytes));
     }
     for (what, at) in [
@@ -116,14 +119,14 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
             batch::seal(codec, 5, &junk, len, 0),
         );
     }
-    // 16 MiB and a byte of zeros in a few kilobytes.
+    // 16 MiB plus one byte of zeros, compressed to a few kilobytes.
     let bomb = zstd::bulk::compress(&vec![0; (16 << 20) + 1], 1).unwrap();
     add(
         "zstd: more than 16 MiB when decompressed",
         batch::seal(2, 1, &bomb, (16 << 20) + 1, 0),
     );
     add(
-        "zstd: more than it tells when decompressed",
+        "zstd: larger than declared when decompressed",
         batch::seal(2, 1, &bomb, 100, 0),
     );
 
@@ -166,7 +169,7 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
     );
     content("a message id that is not UTF-8", vec![2, 1, b's', 2, 0xff, 0xfe]);
     content("an event time that is cut", vec![4, 1, b's', 1, 2, 3]);
-    content("headers that are flagged and not there", vec![8, 1, b's']);
+    content("headers that are flagged but missing", vec![8, 1, b's']);
     content("no headers, flagged", {
         let mut c = vec![8, 1, b's'];
         c.extend([0, 0]);
@@ -185,7 +188,7 @@ fn broken_batches() -> Vec<(String, Vec<u8>)> {
         c.extend(u32::MAX.to_le_bytes());
         c
     });
-    // A record's own length may lie too.
+    // A record's length field can be wrong too.
     for declared in [0u32, 1, 1_000_000, u32::MAX] {
         let c = one().content();
         let mut body = declared.to_le_bytes().to_vec();
@@ -222,10 +225,10 @@ async fn broken_batches_are_refused_and_use_up_their_number() {
     assert_eq!(api.read_all("s").await.unwrap().len() as u64, good);
 }
 
-/// Random damage to a good batch: either refused, or (if nothing was hit that counts) stored as sent. Never a crash.
+/// A randomly corrupted batch is either rejected or, if it is still valid, stored as sent. The server never crashes.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_damage_never_gets_through() {
-    let seed = harness::seed("random_damage_never_gets_through");
+    let seed = harness::seed("randomly_corrupted_batches_are_rejected");
     let mut rng = StdRng::seed_from_u64(seed);
     let (_node, api) = node_with_stream().await;
     let mut session = api.session_on("s").await.unwrap();
@@ -245,14 +248,14 @@ async fn random_damage_never_gets_through() {
                 _ => bad.insert(at, rng.random()),
             }
         }
-        // Half of them with a correct outer CRC, so that what is inside gets looked at.
+        // Fix the outer CRC for half of the batches, so that their contents are validated.
         if bad.len() > batch::HEADER && rng.random_bool(0.5) {
             bad = batch::fix_crc(&bad);
         }
         match session.ask(i, bad.clone()).await {
             Err(e) => assert_eq!(e.retry, "cannot_work", "SEED={seed}, batch {i}: {e:?}"),
-            // Taken, so it has to be in order: our own decoder says so.
-            Ok(_) => drop(batch::decode(&bad).unwrap_or_else(|e| panic!("SEED={seed}, batch {i} was taken: {e}"))),
+            // The batch was accepted, so the harness's own decoder must accept it too.
+            Ok(_) => drop(batch::decode(&bad).unwrap_or_else(|e| panic!("SEED={seed}, batch {i} was accepted: {e}"))),
         }
     }
     api.read_all("s").await.unwrap();
@@ -309,11 +312,7 @@ async fn sizes_have_limits() {
         payload: vec![1; payload].into(),
         ..Default::default()
     };
-    refused(
-        "a unary publish of nothing",
-        api.publish("s", vec![]).await,
-        "NO_MESSAGES",
-    );
+    refused("an empty unary publish", api.publish("s", vec![]).await, "NO_MESSAGES");
     refused(
         "1,001 messages",
         api.publish("s", vec![plain(1); 1_001]).await,
@@ -324,8 +323,8 @@ async fn sizes_have_limits() {
         api.publish("s", vec![plain(5 << 20)]).await,
         "MESSAGE_TOO_LARGE",
     );
-    // Over gRPC's own limit there is no telling: the answer may come, or be lost to the stream that is reset while the
-    // client still sends. The server goes on.
+    // Above the gRPC limit the error varies: the stream may be reset while the client is still sending. The server
+    // keeps running.
     let e = api.publish("s", vec![plain(17 << 20)]).await.unwrap_err();
     assert!(
         matches!(e.code, Code::OutOfRange | Code::ResourceExhausted | Code::Internal),
@@ -385,13 +384,13 @@ async fn subjects_and_names_have_rules() {
         }
     }
     refused(
-        "another's subject",
+        "a subject outside the stream",
         api.publish("s", with("t.a")).await,
         "SUBJECT_NOT_IN_STREAM",
     );
     let e = api.publish("nowhere", with("s.a")).await;
     expect(
-        "a stream that is not there",
+        "a stream that does not exist",
         e,
         Code::NotFound,
         "STREAM_NOT_FOUND",
@@ -405,11 +404,7 @@ async fn subjects_and_names_have_rules() {
         "NO_STREAM_FOR_SUBJECT",
         "cannot_work",
     );
-    assert_eq!(
-        api.read_all("s").await.unwrap().len(),
-        0,
-        "nothing of all that was stored"
-    );
+    assert_eq!(api.read_all("s").await.unwrap().len(), 0, "nothing was stored");
 
     let spec = |name: &str| v1::StreamSpec {
         name: name.into(),
@@ -510,7 +505,7 @@ async fn subjects_and_names_have_rules() {
     ] {
         refused(what, api.create(spec).await, "BAD_SPEC");
     }
-    // More replicas than nodes: nothing wrong with the request, but this cluster cannot do it.
+    // More replicas than nodes is a valid request that this cluster cannot satisfy.
     let e = api
         .create(v1::StreamSpec {
             replicas: 3,
@@ -522,7 +517,7 @@ async fn subjects_and_names_have_rules() {
     let e = api.create(v1::StreamSpec { shards: 2, ..spec("s") }).await;
     assert!(
         e.as_ref().is_err_and(|e| e.message.contains("shards")),
-        "tells the difference: {e:?}"
+        "names the difference: {e:?}"
     );
     expect(
         "another stream of the same name",
@@ -666,6 +661,6 @@ async fn reads_are_checked_too() {
     );
     let e = first(open(&|o| o.stream = "nowhere".into())).await;
     expect("no such stream", e, Code::NotFound, "STREAM_NOT_FOUND", "cannot_work");
-    // None of it has hurt.
+    // The stream is still readable.
     assert_eq!(api.read_all("s").await.unwrap().len(), 1);
 }

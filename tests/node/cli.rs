@@ -1,4 +1,4 @@
-//! The command line against a real server.
+//! Tests of the command line against a real server.
 
 mod consuming;
 mod edits;
@@ -33,7 +33,7 @@ impl Cli<'_> {
         self.command(args).stdin(Stdio::null()).output().unwrap()
     }
 
-    /// Runs a command that must succeed; returns what it wrote to the standard output.
+    /// Runs a command that must succeed, and returns its standard output.
     #[track_caller]
     pub fn ok(&self, args: &[&str]) -> Vec<u8> {
         let out = self.run(args);
@@ -90,7 +90,7 @@ impl Cli<'_> {
     }
 }
 
-/// A command that goes on, and what it has said so far, on both its outputs.
+/// A long-running command, and the lines that it has written to standard output and standard error.
 struct Going {
     child: Child,
     lines: Receiver<String>,
@@ -123,7 +123,7 @@ impl Going {
         }
     }
 
-    /// Waits until it has said so many lines like this; returns how many it has.
+    /// Waits until at least `times` output lines match `is`, and returns the number that match.
     #[track_caller]
     fn until(&mut self, times: usize, is: impl Fn(&str) -> bool) -> usize {
         let begun = Instant::now();
@@ -143,7 +143,7 @@ impl Going {
 
 impl Drop for Going {
     fn drop(&mut self) {
-        // It may have ended.
+        // The command may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -187,7 +187,7 @@ async fn a_stream_from_its_making_to_its_end() {
     cli.fails(3, &["stream", "undelete", "orders"]);
 }
 
-/// As people type them: several at once, with commas between.
+/// Several subjects can be given in one argument, separated by commas.
 #[tokio::test]
 async fn subjects_come_as_a_list() {
     let node = Node::start(Options::plain()).await;
@@ -211,7 +211,7 @@ async fn subjects_come_as_a_list() {
     assert!(said.contains("empty subject"), "{said}");
 }
 
-/// Of all nodes, and of all streams, without their names.
+/// Overviews of all nodes and all streams need no names.
 #[tokio::test]
 async fn nodes_and_streams_at_a_glance() {
     let node = Node::start(Options::plain().flag("--name", "alpha")).await;
@@ -220,7 +220,7 @@ async fn nodes_and_streams_at_a_glance() {
     assert!(nodes[0]["name"] == "alpha" && nodes[0]["live"] == true, "{nodes}");
     assert!(cli.text(&["node", "ls"]).contains("alpha"));
 
-    assert!(cli.text(&["stream", "report"]).is_empty(), "there is none");
+    assert!(cli.text(&["stream", "report"]).is_empty(), "there are no streams");
     cli.ok(&["stream", "create", "orders", "--shards", "2"]);
     cli.ok(&["stream", "create", "logs"]);
     cli.ok(&["stream", "create", "hidden", "--namespace", "other"]);
@@ -229,7 +229,7 @@ async fn nodes_and_streams_at_a_glance() {
     }
     let page = cli.text(&["stream", "report"]);
     let rows: Vec<Vec<&str>> = page.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(rows.len(), 3, "a head and two streams: {page}");
+    assert_eq!(rows.len(), 3, "a header and two streams: {page}");
     assert_eq!(rows[1][..7], ["logs", "1", "alpha*", "1", "of", "1", "1"], "{page}");
     assert_eq!(rows[2][..7], ["orders", "2", "alpha*", "1", "of", "1", "2"], "{page}");
     let report = cli.json(&["stream", "report", "--format", "json"]);
@@ -239,7 +239,7 @@ async fn nodes_and_streams_at_a_glance() {
             .contains("hidden")
     );
 
-    // An order is for one shard: which one is not guessed.
+    // An operation on one shard must name it explicitly.
     let said = cli.fails(2, &["shard", "leader", "step-down", "orders"]);
     assert!(said.contains("orders/0 to orders/1"), "{said}");
 }
@@ -257,7 +257,7 @@ async fn what_is_published_comes_back_byte_for_byte() {
     let file = cli.write("lines.txt", lines.as_bytes());
     cli.ok(&["pub", "lines", "--file", &file, "--codec", "zstd", "--acks", "acks"]);
     assert!(cli.ok(&["sub", "lines", "--raw"]) == lines.as_bytes());
-    // The acks tell of every line once, with its sequence: one shard, so line n has sequence n + 1.
+    // The acks list every line once. With one shard, line n has sequence n + 1.
     let acks = std::fs::read_to_string(node.place().join("acks")).unwrap();
     let mut next = 0;
     for ack in acks
@@ -284,7 +284,7 @@ async fn what_is_published_comes_back_byte_for_byte() {
     let odd: Vec<u8> = (0..=255).collect();
     cli.piped(&["pub", "odd", "--delimiter", "", "-q"], &odd);
     assert_eq!(cli.ok(&["sub", "odd", "--raw", "--delimiter", ""]), odd);
-    assert!(cli.text(&["sub", "odd"]).contains("\\xff"), "shown without harm");
+    assert!(cli.text(&["sub", "odd"]).contains("\\xff"), "binary data is escaped");
 
     let json = "{\"subject\":\"json.a\",\"payload\":\"x\",\"key\":\"k\",\"headers\":{\"h\":\"v\"},\"event_time_us\":7}\n\
                 {\"payload_base64\":\"/wA=\",\"message_id\":\"i\"}\n";
@@ -303,7 +303,7 @@ async fn what_is_published_comes_back_byte_for_byte() {
         text.lines()
             .map(|l| {
                 let mut v: serde_json::Value = serde_json::from_str(l).unwrap();
-                // The same under two names.
+                // `time_us` is an alias of `append_time_us`.
                 let old = v.as_object_mut().unwrap().remove("time_us");
                 assert_eq!(old, v.as_object_mut().unwrap().remove("append_time_us"));
                 v
@@ -347,11 +347,11 @@ async fn publishing_keeps_its_conditions() {
     assert!(said.contains("record 2") && said.contains("paylod"), "{said}");
     assert!(
         cli.text(&["sub", "s", "--raw", "--from", "last-1"]).contains("good"),
-        "what was good before it is stored"
+        "the valid record before it is stored"
     );
 }
 
-/// Not to try again is not the same as not to try.
+/// Disabling retries must not disable the first attempt.
 #[tokio::test]
 async fn publishing_without_retries_publishes() {
     let mut node = Node::start(Options::plain()).await;
@@ -375,7 +375,7 @@ async fn publishing_without_retries_publishes() {
         ])
         .output()
         .unwrap();
-    assert!(!out.status.success(), "nobody is there");
+    assert!(!out.status.success(), "the server is down");
 }
 
 #[tokio::test]
@@ -417,13 +417,13 @@ async fn contexts_name_servers() {
         );
     }
     assert_eq!(without(&["stream", "ls"]).status.code(), Some(4));
-    // Of two addresses the one that answers serves.
+    // With two addresses, the reachable one is used.
     let both = format!("127.0.0.1:1,{address}");
     assert!(without(&["stream", "ls", "--server", &both]).status.success());
     assert!(Path::new(node.place()).join("mainstem/contexts/here.toml").exists());
 }
 
-/// A script can begin to wait before there is a server; a plain look says that there is none.
+/// A script can start waiting before the server exists. A one-off check reports that there is no server.
 #[tokio::test(flavor = "multi_thread")]
 async fn health_is_waited_for_from_before_the_first_start() {
     let server = own_address();
@@ -434,7 +434,7 @@ async fn health_is_waited_for_from_before_the_first_start() {
     };
     assert_eq!(run("cluster health").status.code(), Some(4));
     let out = run("cluster health --exit-when-healthy --within 0s --format json");
-    assert_eq!(out.status.code(), Some(10), "it has given up");
+    assert_eq!(out.status.code(), Some(10), "the wait timed out");
     let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
     assert_eq!(report["healthy"], false);
 
@@ -453,7 +453,7 @@ async fn health_is_waited_for_from_before_the_first_start() {
     }
 }
 
-/// Who watches goes on at another node, and hears that something may be missing.
+/// `cluster events` continues on another node, and warns that events may be missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_go_on_when_their_node_is_gone() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -467,7 +467,7 @@ async fn events_go_on_when_their_node_is_gone() {
     events.until(1, |line| line.contains("node node-1 (#1)") && line.ends_with(" again"));
 }
 
-/// Where there is no other node, the same one is waited for.
+/// If there is no other node, a watch waits for the same node to return.
 #[tokio::test(flavor = "multi_thread")]
 async fn watching_goes_on_over_a_restart() {
     let mut node = Node::new("alone", Options::plain());
@@ -528,7 +528,7 @@ async fn benches_verify_what_they_measure() {
         );
     }
     let left = cli.json(&["stream", "ls", "--format", "json"]);
-    assert_eq!(left, serde_json::json!([]), "what was made for the bench is gone");
+    assert_eq!(left, serde_json::json!([]), "the benchmark's streams were deleted");
 }
 
 #[tokio::test]
@@ -573,7 +573,7 @@ async fn tls_by_flags_and_by_context() {
     let address = node.client_addr();
     cli.ok(&[&["context", "add", "safe", "--server", &address][..], &tls, &own].concat());
     assert_eq!(cli.text(&["sub", "s", "--raw", "--context", "safe"]), "secret\n");
-    // It is in use now, also for its own server by address; and says nothing about other servers.
+    // The context is now the default. It also applies when its server is given by address, but not to other servers.
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "secret\n");
     assert_eq!(cli.text(&["sub", "s", "--raw", "--server", &address]), "secret\n");
     let plain = Node::start(Options::plain()).await;

@@ -1,4 +1,4 @@
-//! When `mainstem consume` exits, and what it and `mainstem consumer` report.
+//! Exit conditions and output of `mainstem consume` and `mainstem consumer`.
 
 use crate::cli::Cli;
 use crate::cli_arguments::{assert_contains, words};

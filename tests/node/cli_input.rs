@@ -1,4 +1,4 @@
-//! How `mainstem pub` reads its input.
+//! Input formats of `mainstem pub`.
 
 use serde_json::{Value, json};
 

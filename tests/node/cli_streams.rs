@@ -1,4 +1,4 @@
-//! What `mainstem stream` reports about settings.
+//! Warnings and advice of `mainstem stream` about settings.
 
 use crate::cli::Cli;
 use crate::cli_arguments::{assert_contains, words};

@@ -199,6 +199,6 @@ async fn an_edit_that_cannot_be_undone_asks_first() {
         terminal.finish();
         assert_eq!(cli.json(&words("stream info s --format json"))["deny_purge"], is_denied);
     }
-    // Scripts are not asked.
+    // There is no prompt without a terminal.
     assert_contains(&cli.stderr("stream edit s --deny-delete"), "cannot be undone");
 }

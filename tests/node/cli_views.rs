@@ -1,4 +1,4 @@
-//! What the command line shows, and what it asks before it removes anything.
+//! Viewing messages on the command line, and confirmation of destructive commands.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::cli::Cli;
 use crate::harness::{Node, Options};
 
-/// The options behind "there is more: ".
+/// Returns the options for the next page, from the hint on standard error.
 fn goes_on(said: &[u8]) -> Option<Vec<String>> {
     let said = String::from_utf8_lossy(said).into_owned();
     let hint = said.lines().find_map(|line| line.strip_prefix("there is more: "))?;
@@ -59,7 +59,7 @@ async fn pages_show_every_message_of_every_shard_once() {
         (rest["messages"].as_array().unwrap().len(), &rest["cursor"]),
         (30, &Value::Null)
     );
-    // The first one since then may be in any shard.
+    // The first message after a time may be in any shard.
     let first = cli.json(&["stream", "get", "s", "--at", "1h", "--format", "json"]);
     let earliest = cli.text(&["sub", "s", "--jsonl"]);
     let earliest = earliest
@@ -70,7 +70,7 @@ async fn pages_show_every_message_of_every_shard_once() {
     assert!(said.contains("shard 0 of 4"), "{said}");
 }
 
-/// Without a place to begin the last ones are shown: of all shards together, as many as are asked for, and those that match.
+/// Without a start position, the newest N matching messages across all shards are shown.
 #[tokio::test]
 async fn a_view_shows_the_newest_messages() {
     let node = Node::start(Options::plain()).await;
@@ -136,7 +136,7 @@ async fn a_sequence_beyond_the_end_is_reported_and_hides_nothing() {
     assert!(said.contains("shard 0 ends with sequence 3"), "{said}");
     assert!(
         cli.ok(&["sub", "s", "--from", "4"]).is_empty(),
-        "the next one is no mistake"
+        "starting at the tail is valid"
     );
 
     let mut follow = cli.command(&["sub", "s", "--raw", "--follow", "--from", "5000", "-n", "1"]);
@@ -163,7 +163,7 @@ async fn times_mean_the_same_moment_in_every_zone() {
     };
     let (before, after) = (time_us("1"), time_us("2"));
     assert!(before < after);
-    // The same moment, as a clock 5:30 ahead of UTC shows it.
+    // The same instant with a UTC offset of +05:30.
     let there = std::time::UNIX_EPOCH + std::time::Duration::from_micros(after + 330 * 60_000_000);
     let there = humantime::format_rfc3339_micros(there)
         .to_string()
@@ -178,7 +178,7 @@ async fn times_mean_the_same_moment_in_every_zone() {
     );
     assert_eq!(cli.text(&["sub", "s", "--raw", "--from", "1h"]), "before\nafter\n");
 
-    // Somebody's own time of a message may be anything.
+    // A message's event time may have any value.
     let nanoseconds = "{\"payload\":\"x\",\"event_time_us\":1769860800000000000}";
     cli.piped(&["pub", "s", "--jsonl"], nanoseconds.as_bytes());
     assert_eq!(cli.ok(&["stream", "get", "s", "3"]), b"x");
@@ -244,7 +244,7 @@ async fn an_edit_changes_the_metadata_that_it_names() {
     );
 }
 
-/// Where the home is no folder of this user, and where nobody reads on.
+/// Commands work with an unusable home directory, and with a closed standard output.
 #[tokio::test]
 async fn commands_work_in_odd_surroundings() {
     let node = Node::start(Options::plain()).await;

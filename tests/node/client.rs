@@ -1,4 +1,4 @@
-//! The Rust client against a real server that is killed, drained and cut off.
+//! The Rust client against a real server that is killed, drained and disconnected.
 
 mod bucket_commands;
 mod buckets;
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::harness::{self, Node, Options};
 
-/// One address for a server that comes back on another port; and connections that can be cut.
+/// A TCP proxy that gives a restarting server a stable address and can drop connections.
 struct Proxy {
     address: SocketAddr,
     target: Arc<Mutex<String>>,
@@ -41,7 +41,7 @@ impl Proxy {
             while let Ok((mut near, _)) = listener.accept().await {
                 let (to, token) = (to.lock().unwrap().clone(), token.lock().unwrap().clone());
                 connections.spawn(async move {
-                    // Nobody there: the connection is closed at once.
+                    // If the server is down, close the connection immediately.
                     let Ok(mut far) = TcpStream::connect(to).await else {
                         return;
                     };
@@ -88,7 +88,7 @@ fn message(n: u64) -> Message {
     Message::new(format!("s.{}", n % 31), n.to_string())
 }
 
-/// Everything is stored once, in the order of each shard, where its ack says.
+/// Every message is stored once, in order within its shard, at the sequence in its ack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
     let mut rng = StdRng::seed_from_u64(harness::seed("accidents"));
@@ -111,7 +111,7 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
                 }
                 n += 1;
                 if n % 500 == 0 {
-                    // A steady flow: what waits while the server is away must not fill the memory.
+                    // Pace the publisher, so that its backlog stays small while the server is down.
                     tokio::time::sleep(Duration::from_millis(2)).await;
                 }
             }
@@ -120,7 +120,7 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
     });
     for _ in 0..6 {
         let before = publisher.taken();
-        harness::until("publishing goes on", async || publisher.taken() > before + 2_000).await;
+        harness::until("publishing continues", async || publisher.taken() > before + 2_000).await;
         match rng.random_range(0..3) {
             0 => {
                 node.kill9().await;
@@ -154,7 +154,7 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
         assert_eq!(
             stored[&ack.shard][ack.sequence.unwrap() as usize - 1],
             n,
-            "where the ack says"
+            "the message is at the acknowledged sequence"
         );
     }
     assert!(stored.values().all(|of| of.is_sorted_by(|a, b| a < b)), "in order");
@@ -167,7 +167,7 @@ async fn nothing_is_lost_repeated_or_reordered_by_accidents() {
     );
 }
 
-/// A reader that follows gets each message once while the server goes and comes.
+/// A following reader receives each message once across server restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reader_follows_through_restarts() {
     let mut node = Node::start(Options::plain()).await;
@@ -320,7 +320,7 @@ async fn conditions_and_ids_hold() {
         .unwrap_err();
     assert!(refused.is_expectation_failed());
     assert_eq!((refused.actual, refused.retry), (Some(1), RetryClass::CannotWork));
-    // What is behind it goes on.
+    // Later messages are not affected.
     let once = message(2).with_message_id("once");
     let ack = publisher.publish(&once).await.unwrap().await.unwrap();
     assert_eq!((ack.sequence, ack.duplicate), (Some(2), false));
@@ -343,7 +343,7 @@ async fn conditions_and_ids_hold() {
     assert!(e.is_not_found(), "{e}");
 }
 
-/// The reader's memory is bounded by its credit even if it does not read, and nothing is lost by that.
+/// A slow reader's memory is bounded by its credit, and it still receives every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_reader_gets_everything() {
     let node = Node::start(Options::plain()).await;
@@ -394,7 +394,7 @@ async fn limits_that_were_lowered_under_a_publisher_fail_only_what_exceeds_them(
     }
 }
 
-/// What a stream does not take fails alone: also where it took that when the publisher was opened.
+/// An invalid message fails alone, even if it would have been valid when the publisher was opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_messages_take_no_neighbours_with_them() {
     let node = Node::start(Options::plain()).await;

@@ -1,5 +1,4 @@
-//! The cluster as its operators see it, by the API and by the command line. A cluster of one has everything that a
-//! larger one has, except others.
+//! Cluster administration on a single node, through the API and the command line.
 
 use std::process::Output;
 
@@ -77,14 +76,14 @@ async fn a_report_tells_every_shard() {
         let replica = &group.replicas[0];
         assert!(replica.leader && replica.voter && replica.state() == ReplicaState::Current);
     }
-    // A leader lacks an entry until it has synced it, and its figures follow a moment later.
-    crate::harness::until("no replica lacks an entry", async || {
+    // A leader lags by an entry until it has synced it, and its statistics are updated slightly later.
+    crate::harness::until("no replica lags", async || {
         let groups = client.cluster_report(None, Vec::new()).await.unwrap().groups;
         !groups.is_empty() && groups.iter().all(|group| group.replicas[0].lag_entries == Some(0))
     })
     .await;
 
-    // One stream, and some of its shards.
+    // A report can be limited to one stream and some of its shards.
     let report = client.cluster_report(Some("ORDERS"), vec![1]).await.unwrap();
     assert_eq!(report.shards.len(), 1);
     assert_eq!(report.groups.len(), 1);
@@ -95,7 +94,7 @@ async fn a_report_tells_every_shard() {
     assert_eq!(error.reason, "STREAM_NOT_FOUND");
 }
 
-/// Pages are in order and complete, whatever is asked for at a time.
+/// Pages are ordered and complete for any page size.
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_come_in_pages() {
     use proto::cluster_service_client::ClusterServiceClient;
@@ -154,12 +153,12 @@ async fn reports_come_in_pages() {
 
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, reason: &str) -> ClientError {
-    let error = result.expect_err("it cannot be done");
+    let error = result.expect_err("the operation must fail");
     assert_eq!(error.reason, reason, "{error}");
     error
 }
 
-/// Every order that a cluster of one cannot follow is refused, with the reason, and changes nothing.
+/// Operations that are impossible on a single node are rejected with a reason, and change nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn orders_that_make_no_sense_are_refused() {
     let node = Node::start(Options::plain()).await;
@@ -171,11 +170,11 @@ async fn orders_that_make_no_sense_are_refused() {
         index: 0,
     };
     refused(client.step_down(shard(), "").await, "HAND_OVER_FAILED");
-    // It leads already.
+    // The node is already the leader.
     let done = client.step_down(shard(), &name).await.unwrap();
     assert_eq!(done.from_node, done.to_node);
     let error = refused(client.step_down(shard(), "elsewhere").await, "NODE_NOT_FOUND");
-    assert!(error.message.contains(&name), "it says which there are: {error}");
+    assert!(error.message.contains(&name), "the error lists the nodes: {error}");
     refused(client.step_down(Target::Group(999), "").await, "GROUP_NOT_FOUND");
     refused(
         client.move_replica(Target::Group(1), &name, &name, false).await,
@@ -206,12 +205,12 @@ async fn a_node_is_drained_and_comes_back() {
         matches!(first.kind, Some(proto::cluster_event::Kind::Watching(_))),
         "{first:?}"
     );
-    // By name and by id.
+    // A node can be selected by name or by ID.
     let drained = client.drain_node(&name).await.unwrap();
     assert_eq!(drained.state(), proto::NodeState::Draining);
     let back = client.undrain_node(&format!("n{}", drained.node_id)).await.unwrap();
     assert_eq!(back.state(), proto::NodeState::Active);
-    // Both may be seen together; then nothing has changed.
+    // The watcher may have missed the two changes, which cancel out, so drain again.
     client.drain_node(&name).await.unwrap();
     let announced = async {
         loop {
@@ -225,7 +224,7 @@ async fn a_node_is_drained_and_comes_back() {
     };
     let announced = tokio::time::timeout(harness::TIMEOUT, announced)
         .await
-        .expect("it is told");
+        .expect("the event arrives");
     assert_eq!(announced.name, name);
     client.undrain_node(&name).await.unwrap();
 }
@@ -255,7 +254,7 @@ async fn events_end_when_the_node_does() {
     assert!(node.wait_exit().await.success());
 }
 
-/// The plan of a cluster of one asks for nothing.
+/// A healthy single node has no planned actions.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_planned_where_all_is_well() {
     let node = Node::start(Options::plain()).await;
@@ -267,7 +266,7 @@ async fn nothing_is_planned_where_all_is_well() {
     assert!(plan.silent_nodes.is_empty());
 }
 
-// ---- The command line
+// Tests of the command line.
 
 fn run(node: &Node, line: &str) -> Output {
     cli(&node.client_addr(), node.place(), line).output().unwrap()
@@ -328,7 +327,7 @@ async fn the_command_line_shows_the_cluster() {
     text(&node, "cluster balance --dry-run");
     assert!(json(&node, "cluster balance --dry-run")["actions"].is_array());
 
-    // What cannot be done says what to do instead.
+    // Errors name the next step.
     let said = fails(&node, 1, "shard leader step-down ORDERS/0");
     assert!(said.contains("next: "), "{said}");
     let said = fails(&node, 3, "node drain nobody");
@@ -353,7 +352,7 @@ async fn the_command_line_shows_the_cluster() {
     assert!(said.contains("not healthy"), "{said}");
 }
 
-/// A stream that nothing but an alarm is wrong with is reported as such.
+/// An alarm alone makes the cluster unhealthy.
 #[tokio::test(flavor = "multi_thread")]
 async fn health_tells_alarms_and_exits_with_10() {
     let node = Node::start(Options::plain().flag("--storage-min-free", "1TiB")).await;

@@ -1,11 +1,11 @@
-//! Forms of the configuration file that users write naturally.
+//! Alternative syntax in the configuration file.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::cli_arguments::assert_contains;
 
-/// The standard output and error of `server --print-config` with this file, run in `dir`.
+/// Runs `server --print-config` with this file in `dir`, and returns its standard output and error.
 fn print_config(dir: &Path, file: impl AsRef<[u8]>) -> String {
     std::fs::write(dir.join("node.toml"), file).unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_mainstem"))

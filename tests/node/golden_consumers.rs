@@ -1,7 +1,7 @@
-//! Consumers, work queues and buckets as an earlier version left them go on where they were.
+//! Consumers, work queues and buckets written by an earlier version resume where they stopped.
 //!
-//! `tests/golden/consumers-v1.tar.gz` is made and used as the directory in `golden_data.rs` is; the state of its consumers is in the
-//! file beside it, too.
+//! `tests/golden/consumers-v1.tar.gz` is created and used like the archive of the `data` module. Its `expected.tsv`
+//! also has the state of the consumers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use super::golden_data::{pack, served, unpack, with_flushed};
 use crate::harness::{Node, Options};
 
 const ARCHIVE: &str = "consumers-v1.tar.gz";
-/// Streams, and the consumers of each.
+/// The streams, each with its consumers.
 const CONSUMERS: [(&str, &[&str]); 3] = [
     ("orders", &["filtered", "workers"]),
     ("jobs", &["all"]),
@@ -76,7 +76,7 @@ fn ack(sequence: u64, kind: AckKind) -> Ack {
     }
 }
 
-/// Publishes, and has some of it consumed: of ten messages that each consumer gets, every third is acknowledged.
+/// Publishes messages. Each consumer then receives ten and acknowledges every third.
 async fn fill(client: &Client, round: u64) {
     for (stream, consumers) in CONSUMERS {
         for n in round * MESSAGES..(round + 1) * MESSAGES {
@@ -107,7 +107,7 @@ async fn fill(client: &Client, round: u64) {
     bucket.delete("key.3", None).await.unwrap();
 }
 
-/// The consumers' state, a line each, and the values.
+/// Returns the state of each consumer and the bucket's values, one per line.
 async fn state(client: &Client) -> String {
     let mut out = String::new();
     for (stream, _) in CONSUMERS {
@@ -161,12 +161,12 @@ async fn make_the_golden_directory_of_consumers() {
     pack(node.data(), &expected, ARCHIVE);
 }
 
-/// What a consumer gets from here on, each message acknowledged.
+/// Consumes and acknowledges all remaining messages, and returns their sequences.
 async fn rest(client: &Client, stream: &str, consumer: &str) -> Vec<u64> {
     let mut all = Vec::new();
     let mut acks = Vec::new();
     loop {
-        // Longer than the ack wait: what is pending comes again.
+        // Wait longer than the ack wait, so that pending messages are redelivered.
         let wait = Duration::from_millis(1_500);
         let found = client.consume(stream, consumer, acks, 100, wait).await.unwrap();
         if found.is_empty() {
@@ -189,9 +189,9 @@ async fn consumers_of_an_earlier_version_go_on() {
     let found = state(&client).await + &served(&node.api().await, &streams()).await;
     let lines = |text: &str| -> Vec<String> { text.lines().map(str::to_owned).collect() };
     assert_eq!(lines(&found), lines(&expected));
-    assert!(expected.lines().count() > 200, "it has some hundred messages");
+    assert!(expected.lines().count() > 200, "the archive has a few hundred messages");
 
-    // Every consumer gets what it has not acknowledged, once, and nothing else.
+    // Every consumer receives exactly its unacknowledged messages, once each.
     for (stream, consumers) in CONSUMERS {
         for consumer in consumers {
             let consumer_now = client.get_consumer(stream, consumer).await.unwrap();
@@ -200,7 +200,7 @@ async fn consumers_of_an_earlier_version_go_on() {
             for sequence in rest(&client, stream, consumer).await {
                 *counts.entry(sequence).or_default() += 1;
             }
-            // Some were on their last delivery.
+            // Some messages were on their last delivery and have become dead letters.
             let letters = client.dead_letters(stream, consumer, None).await.unwrap().letters;
             assert!(counts.values().all(|count| *count == 1), "{consumer}: {counts:?}");
             let wanted = match *consumer {
@@ -216,7 +216,7 @@ async fn consumers_of_an_earlier_version_go_on() {
             assert!(counts.keys().all(|sequence| !dead.contains(sequence)), "{consumer}");
         }
     }
-    // What all were done with has left the queue.
+    // Messages that all consumers have acknowledged are deleted.
     for stream in ["jobs", "news"] {
         let messages = client.get_stream(stream).await.unwrap().shards[0].messages;
         assert_eq!(messages, 0, "{stream}");

@@ -1,8 +1,8 @@
-//! A data directory as an earlier version left it is opened, served whole, and written on.
+//! A data directory written by an earlier version can be opened, read completely, and written to.
 //!
-//! `tests/golden/data-v1.tar.gz` holds a directory (`data/`) whose node was killed, and what it served before
-//! (`expected.tsv`). Format 1 is released, so that it stays as it is; a later format gets a file of its own beside it, which
-//! `cargo test --workspace --test node golden_data -- --ignored` writes.
+//! `tests/golden/data-v1.tar.gz` contains the directory of a killed node (`data/`) and the data that it served
+//! (`expected.tsv`). Format 1 is released, so this archive must not change. A later format gets its own archive,
+//! written by `cargo test --workspace --test node golden::data -- --ignored`.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::messages::message_of;
 use crate::harness::{self, Node, Options, until};
 
-/// Ten years: what is removed can still be brought back when the directory is opened.
+/// Ten years, so that the removed stream can still be restored when the test runs.
 const GRACE_US: u64 = 10 * 365 * 24 * 3_600 * 1_000_000;
 const STREAMS: [&str; 5] = ["plain", "zipped", "purged", "limited", "keyed"];
 
@@ -89,7 +89,7 @@ fn record(stream: &str, n: u32) -> Record {
     record
 }
 
-/// Batches of ten, in sessions, for a stream of one shard.
+/// Publishes batches of ten through a session, to a stream with one shard.
 async fn publish_batches(api: &Api, stream: &str, from: u32, to: u32, codec: Codec) {
     let mut session = api.session_on(stream).await.unwrap();
     for (sequence, first) in (1..).zip((from..to).step_by(10)) {
@@ -98,7 +98,7 @@ async fn publish_batches(api: &Api, stream: &str, from: u32, to: u32, codec: Cod
     }
 }
 
-/// Some of everything. `round` 0 is written, flushed and stopped in order; `round` 1 stays in the log alone.
+/// Writes every kind of data. Round 0 is flushed before a clean shutdown, and round 1 exists only in the log.
 async fn fill(api: &Api, round: u32) {
     let (from, to) = (round * 60, round * 60 + 60);
     publish_batches(api, "plain", from, to, Codec::None).await;
@@ -106,7 +106,7 @@ async fn fill(api: &Api, round: u32) {
     publish_batches(api, "limited", from, to, Codec::Lz4).await;
     publish_batches(api, "removed", from, from + 10, Codec::None).await;
     for n in from..to {
-        // To the shard where each belongs, compressed: some twice, which the stream finds out.
+        // Publish to the sharded streams. Every other message is sent twice, to exercise deduplication.
         for _ in 0..1 + n % 2 {
             let mut zipped = record("zip", n);
             zipped.message_id = Some(format!("zip-{n}"));
@@ -131,7 +131,7 @@ async fn fill(api: &Api, round: u32) {
     }
 }
 
-/// What a node serves, a line each: streams with their settings, then their messages.
+/// Returns the streams, shards and messages that a node serves, one per line.
 pub(super) async fn served(api: &Api, streams: &[&str]) -> String {
     let hex = |bytes: &[u8]| bytes.iter().fold(String::new(), |text, b| text + &format!("{b:02x}"));
     let mut out = String::new();
@@ -173,7 +173,7 @@ fn tar(dir: &Path, args: &[&str]) {
     assert!(done.expect("tar is installed").success(), "tar {args:?}");
 }
 
-/// A node whose tables have what `first` writes. What comes later stays in the log alone.
+/// Returns a node that has flushed everything that `first` writes. Later writes stay in the log only.
 pub(super) async fn with_flushed(first: impl AsyncFnOnce(&Node)) -> Node {
     let options = Options::plain()
         .flag("--name", "golden")
@@ -198,13 +198,13 @@ pub(super) async fn with_flushed(first: impl AsyncFnOnce(&Node)) -> Node {
     node
 }
 
-/// Keeps the data of a node that was killed, and what it served before.
+/// Archives the data directory of a killed node, together with the data that it served.
 pub(super) fn pack(data: &Path, expected: &str, name: &str) {
     let place = tempfile::tempdir().unwrap();
     harness::copy_dir(data, &place.path().join("data"));
     std::fs::write(place.path().join("expected.tsv"), expected).unwrap();
     for file in harness::files(place.path()) {
-        // Locks, and the engine's own diary.
+        // Omit lock files and RocksDB's info logs.
         let name = file.file_name().unwrap().to_str().unwrap();
         if name == "LOCK" || name == "LOG" || name.starts_with("LOG.old") {
             std::fs::remove_file(file).unwrap();
@@ -230,7 +230,7 @@ pub(super) fn pack(data: &Path, expected: &str, name: &str) {
     assert!(size < 200 << 10, "{size} bytes are too many for the repository");
 }
 
-/// The data directory, which goes with the first value, and what its node served.
+/// Unpacks an archive. Returns the guard of the temporary directory, the data directory, and the expected data.
 pub(super) fn unpack(name: &str) -> (tempfile::TempDir, PathBuf, String) {
     let place = tempfile::tempdir().unwrap();
     tar(place.path(), &["-xzf", archive(name).to_str().unwrap()]);
@@ -294,12 +294,12 @@ async fn a_directory_of_format_1_is_served_whole_and_written_on() {
     let found = served(&api, &STREAMS).await;
     let found: Vec<&str> = found.lines().collect();
     let wanted = of(&STREAMS);
-    assert!(wanted.len() > 350, "the golden directory has some hundred messages");
+    assert!(wanted.len() > 350, "the golden directory has a few hundred messages");
     for (found, wanted) in found.iter().zip(&wanted) {
         assert_eq!(found, wanted);
     }
     assert_eq!(found.len(), wanted.len());
-    // It has what it is meant to test.
+    // Check that the archive covers trimmed and purged shards.
     let shard = async |name: &str| api.stream(name).await.unwrap().shards[0].clone();
     let limited = shard("limited").await;
     assert_eq!((limited.floor, limited.tail, limited.messages), (71, 121, 50));
@@ -308,7 +308,7 @@ async fn a_directory_of_format_1_is_served_whole_and_written_on() {
         purged.floor > 1 && purged.messages < purged.tail - purged.floor,
         "{purged:?}"
     );
-    // By way of the indexes too.
+    // Also read through the indexes.
     for n in 100..120 {
         let wanted = record("plain", n);
         let found = api.get("plain", 0, u64::from(n) + 1).await.unwrap().message.unwrap();
@@ -327,7 +327,7 @@ async fn a_directory_of_format_1_is_served_whole_and_written_on() {
             (114..=120).find(|s| (s - 1) % 7 == u64::from(n) % 7).unwrap()
         );
     }
-    // What was removed comes back as it was.
+    // The removed stream is restored unchanged.
     let undelete = v1::UndeleteStreamRequest {
         name: "removed".into(),
         ..Default::default()
@@ -342,7 +342,7 @@ async fn a_directory_of_format_1_is_served_whole_and_written_on() {
         messages(&of(&["removed"]).join("\n"))
     );
 
-    // It is written on, where it ended, and survives a crash.
+    // New messages continue at the old tail and survive a crash.
     for stream in ["plain", "purged", "limited", "removed"] {
         let tail = shard(stream).await.tail;
         let ack = api

@@ -1,5 +1,5 @@
-//! What gRPC itself asks of a server, whatever language its clients are written in: every error says what it means, compressed
-//! requests are taken, deadlines are kept, and answers fit what clients take by default.
+//! gRPC behavior that clients in any language depend on: error details, compressed requests, deadlines, and responses
+//! within the default size limit.
 
 use bytes::Bytes;
 use mainstem::wire::v1;
@@ -17,7 +17,7 @@ use crate::harness::api::{Api, Failure};
 use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::{Node, Options, until};
 
-/// How a call ends that is made with HTTP/2 alone: nothing on this side adds to it or explains it.
+/// Makes a call over plain HTTP/2 and returns its status, without any processing by a gRPC client.
 async fn raw(node: &Node, path: &str, headers: &[(&str, &str)], body: Bytes) -> Failure {
     let stream = TcpStream::connect(node.client_addr()).await.unwrap();
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
@@ -30,7 +30,7 @@ async fn raw(node: &Node, path: &str, headers: &[(&str, &str)], body: Bytes) -> 
     }
     let mut client = client.ready().await.unwrap();
     let (answer, mut sent) = client.send_request(request.body(()).unwrap(), false).unwrap();
-    // The server may have answered already.
+    // The server may have responded already.
     let _ = sent.send_data(body, true);
     let (head, mut body) = answer.await.unwrap().into_parts();
     let mut end = Status::from_header_map(&head.headers);
@@ -44,7 +44,7 @@ async fn raw(node: &Node, path: &str, headers: &[(&str, &str)], body: Bytes) -> 
     end.expect("a status").into()
 }
 
-/// As gRPC frames it.
+/// Wraps a message in a gRPC frame.
 fn framed(is_compressed: bool, length: usize, message: &[u8]) -> Bytes {
     let mut frame = vec![u8::from(is_compressed)];
     frame.extend((length as u32).to_be_bytes());
@@ -52,7 +52,7 @@ fn framed(is_compressed: bool, length: usize, message: &[u8]) -> Bytes {
     frame.into()
 }
 
-/// However long what it is about: clients refuse trailers of more than 8 KiB, and then know nothing.
+/// Errors about long values are truncated, because clients reject trailers over 8 KiB and then show no error.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_error_is_never_longer_than_clients_take() {
     let node = Node::start(Options::plain()).await;
@@ -88,7 +88,7 @@ async fn an_error_is_never_longer_than_clients_take() {
     assert_eq!(Failure::from(e).reason, "BAD_SPEC");
 }
 
-/// So that tools that learn the protocol from the server can show the details of an error.
+/// Tools that use server reflection need these types to display error details.
 #[tokio::test(flavor = "multi_thread")]
 async fn reflection_knows_the_details_of_errors() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -263,7 +263,7 @@ async fn compressed_requests_are_taken() {
                 .len(),
             100_000
         );
-        // It is its true size that counts.
+        // The size limit applies to the decompressed request.
         let e = Failure::from(publisher.publish(publish(17 << 20)).await.unwrap_err());
         assert_eq!(
             (e.reason.as_str(), e.retry.as_str()),
@@ -276,7 +276,7 @@ async fn compressed_requests_are_taken() {
     }
 }
 
-/// What a session has sent before is answered first.
+/// The batches before the oversized frame are acknowledged first.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
     use v1::publish_session_request::Frame as In;
@@ -306,7 +306,7 @@ async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
     let end = loop {
         match answers.message().await {
             Ok(Some(answer)) => acks += usize::from(matches!(answer.frame, Some(Out::Ack(_)))),
-            Ok(None) => panic!("it ended as if all was well"),
+            Ok(None) => panic!("the session ended without an error"),
             Err(status) => break Failure::from(status),
         }
     };
@@ -317,8 +317,8 @@ async fn a_session_ends_with_the_reason_why_it_cannot_be_read() {
     );
 }
 
-/// A client with the defaults of its library reads everything, by page and by session, though batches have 8 MiB and headers are
-/// most of it.
+/// A client with default limits can read everything, by page and by session, even from batches of 8 MiB or batches that
+/// are mostly headers.
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_fit_what_clients_take_by_default() {
     const MESSAGES: u64 = 70;
@@ -409,5 +409,5 @@ async fn a_refusal_names_the_limit_that_was_reached() {
     );
     assert!(node.has_logged(&["connection refused", "limits.connections_max"]));
     drop(first);
-    until("there is a place again", async || second.info().await.is_ok()).await;
+    until("a connection slot is free again", async || second.info().await.is_ok()).await;
 }

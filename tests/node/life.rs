@@ -1,4 +1,4 @@
-//! A node's life, over a small engine: what it says while it starts, serves, drains and fails; TLS end to end.
+//! The lifecycle of a node with a stub engine: startup, serving, draining, failure, and end-to-end TLS.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Answers with the principal; holds its answers back while told to.
+/// A stub engine whose service responds with the caller's principal and can hold its responses back.
 struct TestEngine {
     context: Context,
     hold: watch::Receiver<bool>,
@@ -94,7 +94,7 @@ impl Engine for TestEngine {
     }
 
     fn drain(&self) -> BoxFuture<'_, ()> {
-        assert!(*self.context.draining.borrow(), "the sessions are told first");
+        assert!(*self.context.draining.borrow(), "the sessions are notified first");
         async {}.boxed()
     }
 
@@ -104,7 +104,7 @@ impl Engine for TestEngine {
     }
 }
 
-/// A node that serves.
+/// A running node.
 struct Node {
     client: SocketAddr,
     monitor: SocketAddr,
@@ -280,7 +280,8 @@ async fn a_drain_answers_what_it_has_accepted_and_accepts_no_more() {
         .wait_for(|draining| *draining)
         .await
         .unwrap();
-    // The health service says so, and then ends its watches, which would keep the connection open for ever.
+    // The health service reports the drain and then ends its watches, which would otherwise keep the connection open
+    // forever.
     let mut seen = Vec::new();
     while let Ok(Some(update)) = watch.message().await {
         seen.push(update.status());
@@ -290,14 +291,14 @@ async fn a_drain_answers_what_it_has_accepted_and_accepts_no_more() {
         "{seen:?}"
     );
     let (code, reason) = http(node.monitor, "/readyz").await;
-    assert_eq!((code, reason.as_str()), (503, "draining: the node was told to stop\n"));
+    assert_eq!((code, reason.as_str()), (503, "draining: the node is shutting down\n"));
     assert_eq!(
         http(node.monitor, "/healthz").await.0,
         200,
         "a node that drains is healthy"
     );
-    assert!(!node.ports_file.exists(), "nobody is sent to a node that drains");
-    // The listener's socket goes soon after; then nobody gets in.
+    assert!(!node.ports_file.exists(), "a draining node removes its ports file");
+    // The listener closes soon afterwards.
     let refused = async {
         while tokio::net::TcpStream::connect(node.client).await.is_ok() {
             tokio::task::yield_now().await;
@@ -306,7 +307,7 @@ async fn a_drain_answers_what_it_has_accepted_and_accepts_no_more() {
     tokio::time::timeout(TIMEOUT, refused).await.unwrap();
     assert!(!pending.is_finished());
     node.hold.send_replace(false);
-    pending.await.unwrap().expect("what was accepted is answered");
+    pending.await.unwrap().expect("the accepted request completes");
     assert_eq!(node.end().await, Exit::Done);
 }
 
@@ -352,7 +353,7 @@ async fn a_poisoned_store_ends_the_node_as_failed() {
         (503, "poisoned: sync failed: input/output error\n")
     );
     assert_eq!(http(node.monitor, "/readyz").await.0, 503);
-    // The hour is for a node that can go on; this one waits for seconds.
+    // A failed node drains for only a few seconds, not for the configured hour.
     assert_eq!(node.end().await, Exit::Failed);
     pending.abort();
 }
@@ -428,7 +429,7 @@ async fn connections_beyond_the_limit_are_refused_and_disturb_nobody() {
     assert_eq!(node.end().await, Exit::Done);
 }
 
-/// An authority and what it signed, as PEM.
+/// A test certificate authority.
 pub struct Pki {
     ca: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
 }
@@ -448,7 +449,7 @@ impl Pki {
         self.ca.pem()
     }
 
-    /// (certificate, key)
+    /// Returns a signed certificate and its key, as PEM.
     pub fn sign(&self, common_name: Option<&str>, names: &[&str]) -> (String, String) {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = rcgen::CertificateParams::new(names).unwrap();
@@ -529,13 +530,13 @@ async fn tls_with_optional_client_certificates() {
     let refused = who_am_i(nobody).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::Unauthenticated, "{refused}");
 
-    // Signed by somebody else: the handshake fails, at the latest when the connection is used.
+    // With a certificate from another authority, the handshake fails, at the latest on first use.
     let stranger = Pki::new();
     let used = match connect_tls(&node, &pki, Some(stranger.sign(Some("orders-service"), &[]))).await {
         Ok(channel) => who_am_i(channel).await.map_err(|_| ()),
         Err(_) => Err(()),
     };
-    assert_eq!(used, Err(()), "a stranger's certificate names nobody here");
+    assert_eq!(used, Err(()), "a certificate from another authority is rejected");
     assert!(
         connect_tls(&node, &stranger, None).await.is_err(),
         "the client checks the server's certificate"

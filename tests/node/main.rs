@@ -1,4 +1,4 @@
-//! A real server as those outside see it: by the API, the client, the command line and the disk.
+//! End-to-end tests of a single server process, through its API, the client, the command line and its data directory.
 #![allow(clippy::unwrap_used)]
 
 use mainstem_harness as harness;

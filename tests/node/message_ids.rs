@@ -1,4 +1,4 @@
-//! The limit of message ids, and the limits of work that the publish path applies to batches and entries.
+//! The limit on message IDs, and the work limits that the publish path applies to batches and entries.
 
 use mainstem::client::{Client, Message};
 use mainstem::model::limits::ENTRY_WORK_MAX;

@@ -1,4 +1,4 @@
-//! What a node counts, while it does known work.
+//! Metric values after a known workload.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ async fn a_node_counts_what_it_does() {
     };
     api.create(spec).await.unwrap();
 
-    // Ten batches of twenty messages; one that is a duplicate, three that are refused in three places.
+    // Ten batches of twenty messages, one duplicate, and three batches that are rejected at different stages.
     let mut session = api.session_on("s").await.unwrap();
     let mut bytes = 0;
     for sequence in 1..=10 {
@@ -72,7 +72,7 @@ async fn a_node_counts_what_it_does() {
         (publishes("refused", "BAD_PRODUCER_SEQUENCE"), 1.0),
         (publishes("refused", "EXPECTATION_FAILED"), 1.0),
         ("broker_published_messages_total".into(), 201.0),
-        // Counted per batch that was handed to a shard, whatever came of it.
+        // Counted for each batch that was submitted to a shard, regardless of its outcome.
         ("broker_publish_duration_seconds_count".into(), 14.0),
         ("broker_entry_items_sum".into(), 14.0),
         ("api_open_sessions{kind=\"publish\"}".into(), 1.0),
@@ -91,7 +91,7 @@ async fn a_node_counts_what_it_does() {
     assert!(proposals >= entries, "{proposals} proposals, {entries} entries");
     assert!(node.metric("raft_apply_duration_seconds_count").await > 0.0);
 
-    // Twice the whole stream in a session, one message by itself, ten in an answer.
+    // Read the whole stream twice in sessions, then one message with `Get` and ten with `Fetch`.
     for _ in 0..2 {
         assert_eq!(api.read_all("s").await.unwrap().len(), 200);
     }
@@ -112,7 +112,7 @@ async fn a_node_counts_what_it_does() {
     assert_eq!(
         node.metric("raft_led_groups").await,
         5.0,
-        "the meta group and a pool of four"
+        "the catalog and a pool of four groups"
     );
     assert_eq!(node.metric("raft_leader_changes_total").await, 0.0);
     until("a message has expired", async || {
@@ -126,7 +126,7 @@ async fn a_node_counts_what_it_does() {
     .await;
 }
 
-/// An alert on a metric that appears only with its first trouble never goes off.
+/// Metrics for alerting must exist from the start. An alert may miss a metric that first appears with the problem.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fresh_node_has_what_is_to_be_alerted_on() {
     let node = Node::start(Options::plain()).await;

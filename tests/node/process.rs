@@ -1,4 +1,4 @@
-//! A node as a process: signals, certificates that are renewed, the files that it writes, what it says of itself.
+//! The server process: signals, certificate renewal, the ports file and the advertised address.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,7 +18,7 @@ fn show(pki: &Pki, dir: &Path) {
     std::fs::write(dir.join("key.pem"), key).unwrap();
 }
 
-/// Whether a node shows a certificate of this authority.
+/// Returns `true` if the node presents a certificate from this authority.
 async fn shows(node: &Node, pki: &Pki) -> bool {
     let tls = ClientTlsConfig::new()
         .ca_certificate(Certificate::from_pem(pki.ca_pem()))
@@ -41,10 +41,13 @@ async fn a_hangup_renews_certificates_and_ends_nothing() {
     for signal in [libc::SIGUSR1, libc::SIGUSR2, libc::SIGALRM, libc::SIGHUP] {
         node.signal(signal);
     }
-    until("the renewed certificate is shown", async || shows(&node, &after).await).await;
+    until("the renewed certificate is presented", async || {
+        shows(&node, &after).await
+    })
+    .await;
     assert!(!shows(&node, &before).await);
 
-    // Whoever speaks no TLS is told so, in what it does speak.
+    // A plaintext client gets an error in its own protocol.
     let address = node.client_addr();
     let plain = Endpoint::from_shared(format!("http://{address}"))
         .unwrap()
@@ -79,7 +82,7 @@ async fn a_second_start_does_not_touch_the_ports_file_of_the_first() {
     let node = Node::start(Options::plain()).await;
     let file = node.place().join("ports.json");
     let written = std::fs::read(&file).unwrap();
-    // The addresses are taken; then only the data directory is.
+    // First the address is in use, then only the data directory.
     for listen in [node.client_addr(), "127.0.0.1:0".to_owned()] {
         let mut second = Command::new(env!("CARGO_BIN_EXE_mainstem"));
         second.args([
@@ -109,7 +112,7 @@ async fn a_node_without_peers_says_where_it_is_to_be_found() {
     assert_eq!(advertised, ["example.test:17821"]);
 }
 
-/// Nobody reads what it says, and a signal comes that is not meant for it.
+/// The server cleans up even if its standard output is closed and it receives an unrelated signal.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_for_development_leaves_nothing_behind() {
     let (place, temporary) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -1,4 +1,4 @@
-//! What a producer is told when it comes back, and what its acks stand for.
+//! Resuming producers, fencing, and the meaning of acks.
 
 use mainstem::wire::v1;
 
@@ -28,7 +28,7 @@ async fn payloads(api: &Api) -> Vec<String> {
     texts.collect::<Result<_, _>>().unwrap()
 }
 
-/// A program ends while its batch is on its way to the disk, and the next one goes on under the same id and epoch.
+/// A process exits while its batch is being written, and its successor resumes with the same ID and epoch.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resuming_producer_learns_of_what_was_under_way() {
     let node = Node::start(Options::faulty()).await;
@@ -48,11 +48,14 @@ async fn a_resuming_producer_learns_of_what_was_under_way() {
     until("A is proposed", async || node.metric(ENTRIES).await > entries).await;
     drop(first);
     let mut second = open(&api, 1).await.unwrap();
-    assert_eq!(second.opened.last_producer_sequence[&0], 2, "A has taken the number");
+    assert_eq!(
+        second.opened.last_producer_sequence[&0], 2,
+        "A has consumed the sequence"
+    );
     node.faults("sync-delay-us 0");
     let ack = second.ask(3, batch("B")).await.unwrap();
     assert_eq!((ack.first, ack.duplicate), (Some(3), false));
-    // Whoever is not told, or does not listen, gets no ack for what is not stored.
+    // A different batch with a used sequence is rejected, not acknowledged.
     let refused = second.ask(2, batch("B")).await.unwrap_err();
     assert_eq!(
         (refused.reason.as_str(), refused.retry.as_str()),
@@ -63,7 +66,8 @@ async fn a_resuming_producer_learns_of_what_was_under_way() {
     assert_eq!(payloads(&api).await, ["before", "A", "B"]);
 }
 
-/// A new producer has stored nothing before its first batch: what is behind that one when it is refused did not happen.
+/// If a new producer's first batch is rejected, it has stored nothing, so the batches after it are reported as not
+/// stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
     let node = Node::start(Options::plain()).await;
@@ -84,7 +88,7 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
         for n in 2..4 {
             let refused = session.ask(n, batch("behind")).await.unwrap_err();
             let reported = (refused.reason, refused.retry);
-            // The answer to the first one comes first.
+            // The response to the first batch arrives first.
             assert_eq!(
                 reported,
                 if n == 2 {
@@ -95,16 +99,16 @@ async fn behind_a_first_batch_that_was_refused_there_is_a_gap() {
             );
         }
         let Ok(Some(v1::publish_session_response::Frame::Error(last))) = session.next().await else {
-            panic!("the last one is answered as well");
+            panic!("the last batch gets a response too");
         };
         let last = Failure::from(last);
         assert_eq!((last.reason, last.retry), gap);
-        // In order it goes on, and what is known by then is a producer that may be forgotten.
+        // Resending in order succeeds.
         for n in 1..4 {
             session.ask(n, batch("in order")).await.unwrap();
         }
     }
-    // Who comes back may have stored it before.
+    // A resuming producer may have stored the batch in an earlier session.
     let mut session = open(&api, 1).await.unwrap();
     let refused = session.ask(2, batch("long ago")).await.unwrap_err();
     assert_eq!(
@@ -133,7 +137,7 @@ async fn who_was_replaced_cannot_come_back() {
     assert_eq!(third.opened.last_producer_sequence.get(&0), Some(&1));
 }
 
-/// What a stream does not take any more may have been stored when it still did.
+/// A batch that violates the stream's new limits may have been stored under the old ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_is_given_again_after_the_stream_was_changed() {
     let node = Node::start(Options::default()).await;
@@ -163,14 +167,14 @@ async fn an_ack_is_given_again_after_the_stream_was_changed() {
     let refused = session.ask(2, batch("another longer one")).await.unwrap_err();
     assert_eq!(refused.reason, "MESSAGE_TOO_LARGE");
     session.ask(3, batch("short")).await.unwrap();
-    // Refused for good: its number is used up, even if the stream would take it by now.
+    // A permanently rejected batch has consumed its sequence, even if the stream would now accept it.
     api.streams().update_stream(edit(1_000)).await.unwrap();
     let refused = session.ask(2, batch("another longer one")).await.unwrap_err();
     assert_eq!(refused.reason, "PRODUCER_SEQUENCE_REUSED");
     assert_eq!(payloads(&api).await, ["a longer one", "short"]);
 }
 
-/// Bytes of a program that was killed may still be on their way when the next one has been told what was stored.
+/// Batches from a killed process may still arrive after its successor has learned the last stored sequence.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_late_of_an_earlier_session_is_not_taken() {
     let node = Node::start(Options::default()).await;
@@ -189,7 +193,8 @@ async fn what_comes_late_of_an_earlier_session_is_not_taken() {
     assert_eq!(payloads(&api).await, ["before", "B"]);
 }
 
-/// By then it may have been sent again elsewhere, and its message ids may be forgotten.
+/// During the pause, the client may have resent the batch to another node, and its message IDs may have left the
+/// deduplication window.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_comes_while_the_node_stands_still_is_not_stored_afterwards() {
     let node = Node::start(Options::plain()).await;
@@ -211,7 +216,7 @@ async fn what_comes_while_the_node_stands_still_is_not_stored_afterwards() {
         match session.next().await {
             Ok(Some(v1::publish_session_response::Frame::Ack(ack))) => panic!("{ack:?}"),
             Ok(Some(_)) => {}
-            Ok(None) => panic!("it ends without a reason"),
+            Ok(None) => panic!("the session ended without an error"),
             Err(end) => break end,
         }
     };

@@ -1,5 +1,5 @@
-//! The Python program of the examples, against a real server. Needs python3 with venv, and a package index for grpcio;
-//! without them the test says so and passes.
+//! Runs the Python examples against a real server. The tests need python3 with venv and a package index for grpcio, and
+//! are skipped without them.
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -13,14 +13,14 @@ use crate::harness::{Cluster, Node, Options, until};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/python");
 
-/// A Python with grpcio. Without one the test is skipped, and says why.
+/// Returns a Python interpreter with grpcio. If there is none, prints the reason and returns `None`.
 fn python() -> Option<PathBuf> {
     make_python()
         .inspect_err(|why| println!("skipped: no Python with grpcio: {why}"))
         .ok()
 }
 
-/// Made once.
+/// Creates the virtual environment unless it is up to date.
 fn make_python() -> Result<PathBuf, String> {
     static MAKING: Mutex<()> = Mutex::new(());
     let _one_at_a_time = MAKING.lock().unwrap();
@@ -58,8 +58,8 @@ async fn the_python_example_works() {
     assert!(said.contains("read 2010 messages back"), "{said}");
 }
 
-/// Its session gives every message once and with its sequence, where the stream begins in the middle of a batch and where the
-/// credit ends before the tail.
+/// The example's session returns every message once with its sequence, even if the stream starts in the middle of a
+/// batch or the credit runs out before the tail.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_session_reads_to_the_tail() {
     let Some(python) = python() else { return };
@@ -78,7 +78,7 @@ async fn the_python_session_reads_to_the_tail() {
         let messages = (1..=10).map(|n| Message::new("s", (10 * batch + n).to_string()));
         client.publish("s", messages.collect(), None).await.unwrap();
     }
-    until("the first are removed", async || {
+    until("the first messages are trimmed", async || {
         client.get_stream("s").await.is_ok_and(|s| s.shards[0].floor == 6)
     })
     .await;
@@ -97,7 +97,7 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
     }
 }
 
-/// Every field of a message, and every way to compress a batch.
+/// Covers every message field and every batch codec.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_session_reads_whole_messages() {
     let Some(python) = python() else { return };
@@ -139,7 +139,7 @@ with grpc.insecure_channel(sys.argv[1]) as channel:
     assert_eq!(run(program.env("PYTHONPATH", EXAMPLE)).unwrap(), "a b c d \n");
 }
 
-/// The line that generates the code works in the folder that it is documented for.
+/// The documented command for generating the code works in the documented directory.
 #[test]
 fn the_line_that_generates_the_python_code_works() {
     let Some(python) = python() else { return };
@@ -152,8 +152,7 @@ fn the_line_that_generates_the_python_code_works() {
     assert!(to.path().join("mainstem/v1/publish_pb2_grpc.py").exists());
 }
 
-/// The program that publishes in a loop sees a delay, and no error, when the node that leads and the node that it is
-/// connected to are killed.
+/// The failover example sees only a delay when the leader and the node that it is connected to are killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_loop_survives_its_nodes() {
     let Some(python) = python() else { return };
@@ -165,7 +164,7 @@ async fn the_python_loop_survives_its_nodes() {
         ..StreamSpec::default()
     };
     admin.create_stream(spec).await.unwrap();
-    // It knows the first node alone.
+    // The program is given only the first node's address.
     let mut program = Command::new(python)
         .arg(format!("{EXAMPLE}/failover.py"))
         .args([&cluster[0].client_addr(), "rides", "25"])
@@ -178,7 +177,7 @@ async fn the_python_loop_survives_its_nodes() {
     let tail = async || admin.get_stream("rides").await.map_or(0, |s| s.shards[0].tail);
     let goes_on = async || {
         let before = tail().await;
-        until("publishes go on", async || tail().await > before + 20).await;
+        until("publishing continues", async || tail().await > before + 20).await;
     };
     goes_on().await;
     let mut leader = None;
@@ -192,12 +191,12 @@ async fn the_python_loop_survives_its_nodes() {
     cluster[leader].kill9().await;
     goes_on().await;
     cluster[leader].restart().await;
-    until("all three are there", async || {
+    until("all three replicas are back", async || {
         let report = admin.cluster_report(Some("rides"), Vec::new()).await;
         report.is_ok_and(|r| r.groups[0].quorum_have == 3)
     })
     .await;
-    // One that the program has known from the beginning.
+    // Kill another node.
     let other = usize::from(leader == 0);
     cluster[other].kill9().await;
     goes_on().await;

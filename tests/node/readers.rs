@@ -1,4 +1,4 @@
-//! What readers are told of what is no longer there: messages, and streams.
+//! Paging, cursors, and how readers learn of trimmed messages and removed streams.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -67,7 +67,7 @@ async fn no_shard_has_every_page_to_itself() {
     api.create_simple("s", SHARDS).await;
     let (mut seen, mut cursor) = (BTreeSet::new(), None);
     for _ in 0..SHARDS {
-        // More comes than is fetched.
+        // Publish more than one page fetches.
         fill(&api, "s", 200).await;
         let page = fetch(&api, cursor, Duration::ZERO).await.unwrap();
         assert_eq!(page.messages.len(), 10);
@@ -111,7 +111,7 @@ async fn a_shard_with_large_messages_has_its_turn_beside_a_busy_one() {
     assert!(seen.contains(&2_000), "{seen:?}");
 }
 
-/// Also where another stream has its name by then.
+/// The reader gets the error even if a new stream has taken the name.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_reader_learns_that_the_stream_is_removed() {
     let node = Node::start(Options::plain()).await;
@@ -138,19 +138,21 @@ async fn a_waiting_reader_learns_that_the_stream_is_removed() {
     let ended = async {
         loop {
             match reader.next().await {
-                // Its last heartbeat may have been on its way.
+                // A heartbeat may still be in flight.
                 Ok(Some(Event::Heartbeat(_))) => {}
                 Ok(other) => panic!("{other:?}"),
                 Err(failure) => return failure,
             }
         }
     };
-    let failure = tokio::time::timeout(TIMEOUT, ended).await.expect("it is told");
+    let failure = tokio::time::timeout(TIMEOUT, ended)
+        .await
+        .expect("the reader gets an error");
     assert_eq!(
         (failure.reason.as_str(), failure.retry.as_str()),
         ("STREAM_REMOVED", "cannot_work")
     );
-    // If it was not asked before the stream was removed, there is another one now, which the cursor does not fit.
+    // If the fetch arrived after the removal, it found no stream, or a new stream that does not match its cursor.
     let failure = waiting.await.unwrap().unwrap_err();
     assert!(
         ["STREAM_REMOVED", "BAD_CURSOR", "STREAM_NOT_FOUND"].contains(&failure.reason.as_str()),
@@ -158,7 +160,7 @@ async fn a_waiting_reader_learns_that_the_stream_is_removed() {
     );
 }
 
-/// A client that closes its side at once grants no more than it opens with, and still reads everything.
+/// A client that half-closes immediately has only its initial credit, and reads the rest by resuming from the cursor.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_without_credit_learns_where_to_go_on() {
     let mut node = Node::start(Options::plain()).await;
@@ -193,22 +195,24 @@ async fn a_reader_without_credit_learns_where_to_go_on() {
             }
         }
         ends.push(end);
-        assert_ne!(end, "nothing", "it was not told why its session ended");
+        assert_ne!(end, "nothing", "the session ended without a final frame");
     }
     assert!(read.into_iter().eq(1..=50));
     assert_eq!(ends, ["go away", "go away", "caught up"]);
 
-    // One that follows the stream is told that the node stops.
+    // A following reader receives `go_away` when the node stops.
     open.stop_at_tail = false;
     let mut reader = api.read_half_closed(open).await.unwrap();
     while !matches!(reader.next().await.unwrap(), Some(Event::CaughtUp(_))) {}
     node.term();
-    let last = tokio::time::timeout(TIMEOUT, reader.next()).await.expect("it is told");
+    let last = tokio::time::timeout(TIMEOUT, reader.next())
+        .await
+        .expect("the reader receives go_away");
     assert!(matches!(last, Ok(Some(Event::GoAway(_)))), "{last:?}");
     assert!(node.wait_exit().await.success());
 }
 
-/// Compressed to next to nothing, it is more than an uncompressed batch may be.
+/// The batch is tiny when compressed, but the selected records exceed the size limit of an uncompressed batch.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_chosen_of_a_compressed_batch_is_bounded_by_its_true_size() {
     const SIZE: usize = 500_000;
@@ -242,7 +246,7 @@ async fn what_is_chosen_of_a_compressed_batch_is_bounded_by_its_true_size() {
     assert!((1..=3).contains(&page.messages.len()), "{}", page.messages.len());
 }
 
-/// Whoever is stopped before anything came, or where something is missing, goes on from there the next time.
+/// A reader that stops before its first message, or at a gap, can resume from there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cursor_is_there_from_the_start_and_behind_what_is_gone() {
     let node = Node::start(Options::plain()).await;
@@ -263,7 +267,7 @@ async fn a_cursor_is_there_from_the_start_and_behind_what_is_gone() {
     api.streams().purge_stream(purge).await.unwrap();
     let mut reader = from(Start::Cursor(new)).await;
     assert_eq!(reader.next().await.unwrap_err().reason, reason::TRUNCATED);
-    let behind = reader.cursor().cloned().expect("behind what is gone");
+    let behind = reader.cursor().cloned().expect("a cursor after the gap");
     let mut reader = from(Start::Cursor(behind)).await;
     assert_eq!(reader.next().await.unwrap().unwrap().sequence, 9);
 }

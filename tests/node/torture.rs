@@ -1,5 +1,5 @@
-//! Crash rounds: publish under load, die, come back, and everything that was acknowledged must be there, once, in
-//! order, unchanged.
+//! Crash rounds: publish under load, crash the node and restart it. Every acknowledged message must then be stored
+//! once, in order and unchanged.
 //!
 //! `ROUNDS` and `SEED` come from the environment: `make torture ROUNDS=100 SEED=7`.
 
@@ -34,7 +34,7 @@ async fn verify(node: &Node, history: &History) -> Result<String, Vec<String>> {
             .map_err(|e| vec![format!("reading {stream}: {e:?}")])?;
         let tally = history.check(stream, &stored)?;
         summary += &format!(
-            " {stream}: {} messages, {} batches known, {} unknown there, {} not",
+            " {stream}: {} messages, {} batches acknowledged, {} unknown and stored, {} unknown and not stored",
             tally.messages, tally.acked_batches, tally.unknown_there, tally.unknown_absent
         );
     }
@@ -42,7 +42,7 @@ async fn verify(node: &Node, history: &History) -> Result<String, Vec<String>> {
 }
 
 fn shape_of_round(round: u64) -> Shape {
-    // Now and then enough to fill memory tables, so that flushes and compactions are hit too.
+    // Occasionally write enough to fill the memtables, so that crashes also hit flushes and compactions.
     if round % 10 == 3 {
         Shape {
             records_max: 60,
@@ -53,7 +53,8 @@ fn shape_of_round(round: u64) -> Shape {
     }
 }
 
-/// Every other start, roughly, with buffers so small that flushes, compactions and purges of the log happen all the time.
+/// For about half of the starts, returns flags for buffers so small that flushes, compactions and log purges run
+/// constantly.
 fn buffers(rng: &mut StdRng) -> Vec<String> {
     let small = [
         "--storage-log-write-buffer",
@@ -71,7 +72,7 @@ fn buffers(rng: &mut StdRng) -> Vec<String> {
     }
 }
 
-/// Everything stored is read and compared in each round: beyond this a new node takes over.
+/// Each round reads and compares all stored data, so a fresh node is started after this many batches.
 const BATCHES_MAX: u64 = 60_000;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +100,7 @@ async fn kill_rounds() {
         (load, _) = running.join().await;
         node.options.flags = buffers(&mut rng);
         if rng.random_bool(0.3) {
-            // It dies again on its way up.
+            // Kill the node again during startup.
             node.launch();
             tokio::time::sleep(Duration::from_micros(rng.random_range(0..60_000))).await;
             node.kill9().await;
@@ -181,11 +182,11 @@ async fn power_rounds() {
     );
 }
 
-/// The rounds above would find a loss: on a disk that says it synced and did not, they do. Either acknowledged
-/// messages are missing and the check says so, or the node itself notices and refuses to start.
+/// Checks that the rounds above can detect data loss, using a disk that ignores fsync. Either the check finds missing
+/// messages, or the node detects the loss and does not start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lying_disk_is_noticed() {
-    let seed = seed("a_lying_disk_is_noticed");
+    let seed = seed("disk_that_ignores_fsync_is_detected");
     let mut rng = StdRng::seed_from_u64(seed);
     let rounds = 6;
     let mut noticed = 0;
@@ -210,6 +211,6 @@ async fn a_lying_disk_is_noticed() {
         };
         noticed += u32::from(!fine);
     }
-    assert!(noticed > 0, "SEED={seed}: {rounds} disks lied and nobody noticed");
-    println!("{noticed} of {rounds} lying disks noticed");
+    assert!(noticed > 0, "SEED={seed}: no loss was detected in {rounds} rounds");
+    println!("loss was detected in {noticed} of {rounds} rounds");
 }

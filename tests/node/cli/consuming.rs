@@ -1,4 +1,4 @@
-//! `mainstem consume` uses up no message that it does not show.
+//! `mainstem consume` never uses up a message that it does not print.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
@@ -29,7 +29,7 @@ async fn a_count_leaves_the_rest_to_a_consumer_without_acks() {
     let mut command = cli.command(&["consume", "s", "c", "--raw", "--follow", "-n", "100"]);
     let mut consuming = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(consuming.stdout.take().unwrap()).lines();
-    // By then it has returned their credit.
+    // By now the command has returned the credit for these messages.
     assert_eq!(lines.by_ref().take(90).count(), 90);
     cli.piped(&["pub", "s", "-q"], "x\n".repeat(50).as_bytes());
     assert_eq!(lines.count(), 10);
@@ -37,7 +37,7 @@ async fn a_count_leaves_the_rest_to_a_consumer_without_acks() {
     assert_eq!(cli.text(&["consume", "s", "c", "--raw"]).lines().count(), 40);
 }
 
-/// As from a script whose variable is not set.
+/// An empty name can come from an unset variable in a script.
 #[tokio::test]
 async fn an_empty_name_stands_for_no_consumer() {
     let node = Node::start(Options::plain()).await;

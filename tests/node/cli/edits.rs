@@ -1,4 +1,4 @@
-//! What changes of a stream remove, and what cannot be changed.
+//! Stream edits that delete messages, and settings that cannot be changed.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -8,15 +8,15 @@ use std::time::Duration;
 use super::Cli;
 use crate::harness::{Node, Options};
 
-/// Both ends of a new terminal: what a user types into, and what a command reads.
+/// Opens a pseudo-terminal, and returns the user's end and the command's end.
 #[allow(unsafe_code)]
 fn terminal() -> (File, File) {
     let (mut user, mut command) = (0, 0);
     let none = std::ptr::null_mut();
-    // SAFETY: both numbers are there to be filled, and nothing else is asked for.
+    // SAFETY: both pointers are valid, and the other arguments may be null.
     let opened = unsafe { libc::openpty(&raw mut user, &raw mut command, none, none.cast(), none.cast()) };
     assert_eq!(opened, 0, "{}", std::io::Error::last_os_error());
-    // SAFETY: nobody else has them.
+    // SAFETY: the descriptors were just opened and have no other owner.
     let own = |fd| File::from(unsafe { OwnedFd::from_raw_fd(fd) });
     (own(user), own(command))
 }
@@ -29,7 +29,7 @@ impl Cli<'_> {
     }
 }
 
-/// Scripts go on, and hear of it.
+/// Without a terminal, the edit proceeds and prints a warning.
 #[tokio::test]
 async fn tighter_limits_tell_what_they_remove() {
     let node = Node::start(Options::plain()).await;
@@ -40,7 +40,7 @@ async fn tighter_limits_tell_what_they_remove() {
     assert_eq!(
         cli.said("stream edit s --max-messages 5 --discard new"),
         "",
-        "what is there stays"
+        "existing messages are kept"
     );
     let said = cli.said("stream edit s --discard old");
     assert!(
@@ -84,13 +84,13 @@ async fn on_a_terminal_it_is_asked_before_limits_remove_anything() {
         let info = cli.text(&["stream", "info", "s"]);
         let limit = info.lines().find_map(|line| line.strip_prefix("max messages")).unwrap();
         assert_eq!(limit.trim(), left);
-        // What was typed is shown there.
+        // The terminal echoes the input.
         let mut shown = [0; 1];
         user.read_exact(&mut shown).unwrap();
     }
 }
 
-/// The steps that are advised, typed as they are.
+/// Runs the suggested commands verbatim.
 #[tokio::test]
 async fn a_stream_is_created_again_with_other_shards() {
     let node = Node::start(Options::plain()).await;
@@ -121,7 +121,7 @@ async fn a_stream_is_created_again_with_other_shards() {
         all
     };
     let before = messages();
-    assert_eq!(before.len(), 40, "ids are forgotten soon");
+    assert_eq!(before.len(), 40, "the IDs have expired");
 
     let said = cli.fails(2, &["stream", "edit", "CP", "--shards", "3"]);
     assert!(said.contains("the number of shards is fixed"), "{said}");
@@ -131,7 +131,7 @@ async fn a_stream_is_created_again_with_other_shards() {
         .collect();
     assert_eq!(steps.len(), 5, "{said}");
     for step in steps {
-        // Nobody is there to be asked.
+        // There is no terminal for a confirmation.
         let step = step.replace("stream rm", "stream rm --yes");
         let mut shell = cli.command(&[]);
         let program = shell.get_program().to_owned();
@@ -152,7 +152,7 @@ async fn a_stream_is_created_again_with_other_shards() {
     assert_eq!(info["shards"].as_array().unwrap().len(), 3);
     assert_eq!(info["subjects"], serde_json::json!(["CP.>", "other.*"]));
 
-    // These steps would make a plain stream of a work queue.
+    // The steps would turn a work queue into a plain stream, so they are not suggested.
     cli.text(&["stream", "create", "jobs", "--retention", "work-queue"]);
     let said = cli.fails(2, &["stream", "edit", "jobs", "--partitions", "3"]);
     assert!(said.contains("--source jobs") && !said.contains("stream rm"), "{said}");

@@ -1,4 +1,4 @@
-//! What `mainstem pub` stores of an input, and what it says of that.
+//! Partial imports with `mainstem pub`, and how they are reported.
 
 use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
@@ -9,7 +9,7 @@ use super::Cli;
 use crate::harness::{self, Node, Options};
 
 impl Cli<'_> {
-    /// Publishes an input that has to fail with this code; returns what was said.
+    /// Publishes an input that must fail with `code`, and returns the standard error.
     #[track_caller]
     fn refused(&self, code: i32, args: &[&str], input: &[u8]) -> String {
         let file = self.write("input", input);
@@ -31,7 +31,8 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
     range.map(|n| n.to_string()).collect()
 }
 
-/// All before it is stored, nothing behind it, and that is what is said. The rest can be published from there.
+/// Every record before the invalid one is stored, and none after it. The error says so, and the import can resume
+/// there.
 #[tokio::test]
 async fn an_input_ends_at_the_record_that_cannot_be_stored() {
     let node = Node::start(Options::plain()).await;
@@ -98,7 +99,7 @@ async fn a_full_stream_takes_what_fits_and_the_next_record_is_named() {
     assert!(cli.lines("few") == numbers(1..1_001));
 }
 
-/// An option that is taken is used, for lines as for one message; and what is not stored is told to whoever asks for no more.
+/// Options apply to JSON lines as they do to a single message. Duplicates are reported even with `-q`.
 #[tokio::test]
 async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
     let node = Node::start(Options::plain()).await;
@@ -141,11 +142,11 @@ async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
         (&"a-1".into(), &"own".into())
     );
     assert_eq!(stored[1]["headers"][0]["value"], "tour");
-    // What was purged can be published again.
+    // Purged messages can be published again.
     cli.ok(&["stream", "purge", "s", "--yes"]);
     assert_eq!(publish(&[]), "");
     assert_eq!(cli.lines("s").len(), 2);
-    // The proposal names the input, so that the next import has other ids.
+    // The suggested ID includes the input's name, so that another import gets different IDs.
     let said = cli.refused(2, &["s", "--msg-id", "x"], b"a");
     assert!(said.contains("--msg-id 'input-{n}'"), "{said}");
 }
@@ -183,7 +184,7 @@ async fn lines_of_an_old_mac_are_not_one_message() {
     assert_eq!(cli.text(&["sub", "s", "--raw"]), "a\nb\nc\n");
 }
 
-/// Where no record divides what is stored from what is not, messages without ids would be doubled.
+/// If the stored records are not a prefix of the input, a retry without message IDs would store duplicates.
 #[tokio::test]
 async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
     let node = Node::start(Options::plain()).await;
@@ -210,7 +211,7 @@ async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
 fn ends(mut child: Child) -> (Option<i32>, String) {
     let begun = Instant::now();
     while child.try_wait().unwrap().is_none() {
-        assert!(begun.elapsed() < harness::TIMEOUT, "it does not end");
+        assert!(begun.elapsed() < harness::TIMEOUT, "the command did not exit");
         std::thread::sleep(Duration::from_millis(10));
     }
     let Output { status, stderr, .. } = child.wait_with_output().unwrap();
@@ -219,11 +220,12 @@ fn ends(mut child: Child) -> (Option<i32>, String) {
 
 #[allow(unsafe_code)]
 fn signal(child: &Child, signal: i32) {
-    // SAFETY: takes numbers only; the child was not waited for.
+    // SAFETY: `kill` takes no pointers, and the child has not been reaped.
     assert_eq!(unsafe { libc::kill(child.id() as i32, signal) }, 0);
 }
 
-/// Whoever runs the tests in the background may have them ignore what the keyboard sends, and so would the program.
+/// Restores the default SIGINT handler. Tests that run in the background ignore SIGINT, and the child would inherit
+/// that.
 #[allow(unsafe_code)]
 fn hears_signals(command: &mut std::process::Command) -> &mut std::process::Command {
     // SAFETY: `signal` may be called between fork and exec.
@@ -235,7 +237,7 @@ fn hears_signals(command: &mut std::process::Command) -> &mut std::process::Comm
     }
 }
 
-/// Whoever stops an import hears where to go on: while it waits for more to read, and while it publishes.
+/// An interrupted import reports where to resume, whether it was waiting for input or publishing.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_that_is_stopped_tells_what_is_stored() {
     let node = Node::start(Options::plain()).await;
@@ -254,7 +256,7 @@ async fn an_import_that_is_stopped_tells_what_is_stored() {
         while cli.lines(stream).len() < 3 {
             assert!(begun.elapsed() < harness::TIMEOUT);
         }
-        // Held open, or written to for as long as somebody reads.
+        // Either hold the input open, or write to it until the command exits.
         let writer = std::thread::spawn(move || {
             for n in 4_u64.. {
                 if stream == "waits" {
@@ -283,7 +285,7 @@ async fn an_import_that_is_stopped_tells_what_is_stored() {
     }
 }
 
-/// It would wait until the stream forgets ids, unless a time is asked for.
+/// Without `--retry-for`, the command would wait until the stream's message IDs expire.
 #[tokio::test]
 async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
     let node = Node::start(Options::plain()).await;
@@ -300,7 +302,7 @@ async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
         said.contains("gave up after 3s") && said.contains("MESSAGE_IDS_FULL"),
         "{said}"
     );
-    // The first batch may have had fewer messages than fit, and the next one more.
+    // The first batch may have been smaller than the ID limit, and the second too large for the rest.
     let next = cli.lines("s").len() + 1;
     let advice = format!("--from-record {next} and the same message ids");
     assert!(next <= 11 && said.contains(&advice), "{next}: {said}");

@@ -1,4 +1,4 @@
-//! `mainstem kv`.
+//! Tests of `mainstem kv`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! Watches, the expiry of removal markers, and compaction.
+//! Watches, expiry of delete markers, and compaction.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,7 @@ async fn stored(client: &Client) -> u64 {
     stream.shards.iter().map(|shard| shard.messages).sum()
 }
 
-/// The next event as `key=value`, `-key` or `caught up`.
+/// Returns the next event as `key=value`, `-key` or `caught up`.
 async fn next(watch: &mut Watch) -> String {
     let event = tokio::time::timeout(TIMEOUT, watch.next_event()).await.unwrap();
     let WatchEvent::Entry(entry) = event.unwrap().unwrap() else {
