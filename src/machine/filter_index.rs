@@ -11,7 +11,7 @@ use crate::model::Filter;
 /// Lookups visit their results in no particular order.
 #[derive(Debug, Default)]
 pub struct FilterIndex {
-    /// By the next token. The wildcards `*` and `>` are ordinary keys, because no subject contains them.
+    /// Child nodes by token. The wildcards `*` and `>` are ordinary keys, because no subject contains them.
     children: HashMap<Box<str>, FilterIndex>,
     /// Owners of the filter that ends at this node.
     ids: BTreeSet<u64>,
@@ -56,7 +56,7 @@ impl FilterIndex {
         self.visit_overlaps(Some(filter.as_str()), visit);
     }
 
-    /// Whether `test` holds for an owner of a filter that matches `subject`.
+    /// Returns whether `test` holds for any owner of a filter that matches `subject`.
     pub fn any_match(&self, subject: &str, mut test: impl FnMut(u64) -> bool) -> bool {
         let mut found = false;
         self.matching(subject, &mut |ids| found = found || ids.iter().any(|id| test(*id)));

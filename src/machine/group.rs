@@ -1,4 +1,4 @@
-//! The state machines of one group: routes each command to its shard, or to the catalog.
+//! Routes each command of a Raft group to the state machine of its shard, or to the catalog.
 
 use std::collections::BTreeMap;
 
@@ -11,63 +11,66 @@ use super::{AdoptFault, ApplyError, FEATURE_LEVEL, UnknownFeature};
 use crate::model::{GroupId, LogIndex, Revision, Sequence, ShardId, Term};
 use crate::wire::internal::v1::{self as pb, group_command::Op};
 
-/// The answer to a command.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum GroupOutcome {
-    /// The shard exists; `existed`: it did before.
+    /// The shard exists. `existed` is true if it existed before the command.
     Created {
         existed: bool,
     },
     /// The outcome of an update of a shard's settings.
     Updated(UpdateOutcome),
-    /// The shard is removed; `existed` is false if there was none.
+    /// The shard was removed. `existed` is false if there was no such shard.
     Removed {
         existed: bool,
     },
-    /// One for each item, in order.
+    /// The outcome of each item of a publish, in order.
     Published(Vec<ItemOutcome>),
     /// The outcome of an expiry.
     Expired(ExpireOutcome),
-    /// The outcome of a purge. With an error, nothing was done.
+    /// The outcome of a purge. A rejected purge changes nothing.
     Purged(Result<PurgeOutcome, PurgeRefusal>),
-    /// The consumer is as asked; or, in the first shard, another one has its name, or a part of its messages.
+    /// The consumer was created or updated. The first shard returns a conflict instead if another consumer has the same
+    /// name or would receive some of the same messages.
     ConsumerSet(Result<(), ConsumerConflict>),
     ConsumerRemoved {
         existed: bool,
     },
-    /// The shard does not have the consumer.
+    /// The consumer does not exist in this shard.
     NoConsumer,
     Consumed(Consumed),
-    /// What another cluster's copy has was stored, or not.
+    /// The outcome of storing data mirrored from another cluster.
     Mirrored(MirrorOutcome),
-    /// The outcome of a change of the catalog.
+    /// The outcome of a catalog command.
     Meta(MetaOutcome),
-    /// The shard accepts nothing more in this group. Its adoption has to find the same `tail` and `digest`.
+    /// The shard is sealed and accepts no more commands in this group. The adopting group must find the same `tail` and
+    /// `digest`.
     Sealed {
         tail: Sequence,
         digest: u64,
         existed: bool,
     },
-    /// The shard is open in this group and stays in it: its move was given up.
+    /// The shard move was aborted. The shard is open and stays in this group.
     Unsealed,
-    /// The shard belongs to this group from now on; `existed`: it did before.
+    /// The shard now belongs to this group. `existed` is true if it had already been adopted.
     Adopted {
         tail: Sequence,
         existed: bool,
     },
-    /// The digest of each shard in the request; 0: the shard is not here, or is sealed.
+    /// The digest of each requested shard, or 0 for a shard that is missing or sealed.
     Checked(Vec<u64>),
-    /// The shard was sealed here: it belongs to that group, or soon will. Nothing was done.
+    /// The shard is sealed here and belongs, or will soon belong, to group `to`. Nothing was changed.
     Moved {
         to: GroupId,
     },
-    /// The shard is not here, or its stream is removed: nothing was done.
+    /// The shard is not in this group, or its stream has been removed. Nothing was changed.
     NoShard,
 }
 
-/// The group, and the index in its log, that this node's own replica of that group must have applied before the command
-/// can be applied here. Two groups never wait for each other: an adoption is proposed after its seal is committed, so
-/// it waits only for something older than itself.
+/// Returns the group and log index that the local node must have applied before it can apply `command`.
+///
+/// This cannot deadlock. An adoption is proposed only after its seal is committed, so it always waits for an older
+/// entry.
 pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => {
@@ -78,8 +81,9 @@ pub fn waits_for(command: &pb::GroupCommand) -> Option<(GroupId, LogIndex)> {
     }
 }
 
-/// Whether an adoption finds what it needs, or is already done. Then it does not wait, and the replica that sealed the
-/// shard may be gone.
+/// Returns whether `command` is an adoption that is already complete or whose sealed shard is available locally.
+///
+/// Such an adoption must not wait for the source group, because the replica that sealed the shard may no longer exist.
 pub fn is_adoptable(command: &pb::GroupCommand, view: &dyn ShardView) -> Result<bool, ViewError> {
     match &command.op {
         Some(Op::AdoptShard(adopt)) => ShardMachine::is_adoptable(view, adopt),
@@ -96,7 +100,7 @@ pub struct GroupMachine {
 }
 
 impl GroupMachine {
-    /// A data group with the shards loaded from its records.
+    /// Creates the machine of a data group from its loaded shards.
     pub fn data(group: GroupId, shards: impl IntoIterator<Item = ShardMachine>) -> Self {
         Self {
             group,
@@ -105,7 +109,7 @@ impl GroupMachine {
         }
     }
 
-    /// The meta group.
+    /// Creates the machine of the catalog group.
     pub fn meta_group(meta: MetaMachine) -> Self {
         Self {
             group: GroupId::META,
@@ -114,27 +118,25 @@ impl GroupMachine {
         }
     }
 
-    /// The id of this group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// A shard of this group.
     pub fn shard(&self, shard: ShardId) -> Option<&ShardMachine> {
         self.shards.get(&shard)
     }
 
-    /// All shards, by id.
+    /// Returns all shards in id order.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = &ShardMachine> {
         self.shards.values()
     }
 
-    /// The catalog, in the meta group.
+    /// Returns the catalog, or `None` in a data group.
     pub fn meta(&self) -> Option<&MetaMachine> {
         self.meta.as_ref()
     }
 
-    /// Applies the content of an entry of this term. After an error, the replica must not continue.
+    /// Applies the command of a log entry from `term`. The replica must stop after an error.
     pub fn apply(
         &mut self,
         view: &dyn ShardView,
@@ -184,7 +186,7 @@ impl GroupMachine {
                 Err(answer) => answer,
             },
             Op::Purge(purge) => match self.owned(purge.shard_id) {
-                // The proposer has an old view: the name may belong to another stream now.
+                // The proposer's view of the catalog is stale. The name may now belong to another stream.
                 Ok(shard) if shard.is_closed() || shard.follows() => GroupOutcome::NoShard,
                 Ok(shard) => GroupOutcome::Purged(shard.apply_purge(view, sink, level, purge)?),
                 Err(answer) => answer,
@@ -222,7 +224,7 @@ impl GroupMachine {
         })
     }
 
-    /// A shard that is here and not sealed; otherwise the answer to the command.
+    /// Returns the shard if it is in this group and not sealed. Otherwise returns the outcome for the command.
     fn owned(&mut self, shard: u64) -> Result<&mut ShardMachine, GroupOutcome> {
         match self.shards.get_mut(&ShardId::new(shard)) {
             None => Err(GroupOutcome::NoShard),
@@ -235,8 +237,8 @@ impl GroupMachine {
         }
     }
 
-    /// The digests are the same on every replica. Sealed shards count as missing: replicas that were loaded since the
-    /// seal may not have them.
+    /// Returns the digest of each shard. Sealed shards count as missing, so that all replicas agree: a replica that was
+    /// reloaded after the seal may not have them.
     fn digests(&self, shards: &[u64]) -> Vec<u64> {
         let open = |id: &u64| {
             self.shards
@@ -303,7 +305,7 @@ impl GroupMachine {
             return Ok(GroupOutcome::NoShard);
         }
         if let Some(shard) = known {
-            // A shard that left this group may come back; a shard that is still open here cannot be adopted here.
+            // A shard that left this group may return to it, but a shard that is still open here cannot be adopted.
             if shard.seal().is_none() {
                 return Err(AdoptFault::NotSealed {
                     shard: id,
@@ -325,7 +327,7 @@ impl GroupMachine {
         create: &pb::CreateShard,
     ) -> Result<GroupOutcome, ApplyError> {
         let id = ShardId::new(create.shard_id);
-        // A shard that went to another group is no longer in this one's records.
+        // A shard that has moved to another group is no longer in `self.shards`, but must not be recreated.
         let existed =
             self.shards.contains_key(&id) || view.shard_state(id)?.is_some_and(|state| state.group != self.group);
         if !existed {
@@ -337,7 +339,7 @@ impl GroupMachine {
     }
 }
 
-/// A shard's own settings, with what the catalog says of its stream's identity and role.
+/// Returns the shard's `own` settings with the stream's identity and role taken from `catalog`.
 fn in_role_of(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::ShardConfig {
     pb::ShardConfig {
         stream_id: catalog.stream_id,

@@ -1,8 +1,10 @@
-//! Pure state machines, without IO, async code, a clock or randomness: their behaviour depends only on the entry and on
-//! the group's own applied state, which they read through [`port`].
+//! Deterministic state machines for shards and the catalog.
 //!
-//! After an apply has failed, the machine must not be used again: its memory may be ahead of what was written. The
-//! group stops and loads it again.
+//! The machines use no I/O, async code, clock or randomness. Their behaviour depends only on the log entry and on the
+//! Raft group's own applied state, which they read through [`port`].
+//!
+//! A machine must not be used after an apply has failed, because its in-memory state may be ahead of the stored state.
+//! The group stops and reloads it.
 
 pub mod consumer;
 mod filter_index;
@@ -25,23 +27,25 @@ pub use shard::{AdoptFault, Due, Epochs, ShardMachine, Wait, batch_digest};
 
 use port::ViewError;
 
-/// The newest feature level that this binary supports. Each entry carries the level at which it was written, and is
-/// applied by the rules of that level, which never change afterwards. The contents of the levels: docs/decisions/0037.
+/// The newest feature level that this binary supports.
+///
+/// Each log entry records the level at which it was written and is applied by the rules of that level. The rules of a
+/// released level never change. See `docs/internals/state-machines.md`.
 pub const FEATURE_LEVEL: u32 = 3;
 
 /// The newest cluster version that this binary supports.
 pub const CLUSTER_VERSION: u32 = 3;
 
-/// Cluster versions, each with the feature level that may be written from then on, because every node supports it.
+/// Maps each cluster version to the highest feature level that all nodes support at that version.
 const LEVELS: &[(u32, u32)] = &[(1, 1), (2, 2), (CLUSTER_VERSION, FEATURE_LEVEL)];
 
-/// The newest feature level that may be written while this cluster version is in force.
+/// Returns the newest feature level that may be written at `cluster_version`.
 pub fn feature_level_of(cluster_version: u32) -> u32 {
     let allowed = LEVELS.iter().filter(|(version, _)| *version <= cluster_version.max(1));
     allowed.map(|(_, level)| *level).max().unwrap_or(1).min(FEATURE_LEVEL)
 }
 
-/// Errors that stop the applying. None of them is an answer to a client: the replica must not continue.
+/// A fatal error while applying an entry. The replica must stop; the error is not a response to a client.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ApplyError {
     /// Applied state could not be read.
@@ -50,32 +54,34 @@ pub enum ApplyError {
     /// The entry was written by a newer version.
     #[error(transparent)]
     UnknownFeature(#[from] UnknownFeature),
-    /// This node's copy of a shard does not match its seal.
+    /// The local copy of a moving shard does not match its seal.
     #[error(transparent)]
     Adopt(#[from] AdoptFault),
 }
 
-/// An entry that this binary does not support: it stops rather than guess.
+/// An entry that this binary cannot apply. The replica stops, because guessing could make replicas diverge.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnknownFeature {
     /// The level is above [`FEATURE_LEVEL`], or missing.
-    #[error("the entry has feature level {found}, this binary knows up to {FEATURE_LEVEL}: install a newer version")]
+    #[error(
+        "the entry has feature level {found}, but this binary supports up to {FEATURE_LEVEL}: install a newer version"
+    )]
     Level { found: u32 },
-    /// The command decodes to nothing.
-    #[error("the entry holds a command that this binary does not know: install a newer version")]
+    /// The command is empty or of an unknown type.
+    #[error("the entry contains a command that this binary does not support: install a newer version")]
     Command,
-    /// A meta command in a group that is not the meta group, or the other way round.
-    #[error("the entry holds a command of another kind of group")]
+    /// A catalog command was sent to a data group, or a shard command to the catalog.
+    #[error("the entry contains a command for a different kind of Raft group")]
     WrongGroup,
 }
 
-/// Why persisted records cannot be loaded.
+/// An error while loading persisted records.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot load {what}: {why}")]
 pub struct LoadError {
-    /// The record concerned.
+    /// The record that failed to load.
     pub what: String,
-    /// The error in it.
+    /// The cause.
     pub why: String,
 }
 
@@ -94,7 +100,7 @@ mod tests {
 
     #[test]
     fn every_level_has_its_version() {
-        assert_eq!(feature_level_of(0), 1, "before there were versions");
+        assert_eq!(feature_level_of(0), 1, "version 0 predates cluster versions");
         for pair in LEVELS.windows(2) {
             assert!(pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1, "{pair:?}");
         }
@@ -102,7 +108,7 @@ mod tests {
         assert_eq!(
             newest,
             Some(FEATURE_LEVEL),
-            "a level that no version lets through is never written"
+            "no cluster version enables the newest feature level"
         );
         assert_eq!(feature_level_of(u32::MAX), FEATURE_LEVEL);
     }

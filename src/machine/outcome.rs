@@ -1,4 +1,4 @@
-//! The answers of an apply. The leader turns them into acks and errors; followers drop them.
+//! Results of applying shard commands. The leader turns them into acks and errors; followers discard them.
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
@@ -7,90 +7,91 @@ use crate::model::subject::SubjectError;
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The answer to one item of a publish.
+/// The outcome of one item of a publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ItemOutcome {
     /// At least one record was stored.
     Stored(StoredItem),
-    /// Every record was a duplicate by message id: nothing was stored.
+    /// Every record had a duplicate message id, so nothing was stored.
     AllDuplicates(DuplicateItem),
-    /// Nothing was stored, for this reason.
+    /// The item was rejected and nothing was stored.
     Refused(Refusal),
 }
 
-/// The position of an item's records.
+/// The position at which an item's records were stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredItem {
-    /// Sequence of the first record stored, inclusive. Records that are not duplicates follow densely.
+    /// Sequence of the first stored record. The other stored records follow without gaps.
     pub first: Sequence,
-    /// Sequence of the last one, inclusive.
+    /// Sequence of the last stored record.
     pub last: Sequence,
-    /// Next sequence of the shard after this item; for a whole duplicate: the current one.
+    /// The shard's next sequence after this item. For a retried batch, the shard's current next sequence.
     pub tail: Sequence,
-    /// When it was appended.
     pub append_time: TimeUs,
-    /// The term of the entry that stored it.
+    /// Raft term of the entry that stored the item.
     pub term: Term,
-    /// Records that were not stored, ascending by position. Empty for a whole duplicate that is no longer retained.
+    /// Records that were skipped as duplicates, ordered by position. Empty for a retried batch that is no longer
+    /// retained.
     pub duplicates: Vec<Duplicate>,
-    /// The producer had sent this number before: this repeats the first answer, and nothing was stored now.
+    /// The producer had already sent this batch. This outcome repeats the original response, and nothing new was
+    /// stored.
     pub whole_duplicate: bool,
-    /// On a stream of counters: the total of each record's subject with it; of a duplicate, the present one. Empty for a whole
-    /// duplicate.
+    /// For a counter stream, the total of each record's subject after that record. A duplicate record gets the current
+    /// total. Empty for a retried batch.
     pub totals: Vec<i64>,
 }
 
-/// An item that stored nothing because each of its message ids was known.
+/// An item that stored nothing because all of its message ids were duplicates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DuplicateItem {
     /// Next sequence of the shard.
     pub tail: Sequence,
-    /// When the duplicates were detected.
+    /// Time at which the duplicates were detected.
     pub append_time: TimeUs,
-    /// The term of the entry that detected them.
+    /// Raft term of the entry that detected the duplicates.
     pub term: Term,
-    /// Every record, ascending by position.
+    /// All records of the item, ordered by position.
     pub duplicates: Vec<Duplicate>,
-    /// The producer had sent this number before.
+    /// The producer had already sent this batch.
     pub whole_duplicate: bool,
-    /// On a stream of counters: the present total of each record's subject. Empty for a whole duplicate.
+    /// For a counter stream, the current total of each record's subject. Empty for a retried batch.
     pub totals: Vec<i64>,
 }
 
-/// A record that was not stored because its message id was known.
+/// A record that was not stored because its message id is a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Duplicate {
-    /// In its batch, from 0.
+    /// Zero-based position in the batch.
     pub position: u32,
-    /// Where the first message with this id was stored; `None` if it has been trimmed since, or is no longer known.
+    /// Sequence of the first message with this id, or `None` if that message was trimmed or is no longer tracked.
     pub original: Option<Sequence>,
 }
 
-/// Why nothing of an item was stored.
+/// The reason why a publish item was rejected. None of its records were stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The leader validates batches, so it should have refused this one.
+    /// The batch is malformed. The leader validates batches, so it should not have proposed this one.
     #[error("the batch is damaged or malformed")]
     BadBatch,
-    /// A message is over the stream's limit (or over `max_bytes` all by itself).
+    /// A message exceeds the stream's message size limit, or is larger than `max_bytes`.
     #[error("a message is larger than the stream allows ({max} bytes)")]
     MessageTooLarge { max: u64 },
-    /// The stream refuses what does not fit, and the batch is too large even for an empty stream.
-    #[error("the batch is larger than the whole stream may be")]
+    /// The stream rejects new messages when full, and the batch would not fit even if the stream were empty.
+    #[error("the batch exceeds the limits of the entire stream")]
     LargerThanStream,
-    /// The batch has more new message ids than the shard may remember in total.
-    #[error("the batch carries more message ids than the stream remembers ({max})")]
+    /// The batch has more new message ids than the shard's deduplication window can hold.
+    #[error("the batch has more message ids than the stream's deduplication window can hold ({max})")]
     TooManyIds { max: u32 },
     /// The stream is partitioned by key, or wildcard filters exceed their work limit.
     #[error(
-        "the last sequence of a subject cannot be expected on a stream partitioned by key, or if more than 1000 subjects begin like \
-         the expected filters before their first wildcards"
+        "an expected last subject sequence is not supported on a stream partitioned by key, or if more than 1000 \
+         subjects share the prefixes before the first wildcards of the expected filters"
     )]
     SubjectExpectationUnsupported,
     /// The shard's last sequence is not the expected one.
     #[error("the shard's last sequence is {actual}")]
     LastSequence { actual: Sequence },
-    /// The subject's last sequence is not the expected one (0: no message of the subject is retained).
+    /// The subject's last sequence is not the expected one. `actual` is 0 if the subject has no retained message.
     #[error("the subject's last sequence is {actual}")]
     SubjectLastSequence { actual: Sequence },
     /// Producer sequences start at 1.
@@ -99,84 +100,89 @@ pub enum Refusal {
     /// A session with a higher epoch has taken over.
     #[error("the producer has epoch {epoch} now: a newer session has taken over")]
     Fenced { epoch: u64 },
-    /// A gap in the producer's numbers.
+    /// The producer skipped a sequence number.
     #[error("the producer's next sequence is {expected}")]
     OutOfOrder { expected: u64 },
-    /// The shard does not know the producer, or no longer does, and this is not its first batch. An earlier attempt of
-    /// this batch may have been applied before the producer was forgotten.
-    #[error("the shard does not know this producer (any more): open a new session")]
+    /// The producer is unknown or has expired, and this is not its first batch. An earlier attempt of this batch may
+    /// have been applied before the producer expired.
+    #[error("the producer is unknown to the shard or has expired: open a new session")]
     UnknownProducer,
-    /// The number was used, so long ago that its answer is no longer remembered.
+    /// The producer sequence was already used, and its response has been evicted.
     #[error(
-        "the producer's sequence was used up before, and its answer is no longer remembered (the oldest is {oldest})"
+        "the producer sequence was already used and its response is no longer stored (the oldest stored response is \
+         for {oldest})"
     )]
     AnswerForgotten { oldest: u64 },
-    /// The number was used for a batch with other bytes: by an earlier session of the producer, whose end was not
-    /// awaited, or by a client that encodes a batch differently when it resends it.
+    /// The producer sequence was already used for a different batch. Either an earlier session of the producer still
+    /// had batches in flight, or the client encoded the batch differently when it retried.
     #[error(
-        "the producer's sequence was used for another batch, and nothing of this one was stored: a batch must be sent again byte for byte, and a new one under a new sequence"
+        "the producer sequence was already used for a different batch, so nothing was stored: retry a batch byte for \
+         byte, and use a new sequence for a new batch"
     )]
     ProducerSequenceReused,
-    /// The shard remembers the maximum number of producers.
-    #[error("the shard remembers {max} producers, which is the most it may")]
+    /// The shard already tracks the maximum number of producers.
+    #[error("the shard has reached its limit of {max} producers")]
     TooManyProducers { max: u32 },
-    /// The stream refuses new messages when full, and it is.
+    /// The stream is full and is configured to reject new messages.
     #[error("the stream is full")]
     StreamFull,
-    /// The shard remembers the maximum number of message ids.
-    #[error("the shard remembers {max} message ids, which is the most it may in its window")]
+    /// The shard's deduplication window holds the maximum number of message ids.
+    #[error("the shard has reached its limit of {max} message ids in the deduplication window")]
     IdsFull { max: u32 },
-    /// The batch was gathered from another stream, and does not continue where the shard stands there.
-    #[error("this part of the other stream was gathered already, or an earlier one is missing: it goes on at {next}")]
+    /// The batch comes from a source stream and does not start at the shard's position in that source.
+    #[error("the batch from the source stream is a duplicate or leaves a gap: the next source sequence is {next}")]
     SourceAt { next: u64 },
-    /// Nothing is added to the stream any more.
-    #[error("the stream is sealed: its messages stay as they are, and none is added")]
+    /// The stream is sealed.
+    #[error("the stream is sealed and does not accept new messages")]
     Sealed,
-    /// The stream refuses what exceeds its limit of messages per subject.
+    /// A subject has reached the per-subject message limit, and the stream rejects new messages at that limit.
     #[error(
-        "message {position}: its subject has as many messages as the stream keeps of each, and the stream discards new ones"
+        "message {position}: its subject has reached the stream's limit of messages per subject, and the stream \
+         discards new messages"
     )]
     SubjectFull {
         position: u32,
-        /// The client can divide the batch: its number is not used up.
+        /// The client may split the batch and retry. The producer sequence was not consumed.
         divisible: bool,
     },
-    /// The batch is to be stored as a whole, and a part of it is here.
+    /// The batch is atomic, and only some of its message ids are duplicates.
     #[error(
-        "message {position}: there is a message with its id already, and the others are not there with it; nothing was stored"
+        "message {position}: its id is a duplicate, but the rest of the atomic batch was not stored with it; nothing \
+         was stored"
     )]
     PartlyKnown { position: u32 },
-    /// A total has 64 bits.
-    #[error("message {position}: the total of its counter would be out of the range of 64 bits")]
+    /// A counter total would overflow 64 bits.
+    #[error("message {position}: its counter total would overflow 64 bits")]
     CounterFull {
         position: u32,
-        /// As for `SubjectFull`.
+        /// The client may split the batch and retry. The producer sequence was not consumed.
         divisible: bool,
     },
-    /// Apply removes what a message replaces in the same step, so that is bounded.
+    /// A rollup would delete too many messages. They are deleted in the same apply, so their number is bounded.
     #[error(
-        "message {position}: it would replace more than {TRIM_BATCHES_MAX} messages, which is the most at a time; publish it without the \
-         header, and then remove the messages of its subject before its sequence: `mainstem stream purge --filter SUBJECT --before SEQ`"
+        "message {position}: a rollup can replace at most {TRIM_BATCHES_MAX} messages; publish the message without \
+         the header, then purge the earlier messages of its subject: `mainstem stream purge --filter SUBJECT \
+         --before SEQ`"
     )]
     RollupTooLarge {
         position: u32,
-        /// The client can divide the batch: its number is not used up.
+        /// The client may split the batch and retry. The producer sequence was not consumed.
         divisible: bool,
     },
-    /// The last sequence of one of several subjects is not the expected one.
-    #[error("the last sequence of subject {index} of the expected ones, counted from 0, is {actual}")]
+    /// The batch has several subject expectations, and the one at `index` failed.
+    #[error("the last sequence of expected subject {index} (counting from 0) is {actual}")]
     OneOfSubjects { index: u32, actual: Sequence },
-    /// The batch was checked against an older revision of the stream, which has since been removed or has lost
+    /// The batch was validated against an older revision of the stream. Since then, the stream was removed or lost
     /// subjects.
     #[error("the stream was removed or its subjects were changed (revision {revision}); nothing was stored, try again")]
     StreamChanged { revision: u64 },
 }
 
-/// All codes from here on are of one refusal, and tell its index.
+/// First stored code of `OneOfSubjects`. The code is this value plus the index of the failed expectation.
 const ONE_OF_SUBJECTS: u64 = 1_000;
 
 impl Refusal {
-    /// Whether a retry can help.
+    /// Returns whether a retry can succeed.
     pub fn retry(self) -> RetryClass {
         match matches!(
             self,
@@ -189,7 +195,7 @@ impl Refusal {
         }
     }
 
-    /// The record to which it applies, if it is about a single one.
+    /// Returns the position of the offending record, if the rejection concerns a single record.
     pub fn record(self) -> Option<u32> {
         let (Refusal::SubjectFull { position, .. }
         | Refusal::RollupTooLarge { position, .. }
@@ -201,7 +207,7 @@ impl Refusal {
         Some(position)
     }
 
-    /// The same about a message at another position.
+    /// Returns the same rejection with its record position set to `message`.
     #[must_use]
     pub fn about(mut self, message: u32) -> Self {
         if let Refusal::SubjectFull { position, .. }
@@ -214,7 +220,7 @@ impl Refusal {
         self
     }
 
-    /// The reason code for programs.
+    /// Returns the machine-readable reason code.
     pub fn reason(self) -> Reason {
         match self {
             Refusal::BadBatch => reason::BAD_BATCH,
@@ -243,7 +249,7 @@ impl Refusal {
         }
     }
 
-    /// The actual value of a failed expectation.
+    /// Returns the actual sequence if this is a failed expectation.
     pub fn actual(self) -> Option<Sequence> {
         let (Refusal::LastSequence { actual }
         | Refusal::SubjectLastSequence { actual }
@@ -254,8 +260,10 @@ impl Refusal {
         Some(actual)
     }
 
-    /// The code and figure that a producer's record stores for this refusal; `None` if the refusal uses up no number.
-    /// Disk format: a code is never reused for another refusal.
+    /// Returns the code and value that represent this rejection in a producer record, or `None` if the rejection does
+    /// not consume a producer sequence.
+    ///
+    /// The codes are part of the disk format and must never be reused.
     pub(super) fn to_stored(self) -> Option<(u64, u64)> {
         match self {
             Refusal::BadBatch => Some((1, 0)),
@@ -335,33 +343,33 @@ impl Refusal {
     }
 }
 
-/// What an expiry did.
+/// The result of an expiry command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExpireOutcome {
-    /// Messages removed.
+    /// Number of messages deleted.
     pub messages: u64,
-    /// Producers forgotten.
+    /// Number of producers expired.
     pub producers: u64,
-    /// More is left than one entry may remove: propose the next expiry at once.
+    /// The entry reached its work limit. The leader should propose the next expiry immediately.
     pub more: bool,
 }
 
-/// What a purge did.
+/// The result of a purge command.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct PurgeOutcome {
-    /// Messages removed by this entry.
+    /// Number of messages deleted by this entry.
     pub messages: u64,
-    /// More is left than one entry may remove: propose this purge to continue. Messages published in the meantime are
-    /// not affected.
+    /// The command that continues the purge, if the entry reached its work limit. The continuation does not affect
+    /// messages published after the purge began.
     pub next: Option<pb::Purge>,
 }
 
-/// Why a purge removed nothing.
+/// The reason why a purge was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PurgeRefusal {
     #[error("{0}")]
     Filter(#[from] SubjectError),
-    #[error("the stream is sealed: its messages stay as they are")]
+    #[error("the stream is sealed: its messages cannot be deleted")]
     Sealed,
     #[error("the stream does not allow purges (deny_purge)")]
     PurgeDenied,
@@ -370,7 +378,7 @@ pub enum PurgeRefusal {
 }
 
 impl PurgeRefusal {
-    /// The reason code for programs.
+    /// Returns the machine-readable reason code.
     pub fn reason(&self) -> Reason {
         match self {
             PurgeRefusal::Filter(_) => reason::BAD_FILTER,
@@ -380,33 +388,33 @@ impl PurgeRefusal {
     }
 }
 
-/// The answer to what another cluster's copy of a shard has.
+/// The result of applying data mirrored from another cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MirrorOutcome {
-    /// Stored. `more`: the other copy has removed more than one entry may remove here.
+    /// The data was stored. `more` is true if the origin has deleted more messages than one entry may delete here.
     Stored { tail: Sequence, more: bool },
-    /// Nothing was done.
+    /// Nothing was changed.
     Refused(MirrorRefusal),
 }
 
-/// Why nothing was stored of what another cluster's copy has.
+/// The reason why mirrored data was rejected. The messages complete a sentence whose subject is the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MirrorRefusal {
-    #[error("was read for other settings of the shard")]
+    #[error("was fetched for different shard settings")]
     OtherSettings,
     #[error("does not continue at {tail}")]
     Gap { tail: Sequence },
-    #[error("holds bytes at {at} that are no batch")]
+    #[error("contains an invalid batch at {at}")]
     Damaged { at: Sequence },
-    /// Up to `common` the copies are equal; `None`: they have nothing in common.
-    #[error("comes from a copy without everything that is here")]
+    /// The histories have diverged. The copies are equal up to `common`, which is `None` if they share nothing.
+    #[error("comes from a copy that is missing messages stored here")]
     OtherHistory { common: Option<Sequence> },
 }
 
-/// What an update of a shard's settings did.
+/// The result of updating a shard's settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UpdateOutcome {
-    /// The settings are in force.
+    /// The new settings are in effect.
     Applied,
     /// The same or a newer revision was applied before.
     Stale,

@@ -1,42 +1,47 @@
-//! What a machine needs from outside, as two narrow traits: a view of its own group's applied state, and a sink for the
-//! writes of an apply. `storage` implements both; tests implement them over maps.
+//! The storage interface of the state machines.
+//!
+//! [`ShardView`] reads a Raft group's applied state, and [`ShardSink`] receives the writes of an apply. The `storage`
+//! module implements both, and tests implement them with in-memory maps.
 
 use bytes::Bytes;
 
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
-/// Why the view could not return an answer. The apply stops, since a guess could differ between replicas.
+/// A failed read of applied state. It aborts the apply, because continuing without the data could make replicas
+/// diverge.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot read applied state: {0}")]
 pub struct ViewError(pub String);
 
-/// A group's own applied state, as of the entries before the one being applied. It may or may not include what the same
-/// apply has written so far: the machine remembers that itself. Reads are deterministic: they depend only on the
-/// entries applied so far. A machine never returns anything below the floor, even if the view still has it.
+/// Read access to a Raft group's applied state, as of the previous entry.
+///
+/// Reads are deterministic: they depend only on the entries applied so far. They may or may not include writes of the
+/// current apply, so the machine tracks those itself. The view may still contain messages below a shard's floor, which
+/// the machine must ignore.
 pub trait ShardView {
-    /// The batch with the largest base at or below `sequence` (which may end before `sequence`), as written.
+    /// Returns the stored batch with the largest base at or below `sequence`. The batch may end before `sequence`.
     fn batch_at_or_before(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError>;
 
-    /// The batch with exactly this base, as written.
+    /// Returns the stored batch with exactly this base.
     fn batch(&self, shard: ShardId, base: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let found = self.batch_at_or_before(shard, base)?;
         Ok(found.filter(|batch| batch.base == base))
     }
 
-    /// The batch with the smallest base at or above `sequence`.
+    /// Returns the stored batch with the smallest base at or above `sequence`.
     fn batch_at_or_after(&self, shard: ShardId, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError>;
 
-    /// Offsets (from the batch's base) of records deleted since, for the batch with this base. Ascending.
+    /// Returns the offsets of the deleted records in the batch at `base`, in ascending order.
     fn holes(&self, shard: ShardId, base: Sequence) -> Result<Vec<u32>, ViewError>;
 
-    /// The same for the last batch at or below `sequence` that has deleted records, with its base.
+    /// Returns the base and the deleted offsets of the last batch at or below `sequence` that has deleted records.
     fn holes_at_or_before(&self, shard: ShardId, sequence: Sequence)
     -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// The last posting of exactly this subject: the base it was written under and the offsets from that base.
+    /// Returns the base and offsets of the last posting of `subject`. Wildcards are not expanded.
     fn last_posting(&self, shard: ShardId, subject: &str) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// The last posting of this subject whose base is below `below`.
+    /// Returns the last posting of `subject` whose base is below `below`.
     fn posting_before(
         &self,
         shard: ShardId,
@@ -44,12 +49,12 @@ pub trait ShardView {
         below: Sequence,
     ) -> Result<Option<(Sequence, Vec<u32>)>, ViewError>;
 
-    /// The first subject after `after`, in byte order, that begins with `prefix` and has a posting. Subjects whose postings are all
-    /// below the floor may or may not be returned.
+    /// Returns the first subject after `after`, in byte order, that starts with `prefix` and has a posting. Subjects
+    /// whose postings are all below the floor may or may not be returned.
     fn subject_after(&self, shard: ShardId, prefix: &str, after: &str) -> Result<Option<String>, ViewError>;
 
-    /// The last posting of this subject, or the last whose base is below `below`, with the location of its last message
-    /// if that was stored.
+    /// Returns the last posting of `subject`, restricted to bases below `below` if given. The posting includes the
+    /// location of its last message if that was stored.
     fn posting(&self, shard: ShardId, subject: &str, below: Option<Sequence>) -> Result<Option<Posting>, ViewError> {
         let found = match below {
             Some(below) => self.posting_before(shard, subject, below)?,
@@ -62,38 +67,38 @@ pub trait ShardView {
         }))
     }
 
-    /// The first record of what is due, from this time and sequence on: its time, the sequence of its first message, and the
-    /// encoded record.
+    /// Returns the first entry at or after `(at, first)` in the timer index `kind`.
     fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError>;
 
-    /// The last written state of a shard, whichever group holds it. A group reads a shard of another group only to
-    /// adopt it.
+    /// Returns the last written state of a shard, regardless of which group owns it. A group reads another group's
+    /// shard only to adopt it.
     fn shard_state(&self, shard: ShardId) -> Result<Option<ShardState>, ViewError>;
 
-    /// Only the group and the encoded `ShardRecord` of [`shard_state`](Self::shard_state), which may be very large.
+    /// Returns only the owning group and the encoded `ShardRecord`. The full [`shard_state`](Self::shard_state) can be
+    /// very large.
     fn shard_summary(&self, shard: ShardId) -> Result<Option<(GroupId, Bytes)>, ViewError> {
         Ok(self.shard_state(shard)?.map(|state| (state.group, state.record)))
     }
 }
 
-/// The messages of one subject in one log entry.
+/// An entry of the subject index: the messages that one log entry stored under one subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Posting {
     pub base: Sequence,
-    /// Ascending, from `base`.
+    /// Offsets from `base`, in ascending order.
     pub offsets: Vec<u32>,
-    /// Of the last message.
+    /// Location of the last message.
     pub location: Option<Location>,
 }
 
 impl Posting {
-    /// The base and the offsets.
+    /// Returns the base and the offsets.
     pub fn into_offsets(self) -> (Sequence, Vec<u32>) {
         (self.base, self.offsets)
     }
 }
 
-/// The facts needed to delete a message without reading its batch.
+/// The information needed to delete a message without reading its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
     /// The base of the batch, as an offset from the base of the posting.
@@ -104,22 +109,23 @@ pub struct Location {
     pub size: u32,
 }
 
-/// What messages wait for. Each has an index of its own: a stream may allow only one of them for a while.
+/// Selects one of a shard's timer indexes. The indexes are separate because a stream can enable TTLs and schedules
+/// independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Awaited {
-    /// The end of their time to live. The records are `DueRecord`s.
+    /// TTL deadlines. The records are `DueRecord`s.
     End,
-    /// To be delivered. The records are `WaitingRecord`s.
+    /// Delivery times of scheduled messages. The records are `WaitingRecord`s.
     Delivery,
 }
 
-/// A record of what is due, with its time and the sequence of its first message.
+/// An entry of a timer index: its deadline, the sequence of its first message, and the encoded record.
 pub type DueAt = (TimeUs, Sequence, Bytes);
 
 /// The stored state of a shard, except for its messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardState {
-    /// The group that holds it.
+    /// The group that owns the shard.
     pub group: GroupId,
     /// An encoded `ShardRecord`.
     pub record: Bytes,
@@ -127,54 +133,58 @@ pub struct ShardState {
     pub producers: Vec<(u64, Bytes)>,
     /// Encoded `IdBlock`s, ascending by key.
     pub id_blocks: Vec<(Sequence, Bytes)>,
-    /// Consumers' records, by id and part.
+    /// Encoded consumer records, by consumer id and part.
     pub consumers: Vec<((u64, u64), Bytes)>,
 }
 
-/// The writes of an apply. Everything between two commits of the sink is one atomic write, including the applied
-/// marker.
+/// Receives the writes of an apply. All writes between two commits of the sink are atomic, together with the applied
+/// index.
 pub trait ShardSink {
     fn put_batch(&mut self, shard: ShardId, batch: &StoredBatch);
-    /// A batch that was put before, without the content of messages that are deleted.
+    /// Overwrites a stored batch with a copy from which the content of deleted messages was erased.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch);
-    /// Positions of one subject's records as ascending offsets from `base`. One per subject per applied publish.
+    /// Writes the positions of a subject's records as ascending offsets from `base`. Each applied publish writes one
+    /// posting per subject.
     fn put_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32]);
-    /// As [`put_posting`](Self::put_posting), with the location of the last message. The location only saves reads, so a
-    /// sink may discard it.
+    /// Like [`put_posting`](Self::put_posting), but includes the location of the last message. The location only saves
+    /// reads, so a sink may discard it.
     fn put_located_posting(&mut self, shard: ShardId, subject: &str, base: Sequence, offsets: &[u32], _: Location) {
         self.put_posting(shard, subject, base, offsets);
     }
-    /// All messages of this posting are deleted: it would only have to be skipped.
+    /// Deletes a posting whose messages have all been deleted, so that scans need not skip it.
     fn drop_posting(&mut self, shard: ShardId, subject: &str, base: Sequence);
     /// Replaces the offsets of records deleted from the batch with this base.
     fn put_holes(&mut self, shard: ShardId, base: Sequence, offsets: &[u32]);
-    /// An encoded `IdBlock`, keyed by the sequence `at` (first sequence of the publish that brought the ids).
+    /// Writes an encoded `IdBlock`. The key `at` is the first sequence of the publish that contained the ids.
     fn put_ids(&mut self, shard: ShardId, at: Sequence, block: &[u8]);
-    /// Id blocks with a key below `below` are no longer needed.
+    /// Deletes the id blocks with a key below `below`.
     fn drop_ids(&mut self, shard: ShardId, below: Sequence);
-    /// An encoded `ProducerRecord`.
+    /// Writes an encoded `ProducerRecord`.
     fn put_producer(&mut self, shard: ShardId, producer: u64, record: &[u8]);
     fn drop_producer(&mut self, shard: ShardId, producer: u64);
-    /// A part of a consumer's state. `None`: the part is no longer needed.
+    /// Writes one part of a consumer's state, or deletes the part if `record` is `None`.
     fn put_consumer(&mut self, shard: ShardId, consumer: u64, part: u64, record: Option<&[u8]>);
     /// Removes all parts of a consumer.
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64);
-    /// An encoded record of what is due, by its time and the sequence of its first message. `None`: it is dealt with.
+    /// Writes an entry of the timer index `kind`, or deletes the entry if `record` is `None`. The key is the deadline
+    /// and the sequence of the first message.
     fn put_due(&mut self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>);
-    /// An encoded `ShardRecord`, with the group that holds the shard.
+    /// Writes an encoded `ShardRecord` and the group that owns the shard.
     fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]);
-    /// Batches whose base is in [from, to) are no longer needed. `to` is the base of the first batch that is still
-    /// needed, so no batch is cut. The floor itself is in the shard record. A posting is no longer needed when its last
-    /// offset, counted from its base, is below `to`; the base itself may be below `to` earlier.
+    /// Releases the batches whose base is in `from..to`.
+    ///
+    /// `to` is the base of the first batch that is still needed, so no batch is split. The exact floor is in the shard
+    /// record. A posting may be deleted only when its last sequence (base plus last offset) is below `to`; its base can
+    /// fall below `to` earlier.
     fn drop_batches(&mut self, shard: ShardId, from: Sequence, to: Sequence);
-    /// Removes everything of this shard.
+    /// Deletes all data of the shard.
     fn drop_shard(&mut self, shard: ShardId);
-    /// A record of the meta group, by kind and key.
+    /// Writes a catalog record.
     fn put_meta(&mut self, kind: MetaKind, key: &[u8], record: &[u8]);
     fn drop_meta(&mut self, kind: MetaKind, key: &[u8]);
 }
 
-/// The kinds of record in the meta group's state.
+/// The kinds of record in the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum MetaKind {
@@ -182,6 +192,6 @@ pub enum MetaKind {
     Node = 2,
     Group = 3,
     Stream = 4,
-    /// Answers to recent request ids.
+    /// Responses to recent requests, by request id.
     Request = 5,
 }

@@ -1,9 +1,10 @@
-//! How long clients take until they acknowledge messages.
+//! A histogram of ack latencies.
 
-/// So many powers of two: the last one is 37 hours.
+/// Number of power-of-two buckets. The last bucket ends at about 37 hours.
 const BUCKETS: usize = 28;
 
-/// Messages by the time between their last delivery and their ack: less than a millisecond, less than 2, less than 4, and so on.
+/// Counts messages by the time from their last delivery to their ack. The bucket bounds are 1 ms, 2 ms, 4 ms, and so
+/// on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AckTimes(Vec<u64>);
 
@@ -28,12 +29,12 @@ impl AckTimes {
         }
     }
 
-    /// By bucket. Those that follow are empty.
+    /// Returns the count of each bucket. Trailing empty buckets are omitted.
     pub fn counts(&self) -> &[u64] {
         &self.0
     }
 
-    /// Each time that clients took, in seconds, and how many messages took it.
+    /// Returns the midpoint in seconds and the message count of each non-empty bucket.
     pub fn seconds(&self) -> impl Iterator<Item = (f64, usize)> {
         let middle = |bucket: usize| (1_u64 << bucket) as f64 * 0.75 / 1_000.0;
         let counts = self.0.iter().enumerate().filter(|(_, count)| **count > 0);

@@ -1,4 +1,4 @@
-//! Claims: which messages a session gets next.
+//! Assigns messages to the sessions that claim them.
 
 use std::ops::ControlFlow;
 
@@ -8,7 +8,7 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
 
-/// A session that holds nothing is forgotten after this time.
+/// A session's last claim is forgotten after this time.
 const SESSION_IDLE_US: u64 = 3_600_000_000;
 
 impl ConsumerState {
@@ -41,7 +41,8 @@ impl ConsumerState {
             let time = self.time;
             self.sessions
                 .retain(|_, session| session.time.plus_us(SESSION_IDLE_US) > time);
-            // Those of a keyed consumer are scattered: they are found again by their time, unless the claim before had the same.
+            // A keyed claim is fragmented, so it is not stored. A retry finds its messages by their ack deadline
+            // instead, which works unless the previous claim had the same timestamp.
             let is_same_time = self.sessions.get(&claim.session).is_some_and(|last| last.time == time);
             let none = Claimed {
                 first: Sequence::FIRST,
@@ -62,7 +63,7 @@ impl ConsumerState {
         claimed
     }
 
-    /// The parts of a claim that its session still has: others were delivered elsewhere since, or are done.
+    /// Returns the parts of a claim that its session still holds. The other parts were redelivered or settled.
     fn still_held(&self, session: u64, claimed: &[Claimed]) -> Vec<Claimed> {
         let mut held: Vec<Claimed> = Vec::new();
         for part in claimed {
@@ -82,10 +83,10 @@ impl ConsumerState {
         held
     }
 
-    /// Gives an exclusive consumer to a session, unless another one has it.
+    /// Tries to make the claiming session the holder of an exclusive consumer. Returns whether the session may claim.
     fn hold(&mut self, claim: &pb::Claim) -> bool {
         if claim.session == 0 {
-            // Single calls cannot hold it.
+            // A call without a session cannot hold an exclusive consumer.
             return false;
         }
         if self.holder == claim.session {
@@ -95,7 +96,8 @@ impl ConsumerState {
         }
         let is_free = match claim.generation {
             0 => self.holder == 0 || claim.takes_over,
-            // A reset leaves it without a holder. The session that has it in the first shard by now goes on here, too.
+            // A reset clears the holder. The session that now holds the consumer in the first shard may take it here
+            // too.
             generation => generation > self.generation || (generation == self.generation && self.holder == 0),
         };
         if is_free {
@@ -110,7 +112,7 @@ impl ConsumerState {
         is_free
     }
 
-    /// What a session has that it claimed at this time, and has said nothing of.
+    /// Returns the messages that `session` claimed at `time` and has neither settled nor extended.
     fn held_since(&self, session: u64, time: TimeUs) -> Vec<Claimed> {
         let mut held = Vec::new();
         for (first, run) in self.runs.from(0) {
@@ -122,7 +124,7 @@ impl ConsumerState {
         held
     }
 
-    /// Gives up to so many messages of a run to a session. Returns how often they were delivered.
+    /// Assigns `count` messages of a run to a session. Returns their new delivery count.
     fn give(&mut self, session: u64, first: u64, (run, count): (Run, u64)) -> u32 {
         let attempt = run.attempt + 1;
         let due = self.time.plus_us(self.wait_us(attempt));
@@ -139,12 +141,12 @@ impl ConsumerState {
         attempt
     }
 
-    /// How many messages may be claimed that were never delivered.
+    /// Returns how many undelivered messages may be claimed.
     fn claimable(&self) -> u64 {
         match self.room() {
             0 => 0,
             room if self.spec().filters.is_empty() => room,
-            // Most of them may not match: the client tells.
+            // Most of them may not match the filters. The client's node reports which ones do not.
             _ => u64::MAX,
         }
     }
@@ -174,7 +176,7 @@ impl ConsumerState {
         claimed
     }
 
-    /// Adds waiting messages to a claim. Breaks at a message that must be isolated: that one gets a claim of its own.
+    /// Adds waiting messages to a claim. Breaks at a message that must be isolated, which gets a claim of its own.
     fn claim_waiting(&mut self, claim: &pb::Claim, only_new: bool, claimed: &mut Vec<Claimed>) -> ControlFlow<()> {
         let (mut left, mut room) = (claim.max - total(claimed), self.claimable());
         while left > 0 {
@@ -205,7 +207,8 @@ impl ConsumerState {
         ControlFlow::Continue(())
     }
 
-    /// Claims messages whose keys no client has. All that are ready of a key go together, as far as the claim reaches.
+    /// Claims messages whose keys are not held by any session. All ready messages of a key are claimed together, up to
+    /// the size of the claim.
     fn claim_by_key(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
         let (mut left, mut room) = (claim.max, self.room());
         let as_len = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
@@ -271,7 +274,7 @@ fn total(claimed: &[Claimed]) -> u64 {
     claimed.iter().map(|claimed| claimed.count).sum()
 }
 
-/// Adds a part, and joins it with the one before if it can.
+/// Appends a range to `claimed`, merging it with the previous range if possible.
 fn join(claimed: &mut Vec<Claimed>, first: u64, count: u64, attempt: u32) {
     let continues = |last: &&mut Claimed| last.first.get() + last.count == first && last.attempt == attempt;
     match claimed.last_mut().filter(continues) {

@@ -1,8 +1,9 @@
 //! Keeps a blocked key from stalling the other keys of a keyed consumer.
 //!
-//! The consumer tracks each message that it has read ahead, up to [`AHEAD_MAX`]. If all of those belong to keys that are failing or in
-//! use, it keeps reading. For a key that already has enough messages waiting, it then records only the range of the further ones: the key
-//! is *deferred*. When the key runs out of tracked messages, the leader reads that range again.
+//! The consumer tracks each message that it has read ahead, up to [`READ_AHEAD_MAX`]. If all tracked messages belong to
+//! keys that are failing or in use, it keeps reading. For a key that already has enough messages waiting, it then
+//! records only the sequence range of further messages: the key is *deferred*. When the key runs out of tracked
+//! messages, the leader reads that range again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,7 +14,8 @@ use crate::wire::internal::v1 as pb;
 
 /// Each of the 4,096 keys can always have this many waiting messages tracked.
 const PER_KEY_MIN: u64 = 16;
-/// The limit per key while fewer than twice [`AHEAD_MAX`] messages are tracked. It keeps batches large for healthy keys.
+/// The limit per key while fewer than twice [`READ_AHEAD_MAX`] messages are tracked. It keeps batches large for healthy
+/// keys.
 const PER_KEY_MAX: u64 = 1_024;
 /// The number of sequences that one entry releases for deletion, which bounds its work.
 const RELEASE_MAX: u64 = 16_384;
@@ -116,13 +118,13 @@ impl ConsumerState {
         self.level >= 3 && self.room() > 0 && !self.runs.keys().has_free_new()
     }
 
-    /// Whether another message of this key is tracked although [`AHEAD_MAX`] is reached.
+    /// Returns whether another message of this key is tracked even though [`READ_AHEAD_MAX`] is reached.
     pub(super) fn may_track(&self, key: u16) -> bool {
         let waiting = self.runs.keys().waiting_messages(key);
         waiting < PER_KEY_MIN || (waiting < PER_KEY_MAX && self.runs.new_messages() < 2 * AHEAD_MAX)
     }
 
-    /// The first untracked message among the deferred keys that are running out of tracked ones.
+    /// Returns the first untracked sequence among the deferred keys that are running out of tracked messages.
     pub(super) fn refill_from(&self) -> Option<u64> {
         let spans = self.deferred.spans.iter();
         let low = spans.filter(|(key, _)| self.runs.keys().waiting_messages(**key) < PER_KEY_MIN);

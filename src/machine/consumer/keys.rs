@@ -1,20 +1,21 @@
-//! The keys of a consumer whose messages are shared by key: which of them have a client, and what waits for one.
+//! Per-key index of a keyed consumer: which keys are held by a session, and which have messages waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::runs::{Run, RunState};
 use crate::model::TimeUs;
 
-/// A key without a client: whether all its messages were never delivered, from when on the first can be, its sequence, and the key.
+/// A key that no session holds. The fields are: whether none of its messages were delivered before, the time at which
+/// its first message is ready, that message's sequence, and the key.
 type Free = (bool, TimeUs, u64, u16);
 
 #[derive(Debug, Default)]
 struct OfKey {
-    /// Runs that a client has.
+    /// Number of runs held by a session.
     held: usize,
-    /// The others, by their first sequence.
+    /// Ready time of each waiting run, by first sequence.
     waiting: BTreeMap<u64, TimeUs>,
-    /// Those of them that were delivered before.
+    /// First sequences of the waiting runs that were delivered before.
     again: BTreeSet<u64>,
     /// The number of messages in `waiting`.
     messages: u64,
@@ -33,7 +34,7 @@ impl Keys {
         Some((of_key.again.is_empty(), *from, *first, key))
     }
 
-    /// Adds a run, or removes it.
+    /// Adds a run to the index if `is_present` is true, and removes it otherwise.
     pub fn note(&mut self, first: u64, run: &Run, is_there: bool) {
         if run.key == 0 || run.state == RunState::Dead {
             return;
@@ -64,7 +65,8 @@ impl Keys {
         }
     }
 
-    /// Up to `max` keys that can be delivered now. Keys without retries are included if `with_new`, and come first if `new_first`.
+    /// Returns up to `max` keys that can be delivered now. Keys without retries are included if `with_new`, and come
+    /// first if `new_first`.
     pub fn free(&self, now: TimeUs, with_new: bool, new_first: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
         let again = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
@@ -95,7 +97,7 @@ impl Keys {
         self.by_key.get(&key).map_or(0, |of_key| of_key.messages)
     }
 
-    /// When the first key can have a client.
+    /// Returns the earliest time at which a free key can be delivered.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let new = (true, TimeUs::new(0), 0, 0);
         let again = self.free.range(..new).next();
@@ -103,13 +105,13 @@ impl Keys {
         again.into_iter().chain(new).map(|(_, from, ..)| *from).min()
     }
 
-    /// Whether a message of this key that was delivered before waits behind this sequence.
+    /// Returns whether a later message of `key` is waiting for redelivery behind `sequence`.
     pub fn holds_up(&self, key: u16, sequence: u64) -> bool {
         let last = self.by_key.get(&key).and_then(|of_key| of_key.again.last());
         last.is_some_and(|last| *last > sequence)
     }
 
-    /// The first sequences of up to so many runs that wait.
+    /// Returns the first sequences of up to `max` waiting runs of `key`.
     pub fn waiting(&self, key: u16, max: usize) -> Vec<u64> {
         let waiting = self
             .by_key

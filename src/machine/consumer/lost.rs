@@ -13,7 +13,7 @@ const LOSSES_BEFORE_ISOLATION: u8 = 2;
 const LOSSES_MAX: u8 = 3;
 
 impl Run {
-    /// The run after its session was lost.
+    /// Returns the run as it is after its session was lost.
     pub(super) fn lost(self) -> Self {
         if self.unconfirmed {
             return self;
@@ -52,7 +52,7 @@ impl ConsumerState {
         }
     }
 
-    /// Whether this attempt at a run must be made for one message at a time.
+    /// Returns whether this attempt must deliver the run one message at a time.
     pub(super) fn needs_isolation(&self, run: &Run, attempt: u32) -> bool {
         let max_deliver = self.spec().max_deliver;
         max_deliver > 0 && (run.losses >= LOSSES_BEFORE_ISOLATION || (run.losses > 0 && attempt >= max_deliver))

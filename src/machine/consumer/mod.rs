@@ -1,7 +1,8 @@
-//! One consumer in one shard: which messages its clients have, and which are done.
+//! The replicated delivery state of one consumer in one shard.
 //!
-//! Everything below `next` was claimed by some client. Of that, what is in no run is done. So there is no floor that could
-//! disagree with the messages that are pending.
+//! Every sequence below `next` has been read by the consumer. Those that still need work are tracked as *runs* of
+//! consecutive messages, and all others are done. The ack floor is derived from the runs, so it cannot disagree with
+//! the pending messages.
 
 mod ack_times;
 mod claim;
@@ -34,30 +35,30 @@ use runs::{Run, RunState, Runs};
 pub use ack_times::AckTimes;
 pub use status::ConsumerStatus;
 
-/// The part of a consumer's records that has everything but its runs and reasons.
+/// Part number of the record that holds all consumer state except runs and dead letter reasons.
 const STATE: u64 = 0;
-/// With so many runs, nothing new is claimed: they are kept in memory.
+/// Maximum number of runs, which are kept in memory. At this limit no new messages can be claimed.
 const RUNS_MAX: usize = 1 << 20;
-/// A time that is further back than this shows that an earlier leader's clock was ahead.
+/// If an entry's time is further than this behind the consumer's time, an earlier leader's clock was ahead.
 const TIME_BACK_US: u64 = 30_000_000;
 /// The number of undelivered messages that a keyed consumer reads ahead while it has a key to deliver. See [`deferred`].
 const AHEAD_MAX: u64 = 65_536;
-/// The most ranges in [`ConsumerStatus::returned_unused`].
+/// Maximum number of ranges in [`ConsumerStatus::returned_unused`].
 const RETURNED_UNUSED_MAX: usize = 64;
-/// Runs of dead letters that clients see at a time.
+/// Maximum number of dead letter runs listed at a time.
 pub const DEAD_LETTERS_SHOWN: usize = 1_000;
 
-/// Messages that a session has claimed, filters aside.
+/// A range of messages claimed by a session. It can include messages that do not match the consumer's filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claimed {
     pub first: Sequence,
     pub count: u64,
-    /// How often they were delivered, this time included.
+    /// Delivery count, including this delivery.
     pub attempt: u32,
 }
 
 impl Claimed {
-    /// As records and messages have them: three numbers for each.
+    /// Encodes claims for records and RPCs, as triples of first sequence, count and attempt.
     pub fn to_numbers<'a>(claimed: impl IntoIterator<Item = &'a Self>) -> Vec<u64> {
         let numbers = |claimed: &Self| [claimed.first.get(), claimed.count, u64::from(claimed.attempt)];
         claimed.into_iter().flat_map(numbers).collect()
@@ -83,19 +84,19 @@ struct Session {
 /// The outcome of a [`Consume`](pb::Consume).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Consumed {
-    /// For each claim.
+    /// The messages granted to each claim.
     pub claims: Vec<Vec<Claimed>>,
     /// For each claim: whether its first message must be delivered alone, because it may have crashed a client.
     pub isolate: Vec<bool>,
-    /// For each part of `settled`: how many messages it has settled.
+    /// The number of messages affected by each element of the command's `settled`.
     pub settled: Vec<u64>,
-    /// How long clients had those that they have acknowledged.
+    /// Ack latencies of the messages that this command acknowledged.
     pub times: AckTimes,
-    /// The consumer's revision then.
+    /// The consumer's revision when the command was applied.
     pub revision: u64,
 }
 
-/// The first dead letters of a consumer from a sequence on, from its records.
+/// Returns the first dead letters at or after sequence `from`, given a consumer's stored records.
 pub fn dead_letters_of<'a>(
     id: u64,
     records: impl IntoIterator<Item = (u64, &'a [u8])>,
@@ -104,13 +105,13 @@ pub fn dead_letters_of<'a>(
     Ok(ConsumerState::load(id, records)?.letters_from(from))
 }
 
-/// What a shard has to do about the messages that a consumer is done with.
+/// The messages that a consumer finished during one apply. The shard may need to delete them.
 #[derive(Debug, Default)]
 pub struct Done {
     pub acknowledged: Vec<Range<u64>>,
-    /// Not for this consumer.
+    /// Messages that do not match the consumer's filters.
     pub passed: Vec<Range<u64>>,
-    /// The number of claimed messages that turned out to be deleted, or not to be for this consumer.
+    /// The number of claimed messages that were already deleted or did not match the filters.
     undeliverable: u64,
     times: AckTimes,
 }
@@ -137,22 +138,22 @@ pub struct ConsumerState {
     /// Messages that were deleted before their delivery.
     skipped: u64,
     time: TimeUs,
-    /// When new messages were last claimed.
+    /// Time at which new messages were last claimed.
     advanced: TimeUs,
-    /// The dead letters, as they are listed for clients.
+    /// Cached list of the first dead letters.
     letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
-    /// Of its settings. Empty: all messages are for its clients.
+    /// The parsed filters of the consumer's settings. Empty if all messages match.
     filters: Vec<Filter>,
-    /// The highest feature level among its entries; 0 below level 3. It never decreases, because state that was written by the rules
-    /// of level 3 needs those rules.
+    /// The highest feature level among the consumer's entries, or 0 below level 3. It never decreases, because state
+    /// that was written by the rules of level 3 needs those rules.
     level: u32,
     /// Claims start with new messages instead of retries. See [`pass_turn`](Self::pass_turn).
     new_first: bool,
     deferred: Deferred,
 }
 
-/// The filters of a consumer's settings; empty: all messages match.
+/// Parses a consumer's filters. An empty list matches all messages.
 pub fn filters_of(consumer: &pb::ConsumerRecord) -> Vec<Filter> {
     let texts = consumer.spec.iter().flat_map(|spec| &spec.filters);
     texts.filter_map(|text| Filter::parse(text).ok()).collect()
@@ -181,7 +182,7 @@ impl ConsumerState {
         }
     }
 
-    /// Loads it from its records, by part.
+    /// Loads a consumer from its `(part, record)` pairs.
     pub fn load<'a>(id: u64, records: impl IntoIterator<Item = (u64, &'a [u8])>) -> Result<Self, LoadError> {
         let fail = |why: String| LoadError::new(format!("consumer {id:016x}"), why);
         let mut loaded = None;
@@ -236,7 +237,7 @@ impl ConsumerState {
         Ok(loaded)
     }
 
-    /// Passes the records that have changed to `write`, by part; `None`: to be removed.
+    /// Calls `write` with each part that has changed. A record of `None` deletes the part.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         write(STATE, Some(self.state().encode_to_vec()));
         self.runs.write(|chunk, record| write(chunk + 1, record));
@@ -293,17 +294,16 @@ impl ConsumerState {
         spec_of(&self.consumer)
     }
 
-    /// Whether only some messages are for its clients.
     pub fn has_filters(&self) -> bool {
         !self.filters.is_empty()
     }
 
-    /// Whether messages with this subject are for its clients.
+    /// Returns whether `subject` matches the consumer's filters.
     pub fn wants(&self, subject: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| filter.matches(subject))
     }
 
-    /// Puts newer settings in force.
+    /// Replaces the consumer's settings.
     pub fn update(&mut self, consumer: pb::ConsumerRecord) {
         self.consumer = consumer;
     }
@@ -348,7 +348,7 @@ impl ConsumerState {
         self.spec().sharing() == ConsumerSharing::Keyed
     }
 
-    /// Whether messages can be looked at that never were.
+    /// Returns whether the consumer may read past `next`.
     fn has_room(&self) -> bool {
         let has_room = match self.is_keyed() {
             true => self.runs.new_messages() < AHEAD_MAX || self.is_blocked_by_keys(),
@@ -357,7 +357,7 @@ impl ConsumerState {
         has_room && self.runs.len() < RUNS_MAX
     }
 
-    /// How many messages may be delivered that never were.
+    /// Returns how many more messages may be delivered for the first time before `max_ack_pending` is reached.
     fn room(&self) -> u64 {
         let delivered = self.runs.pending() - self.runs.new_messages();
         self.pending_max().saturating_sub(delivered)
@@ -374,7 +374,7 @@ impl ConsumerState {
         self.letters = Arc::new(self.letters_from(0));
     }
 
-    /// The first dead letters from a sequence on.
+    /// Returns the first dead letters at or after sequence `from`.
     pub fn letters_from(&self, from: u64) -> Vec<Claimed> {
         let runs = self.runs.before(from).into_iter().chain(self.runs.from(from));
         let dead = runs.filter(|(_, run)| run.state == RunState::Dead);
@@ -386,7 +386,7 @@ impl ConsumerState {
         letters.collect()
     }
 
-    /// The parts of a range that this consumer is done with.
+    /// Returns the parts of `range` that this consumer has finished.
     pub fn done_of(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let end = range.end.min(self.deferred.retained_from().unwrap_or(self.next));
         let mut done = Vec::new();
@@ -407,8 +407,10 @@ impl ConsumerState {
         done
     }
 
-    /// After so many deliveries, a message is dead; 0: never. With filters, the client's node decides that: what was claimed may
-    /// not match.
+    /// Returns the number of deliveries after which a message becomes a dead letter, or 0 for no limit.
+    ///
+    /// For a filtered consumer that is not keyed, the client's node enforces the limit instead, because claimed
+    /// messages may not match the filters.
     fn deliveries_max(&self) -> u32 {
         match self.spec().filters.is_empty() || self.is_keyed() {
             true => self.spec().max_deliver,
@@ -416,7 +418,8 @@ impl ConsumerState {
         }
     }
 
-    /// Begins again at this sequence. Other shards know how many sessions had an exclusive consumer here, so that is kept.
+    /// Resets the consumer to start at `next`. The generation of an exclusive consumer is kept, because other shards
+    /// compare against it.
     pub fn begin_again(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
         *self = Self {
             generation: self.generation,
@@ -424,7 +427,7 @@ impl ConsumerState {
         };
     }
 
-    /// Also delivers the messages that are named from before the beginning.
+    /// Queues the messages listed in `set.earlier`, which precede the consumer's start position, for delivery.
     pub fn add_earlier(&mut self, set: &pb::SetConsumer, floor: Sequence) {
         let mut keys = set.earlier_keys.iter().filter_map(|key| u16::try_from(*key).ok());
         for pair in set.earlier.chunks_exact(2) {
@@ -435,9 +438,9 @@ impl ConsumerState {
         }
     }
 
-    /// Takes in new messages of a keyed consumer, as the shard's leader has read them.
+    /// Starts tracking new messages of a keyed consumer, using the keys that the shard's leader has read.
     fn look_at(&mut self, keys: &pb::Keys, tail: Sequence, done: &mut Done) {
-        // The floor may have passed the first of them since.
+        // The floor may have advanced past `keys.from` since the leader read the keys.
         let is_next = keys.from <= self.next && (self.next..=tail.get()).contains(&keys.upto);
         if !self.is_keyed() || !is_next {
             return;
@@ -487,7 +490,7 @@ impl ConsumerState {
         });
     }
 
-    /// Applies acks, then claims, in a shard with these ends.
+    /// Applies the acks of a command and then its claims. `floor` and `tail` are the shard's current bounds.
     pub fn consume(&mut self, level: u32, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Done) {
         if level >= 3 {
             self.level = self.level.max(level);
@@ -502,7 +505,7 @@ impl ConsumerState {
             self.next = self.next.max(unmatched.upto.min(tail.get()));
         }
         if self.runs.first().is_some_and(|first| first < floor.get()) {
-            // What the shard has removed cannot be delivered any more.
+            // Messages that the shard has deleted can no longer be delivered.
             self.runs.change(0..floor.get(), |_, _| None);
         }
         let next = self.next;
@@ -553,10 +556,10 @@ fn spec_of(consumer: &pb::ConsumerRecord) -> &ConsumerSpec {
     consumer.spec.as_ref().unwrap_or(&NONE)
 }
 
-/// For ever, and still a time that can be added to another.
+/// Effectively infinite, but small enough to add to a timestamp without overflow.
 const WAIT_MAX_US: u64 = u64::MAX / 4;
 
-/// How long an ack is waited for after this delivery.
+/// Returns the ack wait for delivery number `attempt`.
 pub fn ack_wait_us(spec: &ConsumerSpec, attempt: u32) -> u64 {
     let back_off = spec.backoff_us.get(attempt.max(1) as usize - 1);
     let back_off = back_off.or(spec.backoff_us.last()).copied();

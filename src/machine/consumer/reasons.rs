@@ -1,4 +1,5 @@
-//! Why clients have given messages up. A reason is kept while its message is a dead letter, and only for the last ones.
+//! The reasons that clients give for dead letters. A reason is kept while its message is a dead letter, and only the
+//! reasons of the highest sequences are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -6,10 +7,10 @@ use std::sync::Arc;
 
 use crate::model::limits::DEAD_REASONS_MAX;
 
-/// A reason is the part of a consumer's records with this bit and its message's sequence.
+/// The part number of a reason record is this bit combined with the message's sequence.
 const PART: u64 = 1 << 63;
 
-/// By sequence.
+/// Dead letter reasons by sequence.
 pub type ReasonsShown = Arc<BTreeMap<u64, Arc<str>>>;
 
 #[derive(Debug, Default)]
@@ -20,7 +21,7 @@ pub(super) struct Reasons {
 }
 
 impl Reasons {
-    /// Takes a record, if it is a reason.
+    /// Loads `record` if `part` identifies a reason, and returns whether it does.
     pub fn load(&mut self, part: u64, record: &[u8]) -> bool {
         if part >= PART {
             Arc::make_mut(&mut self.all).insert(part - PART, String::from_utf8_lossy(record).into());
@@ -32,7 +33,7 @@ impl Reasons {
         &self.all
     }
 
-    /// Notes why these messages have just become dead letters.
+    /// Records the reason for messages that have just become dead letters.
     pub fn add(&mut self, sequences: Range<u64>, reason: &str) {
         if reason.is_empty() {
             return;
@@ -47,7 +48,7 @@ impl Reasons {
         }
     }
 
-    /// Forgets the reasons of messages that are no dead letters any more.
+    /// Deletes the reasons of messages that are no longer dead letters.
     pub fn retain(&mut self, is_dead: impl Fn(u64) -> bool) {
         let gone: Vec<u64> = self.all.keys().copied().filter(|at| !is_dead(*at)).collect();
         for sequence in gone {
@@ -56,7 +57,7 @@ impl Reasons {
         }
     }
 
-    /// Passes the records that have changed to `write`, by part; `None`: to be removed.
+    /// Calls `write` with each part that has changed. A record of `None` deletes the part.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for sequence in std::mem::take(&mut self.changed) {
             let reason = self.all.get(&sequence);

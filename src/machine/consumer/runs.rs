@@ -1,4 +1,4 @@
-//! The messages of a consumer that were claimed and are not done.
+//! Tracks a consumer's unfinished messages as runs of consecutive sequences in the same state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,23 +10,23 @@ use crate::machine::LoadError;
 use crate::model::TimeUs;
 use crate::wire::internal::v1 as pb;
 
-/// Sequences of one record. No run crosses its ends.
+/// Number of sequences covered by one stored record. A run never crosses a chunk boundary.
 const CHUNK: u64 = 1_024;
-/// Numbers of a run in its record.
+/// Number of integers that encode one run.
 const NUMBERS: usize = 6;
-/// The kind of a run is stored together with its key.
+/// A run's state and key are stored as `state + KINDS * key`.
 const KINDS: u64 = 4;
-/// Bits above the kind and the key.
+/// Positions of the flag bits above the state and the key.
 const UNCONFIRMED_BIT: u32 = 18;
 const LOSSES_SHIFT: u32 = 19;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunState {
-    /// With a client.
+    /// Delivered to `session`, which must acknowledge it by `due`.
     Held { session: u64, due: TimeUs },
-    /// To be delivered, from this time on.
+    /// Ready for delivery at `from`.
     Waiting { from: TimeUs },
-    /// Not to be delivered any more.
+    /// A dead letter. It is not redelivered.
     Dead,
 }
 
@@ -34,10 +34,10 @@ pub enum RunState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
     pub count: u64,
-    /// How often they were delivered.
+    /// Delivery count.
     pub attempt: u32,
     pub state: RunState,
-    /// What the messages are shared by, 1 to 4,096; 0: by nothing.
+    /// The key bucket of a keyed consumer, from 1 to 4,096. Always 0 for other consumers.
     pub key: u16,
     /// The application may not have received the last delivery. For a held run, its session was lost. For any other run, its last
     /// attempt ended without a response from the client.
@@ -47,7 +47,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Messages that can be delivered, and never were.
+    /// A run that is ready for its first delivery.
     pub const NEW: Self = Self {
         count: 0,
         attempt: 0,
@@ -57,7 +57,7 @@ impl Run {
         losses: 0,
     };
 
-    /// `unconfirmed` and `losses` as they are stored. Always 0 below feature level 3.
+    /// Returns the stored encoding of `unconfirmed` and `losses`. Always 0 below feature level 3.
     pub fn flags(&self) -> u64 {
         (u64::from(self.unconfirmed) << UNCONFIRMED_BIT) | (u64::from(self.losses) << LOSSES_SHIFT)
     }
@@ -68,36 +68,37 @@ impl Run {
     }
 }
 
-/// A run that waits: whether it was never delivered, from when on it can be, and its first sequence.
+/// Index entry of a waiting run: whether it was never delivered, its ready time, and its first sequence.
 type Waiting = (bool, TimeUs, u64);
 
-/// Ranges of sequences in different states.
+/// The runs of a consumer, with indexes by deadline and by key.
 #[derive(Debug, Default)]
 pub struct Runs {
     by_sequence: BTreeMap<u64, Run>,
-    /// Runs by the end of their wait for acks, and by the time from which they are to be delivered.
+    /// Held runs by ack deadline.
     held: BTreeSet<(TimeUs, u64)>,
-    /// Those that were never delivered come last.
+    /// Waiting runs without a key, by ready time. Runs that were never delivered come last.
     waiting: BTreeSet<Waiting>,
-    /// Of runs that have one. Those that wait are not in `waiting`.
+    /// Index of the runs that have a key.
     keys: Keys,
-    /// Messages that are not dead, those of them that were never delivered, and dead ones.
+    /// Number of tracked messages that are not dead letters.
     pending: u64,
+    /// Number of pending messages that were never delivered.
     new: u64,
     dead: u64,
-    /// Records to be written.
+    /// Chunks whose records must be rewritten.
     changed: BTreeSet<u64>,
     dead_changed: bool,
 }
 
 impl Runs {
-    /// Adds a part from its record.
+    /// Loads the runs of one chunk.
     pub fn load(&mut self, chunk: u64, record: &[u8]) -> Result<(), LoadError> {
         let bad = |why: &str| LoadError::new(format!("runs of consumer, part {chunk}"), why);
         let record = pb::ConsumerRuns::decode(record).map_err(|error| bad(&error.to_string()))?;
         for numbers in record.runs.chunks(NUMBERS) {
             let &[offset, count, attempt, kind, time, session] = numbers else {
-                return Err(bad("it ends in the middle of a run"));
+                return Err(bad("the record ends in the middle of a run"));
             };
             let time = TimeUs::new(time);
             let key = (kind / KINDS) as u16;
@@ -112,7 +113,7 @@ impl Runs {
             };
             let attempt = u32::try_from(attempt).map_err(|_| bad("a run has too many attempts"))?;
             if count == 0 || offset.saturating_add(count) > CHUNK {
-                return Err(bad("a run is not in it"));
+                return Err(bad("a run is empty or exceeds its chunk"));
             }
             let run = Run {
                 count,
@@ -128,12 +129,12 @@ impl Runs {
         Ok(())
     }
 
-    /// Messages that are not done, and not dead.
+    /// Returns the number of messages that are neither finished nor dead letters.
     pub fn pending(&self) -> u64 {
         self.pending
     }
 
-    /// Messages of these that were never delivered.
+    /// Returns the number of pending messages that were never delivered.
     pub fn new_messages(&self) -> u64 {
         self.new
     }
@@ -142,23 +143,23 @@ impl Runs {
         self.dead
     }
 
-    /// How many runs there are: that is what they cost.
+    /// Returns the number of runs, which determines memory use.
     pub fn len(&self) -> usize {
         self.by_sequence.len()
     }
 
-    /// The first message that is not done.
+    /// Returns the first unfinished sequence.
     pub fn first(&self) -> Option<u64> {
         self.by_sequence.keys().next().copied()
     }
 
-    /// The first message that is neither done nor dead.
+    /// Returns the first sequence that is neither finished nor a dead letter.
     pub fn first_pending(&self) -> Option<u64> {
         let mut pending = self.by_sequence.iter().filter(|(_, run)| run.state != RunState::Dead);
         pending.next().map(|(first, _)| *first)
     }
 
-    /// When the next one changes by itself, or can be delivered. `with_new`: also those that were never delivered.
+    /// Returns the earliest ack deadline or ready time. Undelivered runs are considered only if `with_new` is true.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let held = self.held.first().map(|(time, _)| *time);
         let (again, new) = self.first_waiting();
@@ -170,7 +171,7 @@ impl Runs {
             .min()
     }
 
-    /// The first run that was delivered before, and the first that was not.
+    /// Returns the first waiting run that was delivered before, and the first that was not.
     fn first_waiting(&self) -> (Option<Waiting>, Option<Waiting>) {
         let new = (true, TimeUs::new(0), 0);
         let again = self.waiting.range(..new).next().copied();
@@ -183,12 +184,12 @@ impl Runs {
         firsts.filter_map(|(_, _, first)| Some(*first..first + self.by_sequence.get(first)?.count))
     }
 
-    /// The runs from this sequence on.
+    /// Returns the runs that start at or after `sequence`.
     pub fn from(&self, sequence: u64) -> impl Iterator<Item = (u64, Run)> {
         self.by_sequence.range(sequence..).map(|(first, run)| (*first, *run))
     }
 
-    /// The run that begins before this sequence and reaches it.
+    /// Returns the run that starts before `sequence` and contains it.
     pub fn before(&self, sequence: u64) -> Option<(u64, Run)> {
         let (first, run) = self.by_sequence.range(..sequence).next_back()?;
         (first + run.count > sequence).then_some((*first, *run))
@@ -199,13 +200,13 @@ impl Runs {
         self.at(sequence).is_some_and(|run| run.state == RunState::Dead)
     }
 
-    /// A run whose client has not acknowledged it in time.
+    /// Returns the held run with the earliest ack deadline, if that deadline has passed.
     pub fn overdue(&self, now: TimeUs) -> Option<(u64, Run)> {
         let (due, first) = self.held.first()?;
         (*due <= now).then(|| (*first, self.by_sequence[first]))
     }
 
-    /// The first run that waits to be delivered. `with_new`: also one that never was.
+    /// Returns the first run that is ready for delivery. Undelivered runs are considered only if `with_new` is true.
     pub fn ready(&self, now: TimeUs, with_new: bool) -> Option<(u64, Run)> {
         let (again, new) = self.first_waiting();
         let ready = again.into_iter().chain(new.filter(|_| with_new));
@@ -245,15 +246,17 @@ impl Runs {
             .collect()
     }
 
-    /// When the last ack wait or redelivery delay ends.
+    /// Returns the latest ack deadline or end of a redelivery delay.
     pub fn last_deadline(&self) -> Option<TimeUs> {
         let held = self.held.last().map(|(due, _)| *due);
         let delayed = self.waiting.range(..(true, TimeUs::new(0), 0)).next_back();
         held.max(delayed.map(|(_, from, _)| *from)).max(self.keys.last_retry())
     }
 
-    /// Whether a run is for a client only if there is room for more pending messages. Not if one that is pending already waits for it, as
-    /// behind a replayed dead letter: neither would ever be delivered.
+    /// Returns whether delivering a run is subject to `max_ack_pending`.
+    ///
+    /// A new run is exempt if a message of the same key is waiting for redelivery behind it, which happens when a dead
+    /// letter is replayed. Otherwise neither message might ever be delivered.
     pub fn needs_room(&self, first: u64, run: &Run) -> bool {
         run.is_new() && !self.keys.holds_up(run.key, first)
     }
@@ -269,7 +272,7 @@ impl Runs {
         };
     }
 
-    /// Whether there are other dead ones than when this was last asked.
+    /// Returns whether the set of dead letters has changed since the last call.
     pub fn take_dead_changed(&mut self) -> bool {
         std::mem::take(&mut self.dead_changed)
     }
@@ -291,7 +294,7 @@ impl Runs {
         Some(run)
     }
 
-    /// Adds a run that lies in one record, and joins it with its neighbours if it can.
+    /// Inserts a run that lies within one chunk, merging it with its neighbours if possible.
     fn put(&mut self, mut first: u64, mut run: Run) {
         let is_same = |other: &Run| {
             Run {
@@ -324,7 +327,7 @@ impl Runs {
         self.by_sequence.insert(first, run);
     }
 
-    /// Adds messages of which none is there yet, each like this one.
+    /// Adds the messages in `range` with the state of `template`. None of them may be tracked already.
     pub fn add(&mut self, range: Range<u64>, like: Run) {
         let mut at = range.start;
         while at < range.end {
@@ -335,7 +338,7 @@ impl Runs {
         }
     }
 
-    /// Changes what is there of a range. `None` from `change`: it is done.
+    /// Applies `change` to the tracked messages in `range`. If `change` returns `None`, those messages are finished.
     pub fn change(&mut self, range: Range<u64>, mut change: impl FnMut(Range<u64>, Run) -> Option<Run>) {
         let begin = self.before(range.start).map_or(range.start, |(first, _)| first);
         let found: Vec<u64> = self
@@ -373,7 +376,7 @@ impl Runs {
         }
     }
 
-    /// The records that have changed, encoded. `None`: nothing is left in it.
+    /// Calls `write` with the encoded record of each changed chunk, or with `None` if the chunk is now empty.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for chunk in std::mem::take(&mut self.changed) {
             let begin = chunk * CHUNK;

@@ -1,4 +1,4 @@
-//! What clients say about messages that they have got.
+//! Applies acks, naks and other settlements, and takes back messages from expired or ended sessions.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -13,7 +13,8 @@ impl ConsumerState {
     pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Done) -> u64 {
         let kind = settled.kind();
         if kind == SettledKind::Ended {
-            // If the consumer was taken away from the session, it does not know that yet: what it knows must not give it back.
+            // The session may not know yet that it has lost the exclusive consumer. A new generation keeps it from
+            // reclaiming the consumer with the old one.
             self.generation += u64::from(self.holder != 0 && self.holder == settled.session);
             return self.end(settled.session);
         }
@@ -61,7 +62,7 @@ impl ConsumerState {
                     let wait = ack_wait_us(spec, run.attempt);
                     let took = match run.state {
                         RunState::Held { due, .. } => Some(time.plus_us(wait).get().saturating_sub(due.get())),
-                        // Later than it should have been.
+                        // The ack arrived after the deadline.
                         RunState::Waiting { .. } if run.attempt > 0 => Some(wait),
                         RunState::Waiting { .. } | RunState::Dead => None,
                     };
@@ -101,7 +102,8 @@ impl ConsumerState {
                     Some(unlooked(Run { attempt, ..run }))
                 }
                 SettledKind::InProgress if is_held => {
-                    // A keyed claim is found again by its time, and these are not of a claim in the same entry.
+                    // A retried keyed claim finds its messages by deadline. The extra microsecond separates these
+                    // messages from a claim in the same entry.
                     let apart = u64::from(spec.sharing() == ConsumerSharing::Keyed);
                     let due = time.plus_us(ack_wait_us(spec, run.attempt) + apart);
                     let state = match run.state {
@@ -125,7 +127,7 @@ impl ConsumerState {
                     key: run.key,
                     ..Run::NEW
                 }),
-                // The others, and these for a message that is not in the state they need.
+                // The kind does not apply to ranges, or the message is not in the state that the kind requires.
                 SettledKind::Unspecified
                 | SettledKind::Ended
                 | SettledKind::Left
@@ -179,7 +181,7 @@ impl ConsumerState {
             }
             if middle < end {
                 self.runs.change(middle..end, |_, run| {
-                    // With filters, its client gives up what was delivered too often.
+                    // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
                     Some(match has_filters && limit > 0 && run.attempt >= limit {
                         true => unlooked(run),
                         false => returned(run, TimeUs::new(0), 0),
@@ -189,8 +191,10 @@ impl ConsumerState {
         }
     }
 
-    /// The client of an exclusive consumer works in order: it may not have looked at more than the first message that it has. The others
-    /// do not become dead letters, although they come back.
+    /// Returns the sequence below which the application may have seen the held messages.
+    ///
+    /// The client of an exclusive consumer works in order, so it may have seen only the first message that it holds.
+    /// The other messages are redelivered but never become dead letters.
     fn seen_below(&self) -> u64 {
         if self.spec().sharing() != ConsumerSharing::Exclusive {
             return u64::MAX;
@@ -224,7 +228,7 @@ impl ConsumerState {
                 count += run.count;
                 Some(requeued(run, TimeUs::new(0), limit))
             }
-            // With filters, its client gives up what was delivered too often.
+            // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
             true if has_filters => {
                 unseen += run.count;
                 Some(unlooked(run))
@@ -244,7 +248,7 @@ impl ConsumerState {
     }
 }
 
-/// A message that its client has not looked at.
+/// Requeues a run that the application has not seen. The delivery does not count as an attempt.
 fn unlooked(run: Run) -> Run {
     Run {
         attempt: run.attempt.saturating_sub(1),
@@ -254,7 +258,7 @@ fn unlooked(run: Run) -> Run {
     }
 }
 
-/// A lost delivery. It counts as an attempt, unless it was the last one allowed.
+/// Requeues a lost delivery. It counts as an attempt, unless it was the last one allowed.
 fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     if max_deliver > 0 && run.attempt >= max_deliver {
         return unlooked(run);
@@ -266,7 +270,8 @@ fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     }
 }
 
-/// A message that its client left unsettled. If this attempt reached `tracked_limit`, it can still be reported as unused later.
+/// Requeues a run that its client left unsettled. If this attempt reached `tracked_limit`, it can still be reported as
+/// unused later.
 fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32>) -> Run {
     let run = returned(run, from, max_deliver);
     Run {
@@ -276,7 +281,7 @@ fn abandoned(run: Run, from: TimeUs, max_deliver: u32, tracked_limit: Option<u32
     }
 }
 
-/// A message that its client did not acknowledge.
+/// Requeues an unacknowledged run, or makes it a dead letter if it has reached `max_deliver`.
 pub(super) fn returned(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     let state = match max_deliver > 0 && run.attempt >= max_deliver {
         true => RunState::Dead,

@@ -1,4 +1,4 @@
-//! What is known of a consumer outside of its machine.
+//! A snapshot of a consumer's state for use outside the state machine.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
 
-/// A consumer as its clients see it.
+/// The status of a consumer in one shard.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ConsumerStatus {
     pub consumer: pb::ConsumerRecord,
     pub next: u64,
     pub ack_floor: u64,
     pub pending: u64,
-    /// Those of them that were never delivered.
+    /// Number of pending messages that were never delivered.
     pub new_messages: u64,
     /// The first ranges of `new_messages`, unless the consumer is keyed. They can include messages that do not match the filters.
     pub returned_unused: Vec<Range<u64>>,
@@ -25,25 +25,25 @@ pub struct ConsumerStatus {
     pub dead: u64,
     pub delivered: u64,
     pub acknowledged: u64,
-    /// Each with the number of its last claim.
+    /// Each session's id and the number of its last claim.
     pub sessions: Vec<(u64, u64)>,
-    /// The session that has an exclusive consumer, and how many had it.
+    /// The session that holds an exclusive consumer, and the generation, which increases when the holder changes.
     pub holder: (u64, u64),
-    /// The first ones.
+    /// The first dead letters, up to `DEAD_LETTERS_SHOWN` runs.
     pub dead_letters: Arc<Vec<Claimed>>,
-    /// Why clients have given dead letters up.
+    /// The reasons that clients gave for dead letters.
     pub reasons: ReasonsShown,
-    /// When messages are to be delivered again, at the earliest.
+    /// Earliest time at which a tracked message can be delivered or redelivered.
     pub next_time: Option<TimeUs>,
-    /// When the last ack wait or redelivery delay ends.
+    /// Latest ack deadline or end of a redelivery delay.
     pub last_deadline: Option<TimeUs>,
     /// For a keyed consumer: the sequence from which keys must be read again, because a deferred key is running out of messages.
     pub refill_from: Option<u64>,
-    /// Of its last entry.
+    /// Time of the consumer's last entry.
     pub time: TimeUs,
-    /// When new messages were last claimed.
+    /// Time at which new messages were last claimed.
     pub advanced: TimeUs,
-    /// New messages may be claimed.
+    /// Whether new messages may be claimed.
     pub has_room: bool,
 }
 
@@ -63,7 +63,6 @@ impl ConsumerStatus {
             .is_some_and(|spec| spec.sharing() == ConsumerSharing::Exclusive)
     }
 
-    /// Whether its messages are shared by key.
     pub fn is_keyed(&self) -> bool {
         self.consumer
             .spec
@@ -71,14 +70,14 @@ impl ConsumerStatus {
             .is_some_and(|spec| spec.sharing() == ConsumerSharing::Keyed)
     }
 
-    /// Whether a claim was answered before.
+    /// Returns whether `claim` has already been applied.
     pub fn has_answered(&self, claim: &pb::Claim) -> bool {
         let last = self.sessions.iter().find(|(session, _)| *session == claim.session);
         last.is_some_and(|(_, number)| *number >= claim.number)
     }
 
-    /// Until this time the consumer is in use even without requests: a client is processing a message, or waits for a redelivery or for
-    /// the end of a pause.
+    /// Returns the time until which the consumer counts as in use even without requests: a client is processing a
+    /// message, or is waiting for a redelivery or for the end of a pause.
     pub fn in_use_until(&self) -> Option<TimeUs> {
         let paused = self.consumer.spec.as_ref().and_then(|spec| spec.paused_until_us);
         self.last_deadline.max(paused.map(TimeUs::new))
@@ -89,18 +88,20 @@ impl ConsumerStatus {
         paused.is_some_and(|until| now.get() < until)
     }
 
-    /// Whether messages are to be delivered again, or their times are those of a clock that was ahead: the next entry corrects them.
+    /// Returns whether a redelivery is due, or whether the deadlines came from a clock that was ahead. In the second
+    /// case, the next entry corrects them.
     pub fn is_due(&self, now: TimeUs) -> bool {
         let was_ahead = self.pending > 0 && now.plus_us(super::TIME_BACK_US) < self.time;
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
-    /// Whether a claim would get anything, if the unclaimed messages that may match are those from `first` to below `until`.
+    /// Returns whether a claim would receive any message, given that the unclaimed messages that may match are
+    /// `first..until`.
     pub fn has_any(&self, first: Sequence, until: Sequence, now: TimeUs) -> bool {
         !self.is_paused(now) && (self.is_due(now) || (self.has_room && first < until))
     }
 
-    /// Whether a claim would get a new message, if there was one.
+    /// Returns whether a claim would receive a newly published message.
     pub fn takes_new(&self, now: TimeUs) -> bool {
         self.has_room && !self.is_paused(now)
     }

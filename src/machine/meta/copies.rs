@@ -1,5 +1,7 @@
-//! What this cluster's copy of a stream is, where other clusters have copies of it, too. The proposer decides from the
-//! stream's record, and names its revision: if that has changed meanwhile, nothing is done.
+//! Changes the role of the local copy of a stream that is replicated across clusters.
+//!
+//! The proposer decides from the stream's record and includes that record's revision in the command. The command is
+//! rejected if the revision has changed.
 
 use std::sync::Arc;
 
@@ -12,12 +14,13 @@ use crate::wire::v1::{Limits, StreamSpec, StreamState};
 
 type Outcome = Result<MetaOutcome, MetaRefusal>;
 
-/// Whether the shards of such a copy take messages from producers.
+/// Returns whether the shards of `copy` accept messages from producers.
 pub fn takes_messages(copy: Option<&pb::StreamCopy>) -> bool {
     copy.is_none_or(|copy| copy.role() == pb::CopyRole::Writer)
 }
 
-/// The mark of the epoch in which this cluster writes the stream; 0: the first, or it does not write it.
+/// Returns the marker of the epoch in which this cluster writes the stream. Returns 0 in the first epoch, or if this
+/// cluster is not the writer.
 pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     let epoch = copy
         .filter(|copy| copy.role() == pb::CopyRole::Writer)
@@ -25,12 +28,12 @@ pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
     epoch.map_or(0, |epoch| epoch.mark)
 }
 
-/// What the shards have to know of a copy.
+/// Returns the properties of `copy` that its shards depend on.
 fn of_shards(copy: Option<&pb::StreamCopy>) -> (bool, u64) {
     (takes_messages(copy), epoch_mark(copy))
 }
 
-/// The spec under which a stream is set aside: nothing in it expires, and no subject leads to it.
+/// Returns the spec of a quarantined stream, which has no subjects and in which nothing expires.
 fn aside_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
     StreamSpec {
         name: name.to_owned(),
@@ -81,11 +84,11 @@ impl MetaMachine {
         let bad = |why: &str| MetaRefusal::BadSpec { why: why.to_string() };
         let aside_id = StreamId::parse(&set.aside_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
         if self.streams.contains_key(&aside_id) {
-            return Err(bad("its id is taken"));
+            return Err(bad("its id is already in use"));
         }
         if let Some(shard) = self.moving_shard(&stream) {
             return Err(MetaRefusal::InFlight {
-                what: format!("shard {shard} is on its way to another group"),
+                what: format!("shard {shard} is being moved to another group"),
             });
         }
         let spec = spec_of(&stream).clone();
@@ -105,7 +108,7 @@ impl MetaMachine {
             },
         )?;
         let revision = stream.next_revision();
-        // First, so that every observer knows whose the old shards are before they leave the stream.
+        // Write the quarantined stream first, so that observers never see the old shards without an owner.
         self.put_stream(
             sink,
             pb::StreamRecord {

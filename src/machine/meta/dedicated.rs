@@ -65,7 +65,7 @@ impl MetaMachine {
         (self.cluster_version() >= LIMITED_FROM).then(|| self.load_with(None))
     }
 
-    /// Refuses an update whose replicas or placement would exceed the limit.
+    /// Rejects an update whose replicas or placement would exceed the limit.
     pub(super) fn check_dedicated_groups(
         &self,
         stream: &pb::StreamRecord,

@@ -1,5 +1,7 @@
-//! Groups: their forming, and changes of their replicas. One change at a time: learners are added and catch up, then
-//! one joint change makes them voters and removes others. See docs/decisions/0004.
+//! Formation and membership changes of data groups.
+//!
+//! A group has at most one change in progress. New replicas join as learners and catch up. Then a single
+//! joint-consensus change promotes them and removes the old voters. See `docs/internals/placement.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,14 +52,14 @@ impl MetaMachine {
         let membership = formed
             .membership
             .as_ref()
-            .ok_or_else(|| bad("there is no membership"))?;
+            .ok_or_else(|| bad("the report contains no membership"))?;
         if group.formed {
             return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
         }
         let (found, expected) = (set(&membership.voters), voters(&group));
         if found != expected || expected.is_empty() {
             return Err(bad(format!(
-                "its voters are {}, and should be {}",
+                "the group's voters are {}, but should be {}",
                 text(&found),
                 text(&expected)
             )));
@@ -84,7 +86,10 @@ impl MetaMachine {
         }
         if let Some(change) = &group.change {
             return Err(MetaRefusal::InFlight {
-                what: format!("group {id} has a change under way (epoch {})", change.epoch),
+                what: format!(
+                    "group {id} has a membership change in progress (epoch {})",
+                    change.epoch
+                ),
             });
         }
         if !group.formed {
@@ -94,19 +99,19 @@ impl MetaMachine {
         }
         if let Some(shard) = self.move_of(GroupId::new(id)) {
             return Err(MetaRefusal::InFlight {
-                what: format!("shard {shard} is moved from or to group {id}"),
+                what: format!("shard {shard} is being moved from or to group {id}"),
             });
         }
         let remove = set(&plan.remove_replicas);
         let add: BTreeSet<u64> = set(&plan.add_nodes);
         let now = voters(&group);
         if let Some(unknown) = remove.difference(&now).next() {
-            return Err(bad(format!("r{unknown} is no voter of group {id}")));
+            return Err(bad(format!("r{unknown} is not a voter of group {id}")));
         }
         let after = now.len() - remove.len() + add.len();
         if (add.is_empty() && remove.is_empty()) || after == 0 || after > REPLICAS_MAX as usize {
             return Err(bad(format!(
-                "group {id} would have {after} voters, {} more and {} less",
+                "group {id} would have {after} voters ({} added, {} removed)",
                 add.len(),
                 remove.len()
             )));
@@ -142,7 +147,7 @@ impl MetaMachine {
         Ok(MetaOutcome::GroupChanged(self.groups[&id].clone()))
     }
 
-    /// Whether a node may take a new replica of the group.
+    /// Checks that a node can take a new replica of the group.
     fn may_hold(
         &self,
         group: &pb::GroupRecord,
@@ -160,21 +165,21 @@ impl MetaMachine {
         }
         let holder = group.replicas.iter().find(|replica| replica.node_id == node_id);
         if let Some(replica) = holder {
-            // A damaged replica never runs again: its successor may be on the same node, beside the data that was set
-            // aside.
+            // A damaged replica never runs again, so its replacement may be on the same node, next to the quarantined
+            // data.
             let succeeds = reason == ChangeReason::Heal && remove.contains(&replica.replica_id);
             if !succeeds {
                 return Err(bad(format!(
-                    "node #{node_id} holds r{} of group {id} already",
+                    "node #{node_id} already holds r{} of group {id}",
                     replica.replica_id
                 )));
             }
         }
-        // The old replica's data has the same keys as the new one's would have.
+        // The new replica would use the same storage keys as the old replica's data.
         if let Some(replica) = group.removed.iter().find(|replica| replica.node_id == node_id) {
             return Err(MetaRefusal::InFlight {
                 what: format!(
-                    "node #{node_id} has not yet set aside its former replica r{} of group {id}",
+                    "node #{node_id} has not yet quarantined its former replica r{} of group {id}",
                     replica.replica_id
                 ),
             });
@@ -220,7 +225,7 @@ impl MetaMachine {
         let membership = report
             .membership
             .as_ref()
-            .ok_or_else(|| bad("there is no membership"))?;
+            .ok_or_else(|| bad("the report contains no membership"))?;
         if !change.ready {
             return Err(bad("not every new replica has caught up"));
         }
@@ -231,7 +236,7 @@ impl MetaMachine {
         let found = set(&membership.voters);
         if found != expected {
             return Err(bad(format!(
-                "its voters are {}, and should be {}",
+                "the group's voters are {}, but should be {}",
                 text(&found),
                 text(&expected)
             )));
@@ -258,20 +263,18 @@ impl MetaMachine {
             let Some(membership) = &abort.membership else {
                 return Err(MetaRefusal::InFlight {
                     what: format!(
-                        "group {} may have committed its joint change: only its leader can tell",
+                        "group {} may have committed its joint change: only its leader can abort the change",
                         group.group_id
                     ),
                 });
             };
             fresh(&group, membership)?;
-            // This entry must come after any joint change that an earlier leader may have left behind. Without the
-            // learners, no leader can make voters of them, however late it comes.
+            // The reported membership must be newer than any joint change that an earlier leader may have left in the
+            // log. Once the learners are removed, not even a delayed leader can promote them.
             let unchanged = set(&membership.voters) == voters(&group);
             let learners_gone = !membership.learners.iter().any(|id| change.add.contains(id));
             if !unchanged || !learners_gone {
-                return Err(bad(
-                    "the membership reported does not show that the change cannot happen any more",
-                ));
+                return Err(bad("the reported membership does not rule out the change"));
             }
             group.membership_index = membership.index;
         } else if group
@@ -280,7 +283,8 @@ impl MetaMachine {
             .any(|it| change.add.contains(&it.replica_id) && self.may_vote(it))
         {
             let what = format!(
-                "group {} may have made its change before the rescue: start or remove the new replica's node",
+                "group {} may have completed its membership change before the rescue: start or remove the new \
+                 replica's node",
                 group.group_id
             );
             return Err(MetaRefusal::InFlight { what });
@@ -290,7 +294,7 @@ impl MetaMachine {
         Ok(self.changed_group(sink, group))
     }
 
-    /// Removes replicas, and remembers them until their nodes confirm it.
+    /// Removes replicas from the group and tracks them until their nodes confirm the removal.
     fn bury(&self, group: &mut pb::GroupRecord, ids: &[u64], time_us: u64) {
         let (gone, kept) = std::mem::take(&mut group.replicas)
             .into_iter()
@@ -331,11 +335,11 @@ fn stale(group: &pb::GroupRecord) -> MetaRefusal {
     }
 }
 
-/// A report must be newer than the known state.
+/// Checks that a reported membership is newer than the recorded one.
 fn fresh(group: &pb::GroupRecord, membership: &pb::GroupMembership) -> Result<(), MetaRefusal> {
     if membership.index <= group.membership_index {
         return Err(bad(format!(
-            "the membership of log index {} is older than the one known ({})",
+            "the membership at log index {} is not newer than the recorded one ({})",
             membership.index, group.membership_index
         )));
     }

@@ -1,13 +1,15 @@
-//! Updates that let a stream take or keep more messages, or keep them longer, or that change what it allows. Such an update is answered
-//! when every shard has applied it: until then, a leader with an old view of the catalog still removes what the new settings keep, or
-//! takes a message for one that it has, or that the new settings refuse.
+//! Tracks stream updates that relax retention limits or change which messages the stream accepts.
+//!
+//! Such an update completes only when every shard has applied it. Until then, a shard leader with a stale view of the
+//! catalog could delete messages that the new settings retain, treat a new message as a duplicate, or accept a message
+//! that the new settings reject.
 
 use super::MetaMachine;
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
 use crate::wire::v1::{DiscardPolicy, StreamSpec};
 
-/// Whether a shard with the old settings may remove what the new ones keep, or not store what they store.
+/// Returns whether a shard with the `old` settings could delete or drop a message that the `new` settings keep.
 fn is_looser(old: &StreamSpec, new: &StreamSpec) -> bool {
     let (before, after) = (old.limits.unwrap_or_default(), new.limits.unwrap_or_default());
     let is_raised =
@@ -27,14 +29,14 @@ fn is_looser(old: &StreamSpec, new: &StreamSpec) -> bool {
         || spec::changes_rules(old, new)
 }
 
-/// The shards of a stream that have not applied its last such update yet.
+/// Returns the shards of a stream that have not yet applied its last relaxing update.
 pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::ShardPlacement> {
     let is_behind = move |place: &&pb::ShardPlacement| place.updated_revision < stream.loosened_revision;
     stream.shards.iter().filter(is_behind)
 }
 
 impl MetaMachine {
-    /// The value of `loosened_revision` after an update of the stream.
+    /// Returns the value of `loosened_revision` after an update of the stream.
     pub(super) fn loosen(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
         match self.is_checked() && (is_looser(old, new) || stream.rescued_revision != 0) {
             true => stream.next_revision(),

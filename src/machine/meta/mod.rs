@@ -1,5 +1,6 @@
-//! The cluster's catalog: cluster, nodes, groups, streams. Every change raises the cluster's revision, which is the
-//! version of the view.
+//! The state machine of the catalog, which stores the cluster's settings, nodes, Raft groups and streams.
+//!
+//! Every change increments the cluster's revision, which nodes use as the version of their view of the catalog.
 
 mod copies;
 mod dedicated;
@@ -39,10 +40,10 @@ pub use requests::{remembered, remembered_outcome};
 pub use reuse::{activation_waits_for, is_updating, late_shards};
 pub use subjects::SubjectIndex;
 
-/// The id of the meta group's replica on the first node. Later ones get the next ids.
+/// The id of the catalog replica on the first node. Later replicas get increasing ids.
 pub const FIRST_META_REPLICA: u64 = 1;
 
-/// The state machine of the meta group.
+/// The state machine of the catalog group.
 #[derive(Debug, Default)]
 pub struct MetaMachine {
     cluster: Option<Arc<pb::ClusterRecord>>,
@@ -50,13 +51,13 @@ pub struct MetaMachine {
     groups: BTreeMap<GroupId, Arc<pb::GroupRecord>>,
     streams: BTreeMap<StreamId, Arc<pb::StreamRecord>>,
     requests: Requests,
-    /// Index: streams that are being created or active, by namespace and name.
+    /// Index of the streams that are being created or are active, by namespace and name.
     live: BTreeMap<String, BTreeMap<String, StreamId>>,
-    /// Index: their subjects, by namespace.
+    /// Index of the subjects of those streams, by namespace.
     subjects: BTreeMap<String, SubjectIndex>,
-    /// Index: shards that are being moved, by each of the two groups.
+    /// Index of the shard moves in progress, by source group and by target group.
     moves: BTreeMap<GroupId, BTreeMap<ShardId, pb::ShardMove>>,
-    /// Index: streams with shards that other streams wait for.
+    /// Index of the streams whose shards have yet to apply a change that other streams may wait for.
     updating: BTreeSet<StreamId>,
 }
 
@@ -70,11 +71,14 @@ fn filters_of(spec: &StreamSpec) -> Result<Vec<Filter>, MetaRefusal> {
 }
 
 fn spec_of(stream: &pb::StreamRecord) -> &StreamSpec {
-    stream.spec.as_ref().expect("checked when it was made or loaded")
+    stream
+        .spec
+        .as_ref()
+        .expect("validated when the stream was created or loaded")
 }
 
 fn id_of(stream: &pb::StreamRecord) -> StreamId {
-    StreamId::parse(&stream.stream_id).expect("checked when it was made or loaded")
+    StreamId::parse(&stream.stream_id).expect("validated when the stream was created or loaded")
 }
 
 fn is_live(stream: &pb::StreamRecord) -> bool {
@@ -85,7 +89,7 @@ fn is_live(stream: &pb::StreamRecord) -> bool {
 }
 
 impl MetaMachine {
-    /// An empty catalog, before the cluster is initialised.
+    /// Creates an empty catalog for a cluster that is not yet initialised.
     pub fn new() -> Self {
         Self::default()
     }
@@ -113,7 +117,7 @@ impl MetaMachine {
                     let stream: Arc<pb::StreamRecord> = decode("a stream", bytes)?;
                     let what = format!("stream {}", stream.stream_id);
                     let id =
-                        StreamId::parse(&stream.stream_id).ok_or_else(|| LoadError::new(&what, "its id is not one"))?;
+                        StreamId::parse(&stream.stream_id).ok_or_else(|| LoadError::new(&what, "its id is invalid"))?;
                     let spec = stream
                         .spec
                         .as_ref()
@@ -134,22 +138,22 @@ impl MetaMachine {
         Ok(machine)
     }
 
-    /// The cluster, once it is initialised.
+    /// Returns the cluster record, or `None` before the cluster is initialised.
     pub fn cluster(&self) -> Option<&Arc<pb::ClusterRecord>> {
         self.cluster.as_ref()
     }
 
-    /// The version of the view: raised by every change.
+    /// Returns the catalog's revision, which every change increments.
     pub fn revision(&self) -> Revision {
         Revision::new(self.cluster.as_ref().map_or(0, |cluster| cluster.revision))
     }
 
-    /// All nodes, removed ones too, by id.
+    /// Returns all nodes in id order, including removed nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<pb::NodeRecord>> {
         self.nodes.values()
     }
 
-    /// The cluster as placement needs it. The catalog has no reports, so every node counts as live.
+    /// Returns the input for placement. The catalog has no liveness reports, so every node counts as live.
     pub fn shape(&self) -> ClusterShape {
         ClusterShape::of(
             &self.cluster.as_deref().cloned().unwrap_or_default(),
@@ -159,33 +163,32 @@ impl MetaMachine {
         )
     }
 
-    /// All data groups, by id. The meta group is not among them.
+    /// Returns all data groups in id order. The catalog group is not included.
     pub fn groups(&self) -> impl DoubleEndedIterator<Item = &Arc<pb::GroupRecord>> {
         self.groups.values()
     }
 
-    /// A data group.
     pub fn group(&self, id: GroupId) -> Option<&Arc<pb::GroupRecord>> {
         self.groups.get(&id)
     }
 
-    /// All streams, removed ones too, by id.
+    /// Returns all streams in id order, including removed streams.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<pb::StreamRecord>> {
         self.streams.values()
     }
 
-    /// A stream, removed or not.
+    /// Returns a stream, even if it is removed.
     pub fn stream(&self, id: StreamId) -> Option<&Arc<pb::StreamRecord>> {
         self.streams.get(&id)
     }
 
-    /// The stream that has this name now.
+    /// Returns the live stream with this name.
     pub fn stream_by_name(&self, namespace: &str, name: &str) -> Option<&Arc<pb::StreamRecord>> {
         let id = self.live.get(namespace)?.get(name)?;
         self.streams.get(id)
     }
 
-    /// Applies a command. After an error, the replica must not continue.
+    /// Applies a command. The replica must stop after an error.
     pub fn apply(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -201,7 +204,8 @@ impl MetaMachine {
         }
         let digest = requests::digest(op);
         if let Some(outcome) = requests::check(&self.requests, id, window_us, digest) {
-            // No answer is forgotten while too few clocks are heard, and removing the nodes that are gone ends that.
+            // Stored responses do not expire while too few nodes report their clocks. Removing the dead nodes is the
+            // way out, so it must be allowed even if the request table is full.
             let is_full = matches!(outcome, MetaOutcome::Refused(MetaRefusal::RequestsFull));
             if is_full && command.window_us > 0 && matches!(op, Op::RemoveNode(_)) {
                 return Ok(self.apply_op(sink, time_us, op));
@@ -304,7 +308,7 @@ impl MetaMachine {
         })
     }
 
-    /// Writes the cluster's record with the next revision: the last step of every change.
+    /// Increments the revision and writes the cluster record. This is the last step of every change.
     fn put_cluster(&mut self, sink: &mut dyn ShardSink, mut cluster: pb::ClusterRecord) -> Arc<pb::ClusterRecord> {
         cluster.revision += 1;
         sink.put_meta(MetaKind::Cluster, b"", &cluster.encode_to_vec());
@@ -351,7 +355,7 @@ impl MetaMachine {
         let names = self.live.entry(spec.namespace.clone()).or_default();
         names.insert(spec.name.clone(), id);
         let subjects = self.subjects.entry(spec.namespace.clone()).or_default();
-        for filter in filters_of(spec).expect("checked when it was made or loaded") {
+        for filter in filters_of(spec).expect("validated when the stream was created or loaded") {
             subjects.insert(&filter, id);
         }
     }
@@ -365,7 +369,7 @@ impl MetaMachine {
             }
         }
         if let Some(subjects) = self.subjects.get_mut(&spec.namespace) {
-            for filter in filters_of(spec).expect("checked when it was made or loaded") {
+            for filter in filters_of(spec).expect("validated when the stream was created or loaded") {
                 subjects.remove(&filter, id);
             }
             if subjects.is_empty() {

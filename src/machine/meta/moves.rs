@@ -1,5 +1,7 @@
-//! Moves of shards into groups of their own on the same nodes, in the steps planned, sealed, adopted, done. At any time one group
-//! owns the shard: `group_id` of its placement. See docs/decisions/0004.
+//! Moves a shard into a dedicated Raft group on the same nodes.
+//!
+//! A move passes through the steps planned, sealed, adopted and done. Exactly one group owns the shard at any time: the
+//! `group_id` of its placement. See `docs/internals/placement.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +21,7 @@ fn bad(why: impl Into<String>) -> MetaRefusal {
 
 fn only_on(shard: u64, moving: &pb::ShardMove) -> MetaRefusal {
     bad(format!(
-        "shard {shard} is sealed: it can only go on to group {}",
+        "shard {shard} is sealed: its move to group {} can no longer be aborted",
         moving.to_group
     ))
 }
@@ -29,7 +31,7 @@ fn nodes(group: &pb::GroupRecord) -> BTreeSet<u64> {
 }
 
 impl MetaMachine {
-    /// A shard that is being moved from or to this group.
+    /// Returns a shard that is being moved from or to `group`, if any.
     pub(super) fn move_of(&self, group: GroupId) -> Option<ShardId> {
         self.moves.get(&group)?.keys().next().copied()
     }
@@ -70,7 +72,7 @@ impl MetaMachine {
         Ok((stream, at.ok_or_else(not_found)?))
     }
 
-    /// The shard with its move, if the move has this id.
+    /// Returns the stream, the shard's index and its move, provided that the move has the id `move_id`.
     fn moving(
         &self,
         stream_id: &str,
@@ -116,7 +118,7 @@ impl MetaMachine {
         }
         if stream.shards[at].moving.is_some() {
             return Err(MetaRefusal::InFlight {
-                what: format!("shard {} is on its way already", plan.shard_id),
+                what: format!("shard {} is already being moved", plan.shard_id),
             });
         }
         let from = self.known_group(stream.shards[at].group_id)?;
@@ -150,18 +152,23 @@ impl MetaMachine {
         Ok(MetaOutcome::ShardMoving(stream))
     }
 
-    /// While a shard moves, the members of both groups stay as they are.
+    /// Checks that a group's membership is stable. It must not change while a shard moves.
     fn may_move(&self, group: &pb::GroupRecord) -> Result<(), MetaRefusal> {
         if group.change.is_some() || !group.formed {
             return Err(MetaRefusal::InFlight {
-                what: format!("group {} is not formed, or has a change under way", group.group_id),
+                what: format!(
+                    "group {} is not formed, or has a membership change in progress",
+                    group.group_id
+                ),
             });
         }
         Ok(())
     }
 
-    /// A group either gives shards away or accepts some, never both at a time: while a shard is leaving, a group may be
-    /// unable to send its state to another replica, but the target group still can.
+    /// Checks that `group` is not the target of a move.
+    ///
+    /// A group is never a source and a target at the same time. A source group may be unable to send a snapshot while a
+    /// shard is leaving, but the target group must remain able to.
     fn receives_none(&self, group: &pb::GroupRecord) -> Result<(), MetaRefusal> {
         let on_their_way = self.moves.get(&GroupId::new(group.group_id)).into_iter();
         let mut moves = on_their_way.flat_map(BTreeMap::values);
@@ -169,7 +176,7 @@ impl MetaMachine {
             None => Ok(()),
             Some(moving) => Err(MetaRefusal::InFlight {
                 what: format!(
-                    "a shard is on its way from group {} to group {}",
+                    "a shard is being moved from group {} to group {}",
                     moving.from_group, moving.to_group
                 ),
             }),
@@ -178,17 +185,17 @@ impl MetaMachine {
 
     pub(super) fn shard_sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Outcome {
         let (stream, at, mut moving) = self.moving(&sealed.stream_id, sealed.shard_id, sealed.move_id)?;
-        let seal = sealed.seal.as_ref().ok_or_else(|| bad("there is no seal"))?;
+        let seal = sealed.seal.as_ref().ok_or_else(|| bad("the report contains no seal"))?;
         match moving.step() {
             MoveStep::Planned => {}
             MoveStep::GivenUp => {
-                return Err(bad(format!("the move of shard {} was given up", sealed.shard_id)));
+                return Err(bad(format!("the move of shard {} was aborted", sealed.shard_id)));
             }
             MoveStep::Sealed | MoveStep::Adopted if moving.seal.as_ref() == Some(seal) => {
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
-                return Err(bad(format!("shard {} was sealed otherwise before", sealed.shard_id)));
+                return Err(bad(format!("shard {} already has a different seal", sealed.shard_id)));
             }
         }
         moving.step = MoveStep::Sealed as i32;
@@ -204,7 +211,7 @@ impl MetaMachine {
         match moving.step() {
             MoveStep::Sealed => {}
             MoveStep::Adopted => {
-                // The entry of another leader has no effect, but it is in the log all the same.
+                // A repeated adoption by another leader has no effect, but it is still in the log.
                 self.raise_log_floor(sink, moving.to_group, adopted.index)?;
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }
@@ -246,7 +253,7 @@ impl MetaMachine {
         })
     }
 
-    /// Decides that the shard stays in its group: from now on no seal of this move is accepted.
+    /// Records the decision to abort a move. From now on, no seal for this move is accepted.
     pub(super) fn give_up_shard_move(&mut self, sink: &mut dyn ShardSink, up: &pb::GiveUpShardMove) -> Outcome {
         let (stream, at, mut moving) = self.moving(&up.stream_id, up.shard_id, up.move_id)?;
         match moving.step() {
@@ -262,8 +269,7 @@ impl MetaMachine {
         Ok(MetaOutcome::ShardMoving(stream))
     }
 
-    /// Ends a move whose shard stays in its group. It is not sealed there, and the proposer ensures that it will not
-    /// be.
+    /// Ends an aborted move. The proposer guarantees that the shard is not sealed in its group and will not be.
     pub(super) fn abort_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::AbortShardMove) -> Outcome {
         let (stream, at, moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
@@ -283,7 +289,8 @@ impl MetaMachine {
         })
     }
 
-    /// Ends the moves of a removed stream whose groups are lost: no replica could end them. Fails if another one is under way.
+    /// Ends the moves of a removed stream whose groups are lost, because no replica is left to complete them. Fails if
+    /// any other move of the stream is in progress.
     pub(super) fn end_lost_moves(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -296,7 +303,7 @@ impl MetaMachine {
         let may_end = |moving: &pb::ShardMove| is_lost(moving.from_group) && is_lost(moving.to_group);
         if let Some((shard, _)) = moves(&stream).find(|(_, moving)| !self.is_checked() || !may_end(moving)) {
             return Err(MetaRefusal::InFlight {
-                what: format!("shard {shard} is on its way to another group"),
+                what: format!("shard {shard} is being moved to another group"),
             });
         }
         for at in 0..stream.shards.len() {
@@ -311,7 +318,7 @@ impl MetaMachine {
         Ok(stream)
     }
 
-    /// Removes a group of a stream's own together with its last shard.
+    /// Removes a dedicated group that has no shards and no move in progress.
     fn drop_if_empty(&mut self, sink: &mut dyn ShardSink, id: GroupId) {
         let empty = |group: &pb::GroupRecord| group.shards == 0 && !group.pooled;
         if self.groups.get(&id).is_some_and(|group| empty(group)) && self.move_of(id).is_none() {
@@ -327,7 +334,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// The shard of a stream that is being moved, if any.
+    /// Returns a shard of `stream` that is being moved, if any.
     pub(super) fn moving_shard(&self, stream: &pb::StreamRecord) -> Option<ShardId> {
         moves(stream).next().map(|(shard, _)| shard)
     }

@@ -1,4 +1,4 @@
-//! Nodes register, are drained, and are removed; the settings of the cluster.
+//! Registration, draining and removal of nodes, and cluster-wide settings.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,30 +13,30 @@ use crate::wire::spec;
 
 type Outcome = Result<MetaOutcome, MetaRefusal>;
 
-/// The shortest time before a node is replaced, since a restart takes a while. The longest is 30 days: a node that is
-/// away longer can be put into maintenance.
+/// Bounds of `replace_after`. The minimum leaves time for a restart. A node that will be offline for longer than the
+/// maximum of 30 days can be put into maintenance.
 const REPLACE_AFTER_MIN_US: u64 = 1_000_000;
 const REPLACE_AFTER_MAX_US: u64 = 30 * 24 * 3_600 * 1_000_000;
-/// The most replicas that may come to or leave one node at a time.
+/// Upper bound for the number of replicas that may move to or from one node concurrently.
 const MOVES_PER_NODE_MAX: u32 = 64;
 
-/// The cluster version that a record's value stands for.
+/// Converts a stored cluster version. Records that predate versions store 0, which means version 1.
 fn version(recorded: u32) -> u32 {
     recorded.max(1)
 }
 
 impl MetaMachine {
-    /// The version of the features in force.
+    /// Returns the active cluster version.
     pub fn cluster_version(&self) -> u32 {
         version(self.cluster.as_ref().map_or(0, |cluster| cluster.cluster_version))
     }
 
-    /// Nodes that were not removed.
+    /// Returns the nodes that have not been removed.
     pub fn present_nodes(&self) -> impl Iterator<Item = &Arc<pb::NodeRecord>> {
         self.nodes.values().filter(|node| node.state() != NodeState::Removed)
     }
 
-    /// A node, removed or not.
+    /// Returns a node, even if it is removed.
     pub fn node(&self, id: NodeId) -> Option<&Arc<pb::NodeRecord>> {
         self.nodes.get(&id)
     }
@@ -120,7 +120,7 @@ impl MetaMachine {
             return Ok(MetaOutcome::NodeRegistered { node, changed: true });
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
-        // Nodes that joined before nodes were given replicas of the meta group come first.
+        // Existing nodes that have no catalog replica get one first, so that they receive the lower ids.
         if !self.nodes.contains_key(&id) {
             self.give_meta_replicas(sink, &mut cluster);
         }
@@ -131,7 +131,7 @@ impl MetaMachine {
         Ok(MetaOutcome::NodeRegistered { node, changed: true })
     }
 
-    /// Gives every node without a replica of the meta group one.
+    /// Assigns a catalog replica to every node that has none.
     pub(super) fn give_meta_replicas(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) {
         let lacking: Vec<pb::NodeRecord> = self
             .present_nodes()
@@ -164,7 +164,7 @@ impl MetaMachine {
             spec::check_label(field, label).map_err(|error| bad(error.to_string()))?;
         }
         let now = self.cluster_version();
-        // A node that reports no version is from before there were versions.
+        // A node that reports no version predates cluster versions.
         if version(join.cluster_version_max) < now {
             return Err(MetaRefusal::NodeTooOld {
                 name: join.name.clone(),
@@ -238,7 +238,7 @@ impl MetaMachine {
         self.set_node_state(sink, time_us, node_id, NodeState::Active, false)
     }
 
-    /// Switches between active, draining, and draining of leaders only.
+    /// Switches a node between active, draining, and maintenance (`leaders_only`).
     fn set_node_state(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -272,7 +272,7 @@ impl MetaMachine {
         let mut cluster = pb::ClusterRecord::clone(cluster);
         let mut node = match self.present_node(remove.node_id) {
             Ok(node) => node,
-            // The removal was repeated: the node is in the requested state.
+            // The removal is a retry, and the node is already removed.
             Err(MetaRefusal::NodeRemoved { .. }) => {
                 let node = self.nodes[&NodeId::new(remove.node_id)].clone();
                 return Ok(MetaOutcome::NodeChanged(node));
@@ -385,7 +385,7 @@ impl MetaMachine {
         let meta = cluster.meta.get_or_insert_default();
         if meta.epoch != set.base_epoch {
             return Err(MetaRefusal::StaleEpoch {
-                what: "the meta group's membership".into(),
+                what: "the catalog's membership".into(),
                 actual: meta.epoch,
             });
         }
@@ -395,14 +395,14 @@ impl MetaMachine {
         voters.dedup();
         if voters.is_empty() || voters.len() > META_VOTERS_MAX as usize {
             return bad(format!(
-                "{} voters of the meta group; 1-{META_VOTERS_MAX} are allowed",
+                "the catalog would have {} voters; 1-{META_VOTERS_MAX} are allowed",
                 voters.len()
             ));
         }
         let mut all: Vec<u64> = meta.voters.iter().chain(&meta.learners).copied().collect();
         all.sort_unstable();
         if let Some(unknown) = voters.iter().find(|id| !all.contains(id)) {
-            return bad(format!("r{unknown} is no replica of the meta group"));
+            return bad(format!("r{unknown} is not a replica of the catalog"));
         }
         let learners = all.into_iter().filter(|id| !voters.contains(id)).collect();
         if meta.voters != voters {
@@ -411,7 +411,7 @@ impl MetaMachine {
             meta.epoch += 1;
             self.put_cluster(sink, cluster);
         }
-        let cluster = self.cluster.clone().expect("it was there before");
+        let cluster = self.cluster.clone().expect("the cluster record was checked above");
         Ok(MetaOutcome::ClusterChanged(cluster))
     }
 
@@ -427,11 +427,11 @@ impl MetaMachine {
         let mut node = self.present_node(replace.node_id)?;
         if node.meta_replica_id != replace.replica_id {
             return Err(MetaRefusal::StaleEpoch {
-                what: format!("the meta replica of node {}", node.name),
+                what: format!("the catalog replica of node {}", node.name),
                 actual: node.meta_replica_id,
             });
         }
-        // The replica counts as lost already: what matters is that the others suffice.
+        // The replica already counts as lost, so the remaining voters must form a quorum.
         self.may_lose_meta_replica(
             &cluster,
             &node,
@@ -450,8 +450,8 @@ impl MetaMachine {
     }
 }
 
-/// Gives a node without a replica of the meta group one. The very first node has the replica with which the cluster was
-/// founded, which votes; all others start as learners.
+/// Assigns a catalog replica to a node that has none. The first node gets the founding replica, which is a voter. All
+/// other replicas start as learners.
 fn give_meta_replica(cluster: &mut pb::ClusterRecord, node: &mut pb::NodeRecord) {
     if node.meta_replica_id != 0 {
         return;

@@ -1,4 +1,4 @@
-//! The answers to changes of the catalog.
+//! Results of applying catalog commands.
 
 use std::sync::Arc;
 
@@ -7,126 +7,129 @@ use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, Revision};
 use crate::wire::internal::v1 as pb;
 
-/// The state of a removed stream that cannot return.
+/// The state reported for a removed stream that cannot be restored because its data is lost.
 pub const LOST: &str = "lost: the nodes that had it were removed";
 
-/// The answer to a meta command.
+/// The result of a catalog command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MetaOutcome {
-    /// The cluster is initialised; `existed`: it was before.
+    /// The cluster is initialised. `existed` is true if it already was.
     ClusterInitialised {
         cluster: Arc<pb::ClusterRecord>,
         existed: bool,
     },
-    /// The node is registered as requested; `changed`: this changed its record.
+    /// The node is registered. `changed` is true if the command changed its record.
     NodeRegistered { node: Arc<pb::NodeRecord>, changed: bool },
-    /// A new stream, with its shards placed; its state is "creating".
+    /// The stream was created and its shards were placed. Its state is "creating".
     StreamCreated(Arc<pb::StreamRecord>),
-    /// A stream with this name and exactly this spec existed.
+    /// A stream with the same name and spec already exists.
     StreamExisted(Arc<pb::StreamRecord>),
-    /// The stream accepts messages from now on.
+    /// The stream now accepts messages.
     StreamActivated(Arc<pb::StreamRecord>),
-    /// The stream's settings are as requested; its revision was raised if that was a change.
+    /// The stream has the requested settings. Its revision was incremented if they changed.
     StreamUpdated(Arc<pb::StreamRecord>),
-    /// Removed, until its grace period ends.
+    /// The stream was removed. It can be restored until its grace period ends.
     StreamRemoved(Arc<pb::StreamRecord>),
-    /// The removed stream is restored.
+    /// The removed stream was restored.
     StreamUndeleted(Arc<pb::StreamRecord>),
-    /// Removed for good: its shards may be dropped.
+    /// The stream was removed permanently, and its shards may be deleted.
     StreamDoomed(Arc<pb::StreamRecord>),
     /// The stream is no longer in the catalog.
     StreamForgotten(Arc<pb::StreamRecord>),
-    /// The node is in the requested state: drained, not drained, removed, or with another replica of the meta group.
+    /// The node is in the requested state: drained, undrained, removed, or assigned a new catalog replica.
     NodeChanged(Arc<pb::NodeRecord>),
-    /// Version, settings or meta voters are as requested.
+    /// The cluster version, settings or catalog voters have the requested values.
     ClusterChanged(Arc<pb::ClusterRecord>),
-    /// The group's state is as reported, or its change is planned, one step further, or finished.
+    /// The group's record was updated, or its membership change was planned, advanced or completed.
     GroupChanged(Arc<pb::GroupRecord>),
     /// A shard of the stream is being moved to another group.
     ShardMoving(Arc<pb::StreamRecord>),
-    /// The shard has arrived; or, if its move was given up, it stays in its group.
+    /// The shard move has completed. If the move was aborted, `to` is the shard's original group.
     ShardMoved {
         stream: Arc<pb::StreamRecord>,
         from: GroupId,
         to: GroupId,
     },
-    /// Nothing was changed.
+    /// The command was rejected and nothing was changed.
     Refused(MetaRefusal),
 }
 
-/// Why a command was refused. Nothing was changed.
+/// The reason why a catalog command was rejected.
+///
+/// The `&'static str` fields travel between nodes, which look them up in a fixed list. Their values must not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetaRefusal {
     /// There is no cluster yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
     /// The command is for another cluster.
-    #[error("this is cluster {cluster_id} already")]
+    #[error("this cluster is already initialised with id {cluster_id}")]
     OtherCluster { cluster_id: String },
     /// A node of that name is registered under another id.
     #[error(
-        "node #{node_id} is called {name:?} already: give this one another name with --name; or, if that one is gone for good \
-         (this may be its machine with an emptied disk), take it out with `mainstem node remove {name} --force`, and this one \
-         is let in"
+        "node #{node_id} is already named {name:?}: choose another name with --name. If that node is permanently \
+         lost (for example, it was this machine before its disk was wiped), remove it with `mainstem node remove \
+         {name} --force` so that this node can join"
     )]
     NodeNameTaken { name: String, node_id: u64 },
-    /// A newer start of the same node is registered: this one runs on an old disk, or a copy.
-    #[error("node #{node_id} was started with incarnation {known} before: this one is older")]
+    /// A newer incarnation of the node is registered, so this process runs on a stale or copied disk.
+    #[error("node #{node_id} has already been started with incarnation {known}, which is newer than this one")]
     StaleIncarnation { node_id: u64, known: u64 },
-    /// The node id belongs to another store: this disk was emptied, or is a copy.
+    /// The node id is registered with a different store, so this disk was wiped or copied.
     #[error(
-        "node #{node_id} is known with store {known}, this is store {found}: an emptied or copied disk; give it a data \
-         directory of its own, and remove the old node"
+        "node #{node_id} is registered with store {known}, but this is store {found}: the disk was wiped or copied. \
+         Give this node its own data directory, and remove the old node"
     )]
     OtherStore { node_id: u64, known: String, found: String },
-    /// The store has joined as another node: this is the copy of a disk.
+    /// The store has already joined as another node, so this disk is a copy.
     #[error(
-        "store {store_id} has joined as node #{node_id}: this disk is a copy of that one; empty its data directory"
+        "store {store_id} has already joined as node #{node_id}: this disk is a copy of that node's disk. Empty this \
+         node's data directory"
     )]
     StoreTaken { store_id: String, node_id: u64 },
     /// The node was removed, and node ids are not reused.
-    #[error(
-        "node {name:?} (#{node_id}) was removed from the cluster; it can only come back with an empty data directory"
-    )]
+    #[error("node {name:?} (#{node_id}) was removed from the cluster; it can rejoin only with an empty data directory")]
     NodeRemoved { name: String, node_id: u64 },
     /// The cluster uses features that the node does not support.
-    #[error("node {name:?} knows cluster version {knows}, the cluster is at {now}: install a newer version")]
+    #[error(
+        "node {name:?} supports cluster version {knows}, but the cluster is at version {now}: install a newer version"
+    )]
     NodeTooOld { name: String, knows: u32, now: u32 },
     /// No such node.
     #[error("there is no node #{node_id}")]
     NodeNotFound { node_id: u64 },
-    /// The node's own data breaks a rule.
+    /// The node's registration is invalid.
     #[error("the node cannot join: {why}")]
     BadNode { why: String },
-    /// The node must be empty first.
+    /// The node must be drained first.
     #[error("node {name:?} still holds {groups} replicas; drain it first, or remove it by force")]
     NodeHoldsReplicas { name: String, groups: u32 },
-    /// Too few voters would be left.
-    #[error("{what} would have {live} live voters of the {needed} it needs")]
+    /// The change would leave a Raft group without a quorum.
+    #[error("{what} would have {live} live voters, but needs {needed} for a quorum")]
     WouldBreakQuorum { what: String, live: u32, needed: u32 },
-    /// The cluster version never goes down.
-    #[error("cluster version {asked} is below the {now} in force; it never goes down")]
+    /// The cluster version cannot be lowered.
+    #[error("cluster version {asked} is below the current version {now}; the version cannot be lowered")]
     VersionDown { asked: u32, now: u32 },
     /// Some nodes do not support the version.
-    #[error("cluster version {asked} is not known to {nodes}; install a newer version there first")]
+    #[error("cluster version {asked} is not supported by {nodes}; upgrade those nodes first")]
     VersionNotKnown { asked: u32, nodes: String },
-    /// A setting is out of its range.
+    /// A setting is out of range.
     #[error("{why}")]
     BadSettings { why: String },
     /// No such group.
     #[error("there is no group {group_id}")]
     GroupNotFound { group_id: u64 },
-    /// The command was planned from, or reports, a state other than the current one.
+    /// The command is based on an outdated state.
     #[error("{what} is at epoch {actual}")]
     StaleEpoch { what: String, actual: u64 },
-    /// Something else must finish first.
+    /// Another operation must finish first.
     #[error("{what}")]
     InFlight { what: String },
-    /// The change makes no sense.
+    /// The change is invalid in the current state.
     #[error("{why}")]
     BadChange { why: String },
-    /// The maximum number exists already.
-    #[error("there are {max} {what} already, which is the most there may be")]
+    /// A limit on the number of objects has been reached.
+    #[error("the cluster already has {max} {what} and cannot have more")]
     TooMany { what: &'static str, max: u64 },
     /// A node would exceed its limit of dedicated Raft groups.
     #[error(
@@ -135,7 +138,7 @@ pub enum MetaRefusal {
          streams; a removed stream counts until its grace period ends"
     )]
     TooManyGroups { max: u32 },
-    /// A stream with that name exists, with another spec.
+    /// A stream with the same name and a different spec exists.
     #[error("stream {name:?} exists and differs in {difference}")]
     Differs { name: String, difference: String },
     /// A subject would belong to two streams.
@@ -145,10 +148,10 @@ pub enum MetaRefusal {
         theirs: String,
         stream: String,
     },
-    /// The stream wants more replicas than there are nodes to hold them.
+    /// There are not enough eligible nodes for the stream's replicas.
     #[error(
-        "{wanted} replicas need {wanted} nodes: the cluster has {nodes}, {live} of them live, {usable} of those active \
-         and allowed by the placement; add nodes, undrain one that is being drained, or ask for fewer replicas"
+        "{wanted} replicas need {wanted} nodes: the cluster has {nodes}, of which {live} are live and {usable} are \
+         also active and allowed by the placement. Add nodes, undrain a node, or request fewer replicas"
     )]
     NotEnoughNodes {
         wanted: u32,
@@ -162,39 +165,39 @@ pub enum MetaRefusal {
     /// The stream has changed since the caller read it.
     #[error("stream {name:?} has revision {actual}")]
     RevisionMismatch { name: String, actual: Revision },
-    /// A field that is fixed when a stream is created.
-    #[error("stream {name:?} cannot change {fields}: fixed when a stream is created")]
+    /// The update changes an immutable field.
+    #[error("stream {name:?} cannot change {fields}: immutable after the stream is created")]
     Fixed { name: String, fields: String },
-    /// Another stream has the name of the one to be restored, mirrored or set aside.
-    #[error("another stream of this cluster is called {name:?}")]
+    /// The name is needed to restore, mirror or quarantine a stream, but another stream has it.
+    #[error("another stream in this cluster is already named {name:?}")]
     NameTaken { name: String },
-    /// Its grace period has ended.
-    #[error("stream {name:?} cannot come back: its grace period has ended")]
+    /// The removed stream's grace period has ended.
+    #[error("stream {name:?} cannot be restored: its grace period has ended")]
     GraceEnded { name: String },
-    /// Its grace period has not ended.
-    #[error("stream {name:?} can still come back until {removed_until_us}")]
+    /// The removed stream's grace period has not ended.
+    #[error("stream {name:?} can still be restored until {removed_until_us}")]
     GraceNotEnded { name: String, removed_until_us: u64 },
-    /// The stream is removed, or is not, contrary to what the command needs.
+    /// The stream is not in the state that the command requires.
     #[error("stream {name:?} is {state}")]
     WrongState { name: String, state: &'static str },
-    /// The proposer should have refused this spec.
+    /// The spec is invalid. The proposer should have rejected it.
     #[error("the spec is not valid: {why}")]
     BadSpec { why: String },
     /// The request id was used for another request before.
     #[error("request id {request_id:?} was used for another request")]
     RequestIdReused { request_id: String },
-    /// Too many answers are remembered.
-    #[error("the answers to recent request ids fill their memory; try again later")]
+    /// The table of recent responses is full.
+    #[error("too many recent request ids are stored; try again later")]
     RequestsFull,
 }
 
 impl MetaRefusal {
-    /// Whether a retry can help.
+    /// Returns whether a retry can succeed.
     pub fn retry(&self) -> RetryClass {
         self.reason().retry
     }
 
-    /// The reason code for programs.
+    /// Returns the machine-readable reason code.
     pub fn reason(&self) -> Reason {
         match self {
             MetaRefusal::NotInitialised => reason::NOT_INITIALISED,

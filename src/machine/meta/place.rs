@@ -13,17 +13,17 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::v1::StreamSpec;
 
-/// What can take no new shards now, as the proposer knows.
+/// Nodes and replicas that the proposer knows cannot take new shards.
 #[derive(Clone, Copy)]
 pub(super) struct Absent<'a> {
     /// Nodes that cannot be reached.
     pub nodes: &'a [u64],
-    /// Replicas that have ended.
+    /// Replicas that have stopped.
     pub replicas: &'a [u64],
 }
 
 impl MetaMachine {
-    /// Gives the pool groups without a replica one on the first node.
+    /// Gives each pooled group that has no replica one on `node`, the cluster's first node.
     pub(super) fn give_pool_to(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, node: NodeId) {
         let homeless: Vec<pb::GroupRecord> = self
             .groups
@@ -37,9 +37,10 @@ impl MetaMachine {
         }
     }
 
-    /// Places the shards of a new stream and counts them in their groups: each in the least loaded pooled group with
-    /// that number of replicas and the same placement, or each in a new group of its own. Changes `cluster` (which the
-    /// caller writes) and groups.
+    /// Assigns the shards of a new stream to groups and updates the groups' shard counts.
+    ///
+    /// Each shard goes to the least loaded pooled group with the same replica count and placement, or to a new group if
+    /// the stream is dedicated. The caller must write the modified `cluster`.
     pub(super) fn place_shards(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -123,7 +124,7 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Stops counting the shards of a forgotten stream, and removes the stream's own groups.
+    /// Releases the shards of a forgotten stream from their groups, and removes its dedicated groups.
     pub(super) fn release_shards(&mut self, sink: &mut dyn ShardSink, placements: &[pb::ShardPlacement]) {
         let mut counts: BTreeMap<GroupId, u32> = BTreeMap::new();
         for placement in placements {
@@ -142,7 +143,7 @@ impl MetaMachine {
         }
     }
 
-    /// Whether a group can never have a quorum again, because most of its voters were on nodes that were removed.
+    /// Returns whether a group has permanently lost its quorum because the nodes of too many voters were removed.
     pub(super) fn is_lost(&self, group: &pb::GroupRecord) -> bool {
         is_lost(group, |replica| {
             let node = self.nodes.get(&NodeId::new(replica.node_id));
@@ -150,10 +151,11 @@ impl MetaMachine {
         })
     }
 
-    /// Gives up pooled groups that were lost while they held no shard. Groups for streams with one replica get a
-    /// successor on another node, so that the pool keeps its size, or stay until there is such a node; others are
-    /// created when a stream needs one. `among`, if given, restricts it to these groups. Changes `cluster`, which the
-    /// caller writes.
+    /// Removes pooled groups that are lost and hold no shards.
+    ///
+    /// A single-replica group is replaced by a group on another node, so that the pool keeps its size. It stays until
+    /// such a node exists. Other groups are recreated when a stream needs them. If `among` is given, only the groups of
+    /// those shards are considered. The caller must write the modified `cluster`.
     pub(super) fn replace_lost_pool(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -209,7 +211,7 @@ struct Maker<'a> {
     machine: &'a MetaMachine,
     spec: &'a StreamSpec,
     absent: Absent<'a>,
-    /// Includes the replicas on them, also those of the groups created so far. Only computed when a group has to be
+    /// The nodes with their replica counts, including the groups created so far. Computed only when a group must be
     /// created.
     nodes: Option<Nodes>,
     /// Set if the new groups count toward the limit of dedicated groups. Includes the groups created so far.
@@ -217,8 +219,10 @@ struct Maker<'a> {
 }
 
 impl Maker<'_> {
-    /// The pooled groups that the stream may use. More are created while there are fewer than the pool should have (as
-    /// many as there are with one replica) and fewer than needed.
+    /// Returns the pooled groups that the stream may use.
+    ///
+    /// Creates more groups while the pool is below its target size and has fewer empty groups than the stream has
+    /// shards. The target size is the number of single-replica pooled groups without a placement.
     fn pool(&mut self, cluster: &mut pb::ClusterRecord) -> BTreeMap<GroupId, pb::GroupRecord> {
         let alike = |group: &pb::GroupRecord| {
             group.pooled && wanted_replicas(group) == self.spec.replicas && group.placement == self.spec.placement

@@ -1,4 +1,4 @@
-//! Checks that no quorum is lost when a node goes into maintenance, or when a node or replica is removed for good.
+//! Checks that no quorum is lost when a node enters maintenance, or when a node or replica is removed permanently.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +9,17 @@ use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::NodeId;
 use crate::wire::internal::v1::{self as pb, NodeState};
 
-/// The most shards of a group that are named.
+/// Maximum number of a group's shards that an error message lists.
 const NAMED_MAX: usize = 3;
 
-/// The shards of each group whose data counts as in use: the stream's name, and the shard's index.
+/// The shards in use in each group, as stream name and shard index.
 type Used<'a> = BTreeMap<u64, Vec<(&'a str, u32)>>;
 
 impl MetaMachine {
-    /// Whether a node may go into maintenance. A node in maintenance may be away at any moment, so no quorum may depend
-    /// on two such nodes. A group whose quorum this node alone would break has too few replicas for any maintenance,
-    /// which is no reason to refuse it.
+    /// Checks that a node may enter maintenance.
+    ///
+    /// A node in maintenance can go offline at any time, so no quorum may depend on two such nodes. Groups that would
+    /// lose their quorum without this node alone are ignored, because they have too few replicas for any maintenance.
     pub(super) fn may_rest(&self, node: &pb::NodeRecord) -> Result<(), MetaRefusal> {
         let mut resting = self.present_nodes().filter(|other| other.leaders_only);
         let Some(other) = resting.find(|other| other.node_id != node.node_id) else {
@@ -32,7 +33,7 @@ impl MetaMachine {
                 false => Ok(()),
                 true => Err(MetaRefusal::WouldBreakQuorum {
                     what: format!(
-                        "{} is in maintenance as well (undrain it first): with both away {what}",
+                        "{} is also in maintenance (undrain it first): with both nodes offline, {what}",
                         other.name
                     ),
                     live: left as u32,
@@ -43,7 +44,7 @@ impl MetaMachine {
         let meta = self.cluster.as_ref().and_then(|cluster| cluster.meta.as_ref());
         let votes = |node: &&Arc<pb::NodeRecord>| meta.is_some_and(|meta| meta.voters.contains(&node.meta_replica_id));
         let voters = self.present_nodes().filter(votes).map(|node| node.node_id);
-        check("the meta group".into(), voters.collect())?;
+        check("the catalog".into(), voters.collect())?;
         let used = self.shards_that(is_live);
         for group in self.groups.values().filter(|group| self.holds_data(group, &used)) {
             check(
@@ -54,8 +55,10 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Without the node's replica, the reachable voters must be a majority: of the voters that the catalog wants, and
-    /// of those that vote until then, which may be on nodes that were removed.
+    /// Checks that the catalog keeps a quorum without the node's replica.
+    ///
+    /// The reachable voters must be a majority of the desired voters and also of the voters in the Raft log, which may
+    /// include removed nodes.
     pub(super) fn may_lose_meta_replica(
         &self,
         cluster: &pb::ClusterRecord,
@@ -75,12 +78,12 @@ impl MetaMachine {
                     && !unreachable.contains(&other.node_id)
             };
             let live = self.present_nodes().filter(others).count() as u32;
-            // Removing its vote takes a majority of all current voters, to which it no longer contributes.
+            // Removing the voter needs a majority of all current voters, and the voter itself no longer contributes.
             let needed = (voters.len() as u32) / 2 + 1;
             match live < needed {
                 false => Ok(()),
                 true => Err(MetaRefusal::WouldBreakQuorum {
-                    what: "the meta group".into(),
+                    what: "the catalog".into(),
                     live,
                     needed,
                 }),
@@ -88,18 +91,19 @@ impl MetaMachine {
         };
         check(&meta.voters)?;
         let Some(in_log) = in_log else { return Ok(()) };
-        // A change that has entered the log since the sets were read leads to what the catalog wanted then. The check
-        // above covers that, if the catalog still wants the same.
+        // A change that entered the log after the sets were read leads to the voters that the catalog wanted at that
+        // time. The check above covers those voters, provided that the epoch is unchanged.
         if in_log.epoch != meta.epoch {
             return Err(MetaRefusal::StaleEpoch {
-                what: "the meta group's membership".into(),
+                what: "the catalog's membership".into(),
                 actual: meta.epoch,
             });
         }
         in_log.sets.iter().try_for_each(|set| check(&set.replicas))
     }
 
-    /// Whether each group that holds data keeps a quorum without the node's replica, unless its loss is accepted.
+    /// Checks that each group with data keeps a quorum without the node's replica, unless the request accepts data
+    /// loss.
     pub(super) fn may_lose_replicas(&self, node: &pb::NodeRecord, remove: &pb::RemoveNode) -> Result<(), MetaRefusal> {
         let mut held = 0;
         let used = match remove.force && !remove.accept_loss {
@@ -136,7 +140,7 @@ impl MetaMachine {
             // A group without a shard holds nothing that could be lost.
             if remove.force && !remove.accept_loss && holds_data(group) {
                 check(voters_of(group).collect())?;
-                // The group may have made its change already, without the leader having reported it.
+                // The group may have completed its membership change before the leader could report it.
                 if self.cluster_version() >= 2 && may_have_changed(group) {
                     check(voters_after(group).collect())?;
                 }
@@ -150,7 +154,8 @@ impl MetaMachine {
         if let Some(group) = weak.filter(|_| remove.force && !remove.accept_loss) {
             return Err(MetaRefusal::InFlight {
                 what: format!(
-                    "{} is not known to have a majority of replicas with everything, besides that of {}; wait until it has",
+                    "{} is not known to have a majority of up-to-date replicas without {}; wait until its replicas \
+                     have caught up",
                     named(group, &used),
                     node.name
                 ),
@@ -165,8 +170,8 @@ impl MetaMachine {
         Ok(())
     }
 
-    /// Whether a group holds data that is still needed: what is left of removed streams is not. Before version 2 that
-    /// counted as well.
+    /// Returns whether a group holds data that is still needed. From cluster version 2, data of removed streams does
+    /// not count.
     fn holds_data(&self, group: &pb::GroupRecord, used: &Used<'_>) -> bool {
         match self.cluster_version() >= 2 {
             true => used.contains_key(&group.group_id),
@@ -180,7 +185,7 @@ impl MetaMachine {
             for place in &stream.shards {
                 let shard = (spec_of(stream).name.as_str(), place.index);
                 used.entry(place.group_id).or_default().push(shard);
-                // It may be sealed, and then it can only go on.
+                // The shard may already be sealed, in which case the move cannot be aborted.
                 let moving = place.moving.filter(|moving| moving.step() != pb::MoveStep::GivenUp);
                 if let Some(moving) =
                     moving.filter(|moving| moving.to_group != place.group_id && self.cluster_version() >= 2)
@@ -193,7 +198,7 @@ impl MetaMachine {
     }
 }
 
-/// Describes a group by its shards, the first of them by name.
+/// Describes a group by listing its first shards.
 fn named(group: &pb::GroupRecord, used: &Used<'_>) -> String {
     let shards = match used.get(&group.group_id) {
         Some(shards) => some_of(

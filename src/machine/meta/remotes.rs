@@ -1,4 +1,4 @@
-//! Links to other clusters. There are few, so they are kept in the cluster's own record.
+//! Links to other clusters. There are few links, so they are stored in the cluster record.
 
 use super::{MetaMachine, MetaOutcome, MetaRefusal};
 use crate::machine::port::ShardSink;
@@ -12,14 +12,14 @@ type Outcome = Result<MetaOutcome, MetaRefusal>;
 /// The longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Names of configured links that are remembered, those of removed links included.
+/// Maximum number of remembered names of links from configuration files, including removed links.
 const CONFIGURED_MAX: usize = 4 * REMOTES_MAX;
 
-/// Validates a requested link, and returns what is wrong with it. Sorts its rights and removes duplicates.
+/// Validates a requested link, sorts its rights and removes duplicate rights.
 pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), String> {
     check_label("name", &remote.name).map_err(|error| error.to_string())?;
     if remote.name == own_name {
-        return Err(format!("this cluster is called {own_name} itself"));
+        return Err(format!("{own_name} is the name of this cluster"));
     }
     if remote.addresses.len() > REMOTE_ADDRESSES_MAX {
         return Err(format!(
@@ -34,18 +34,18 @@ pub fn normalise_remote(remote: &mut Remote, own_name: &str) -> Result<(), Strin
         is_whole && address.len() <= ADDRESS_BYTES_MAX && address.chars().all(|c| c.is_ascii_graphic())
     };
     if let Some(bad) = remote.addresses.iter().find(|address| !is_address(address)) {
-        return Err(format!("{bad:?} is no address; write HOST:PORT"));
+        return Err(format!("{bad:?} is not a valid address; use HOST:PORT"));
     }
     let is_right = |right: &i32| RemoteRight::try_from(*right).is_ok_and(|right| right != RemoteRight::Unspecified);
     if let Some(unknown) = remote.rights.iter().find(|right| !is_right(right)) {
-        return Err(format!("there is no right {unknown}"));
+        return Err(format!("unknown right {unknown}"));
     }
     remote.rights.sort_unstable();
     remote.rights.dedup();
     Ok(())
 }
 
-/// What the catalog keeps of the addresses that a remote reports.
+/// Returns the subset of a remote's reported addresses that the catalog stores.
 pub fn addresses_to_keep(reported: &[String]) -> Vec<String> {
     let fitting = reported.iter().filter(|address| address.len() <= ADDRESS_BYTES_MAX);
     fitting.take(REMOTE_ADDRESSES_MAX).cloned().collect()
@@ -83,7 +83,7 @@ impl MetaMachine {
             Ok(at) => cluster.remotes[at] = remote,
             Err(_) if cluster.remotes.len() >= REMOTES_MAX => {
                 return Err(MetaRefusal::BadSettings {
-                    why: format!("the cluster is linked to {REMOTES_MAX} others, which is the most there may be"),
+                    why: format!("the cluster has reached its limit of {REMOTES_MAX} links"),
                 });
             }
             Err(at) => cluster.remotes.insert(at, remote),
@@ -105,8 +105,8 @@ impl MetaMachine {
         Ok(MetaOutcome::ClusterChanged(self.put_cluster(sink, cluster)))
     }
 
-    /// Records the id and the addresses of the cluster that answered under a remote's name. The first id is kept: a node that reached
-    /// another cluster under that name detects this at its next `Hello`.
+    /// Records the id and addresses of the cluster that responded under a remote's name. The first id is kept. A node
+    /// that reached a different cluster under that name detects this at its next `Hello`.
     pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
         let Some(known) = &self.cluster else {
             return Err(MetaRefusal::NotInitialised);

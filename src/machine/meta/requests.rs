@@ -1,4 +1,4 @@
-//! The remembered answers to recent request ids.
+//! Makes catalog commands idempotent by storing the responses to recent request ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
 use crate::wire::internal::v1 as pb;
 
-/// The most expired answers that one entry drops.
+/// Maximum number of expired responses that one entry deletes.
 const DROPPED_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ impl Requests {
         }
     }
 
-    /// The answer to this id, if it is remembered.
+    /// Returns the request digest and the response stored for `id`, unless they have expired.
     pub fn get(&self, id: &str, time_us: u64) -> Option<(u64, MetaOutcome)> {
         let request = self.by_id.get(id)?;
         if is_over(request.record.time_us, time_us) {
@@ -56,7 +56,7 @@ impl Requests {
         Some((request.record.digest, decode_outcome(&request.record)?))
     }
 
-    /// Drops the answers that need not be remembered any longer.
+    /// Deletes expired responses.
     pub fn forget(&mut self, sink: &mut dyn ShardSink, time_us: u64) {
         for _ in 0..DROPPED_MAX {
             match self.by_time.first() {
@@ -71,7 +71,7 @@ impl Requests {
         }
     }
 
-    /// Drops the answers about a stream: a request that is repeated is carried out again.
+    /// Deletes the responses that concern a stream, so that a retried request is executed again.
     pub fn forget_stream(&mut self, sink: &mut dyn ShardSink, stream_id: &str) {
         self.by_id.retain(|id, request| {
             let stays = request
@@ -105,9 +105,10 @@ impl Requests {
     }
 }
 
-/// The answer to this command in a request's stored record, if it is still remembered at this time. For a proposer that
-/// is about to refuse a request: the values it checks (a revision, a name) may have been changed by the first attempt
-/// of the same request.
+/// Returns the response to `op` from a stored request record, unless the record has expired at `time_us`.
+///
+/// A proposer calls this before it rejects a request, because the first attempt of the same request may have changed
+/// the values that it checks, such as a revision or a name.
 pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -117,7 +118,7 @@ pub fn remembered(record: &[u8], op: &pb::meta_command::Op, time_us: u64) -> Res
     Ok(check(&requests, &id, time_us, digest(op)))
 }
 
-/// As [`remembered`], for a caller that tells from the outcome whether it is that of its request.
+/// Like [`remembered`], but does not compare digests. The caller checks whether the outcome belongs to its request.
 pub fn remembered_outcome(record: &[u8], time_us: u64) -> Result<Option<MetaOutcome>, LoadError> {
     let mut requests = Requests::default();
     requests.load(record)?;
@@ -129,8 +130,10 @@ fn is_over(at_us: u64, now_us: u64) -> bool {
     at_us.saturating_add(REQUEST_MEMORY_US) <= now_us
 }
 
-/// Only successful changes are remembered: a refused command may be tried again. Joins and ends of moves are not
-/// remembered: there the incarnation or the move id identifies a repetition. Disk format.
+/// Encodes an outcome for storage. The codes are part of the disk format.
+///
+/// Rejections are not stored, so a rejected command can be retried. Joins and completed moves are not stored either,
+/// because the incarnation or the move id identifies a retry.
 fn encode_outcome(outcome: &MetaOutcome) -> Option<pb::RequestRecord> {
     let mut record = pb::RequestRecord::default();
     let (code, stream) = match outcome {
@@ -187,19 +190,21 @@ fn decode_outcome(record: &pb::RequestRecord) -> Option<MetaOutcome> {
     })
 }
 
-/// Identifies a request when its id is repeated: its kind and its name, and for a new stream its whole spec. Values
-/// that the proposer chooses for each attempt are left out.
+/// Returns a digest that identifies a request when its id is reused: the kind and the name, and for a new stream the
+/// whole spec. Values that the proposer chooses for each attempt are excluded.
+///
+/// The digest is stored, so its input must never change.
 pub(super) fn digest(op: &pb::meta_command::Op) -> u64 {
     use pb::meta_command::Op;
     let node = |id: u64| format!("n{id}");
     let (kind, namespace, name, spec) = match op {
-        // Which nodes are unreachable is not part of the request.
+        // The list of unreachable nodes is not part of the request's identity.
         Op::JoinNode(join) => return digest_of(11, &node(join.node_id)),
         Op::DrainNode(drain) if drain.leaders_only => return digest_of(12, &format!("leaders of n{}", drain.node_id)),
         Op::DrainNode(drain) => return digest_of(12, &node(drain.node_id)),
         Op::UndrainNode(undrain) => return digest_of(13, &node(undrain.node_id)),
         Op::RemoveNode(remove) => return digest_of(14, &node(remove.node_id)),
-        // Its id is chosen for each request.
+        // The id of the quarantined stream is unique to the request.
         Op::SetAside(set) => return digest_of(15, &set.aside_id),
         Op::SetClusterVersion(_)
         | Op::UpdateSettings(_)
@@ -252,7 +257,8 @@ fn digest_of(kind: u8, name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
-/// Whether an id has an answer already, was used for another request, or is free for this one.
+/// Returns the stored response for `id`, or a rejection if the id was used for another request or the table is full.
+/// Returns `None` if the request should be executed.
 pub(super) fn check(requests: &Requests, id: &str, time_us: u64, digest: u64) -> Option<MetaOutcome> {
     match requests.get(id, time_us) {
         Some((known, outcome)) if known == digest => Some(outcome),

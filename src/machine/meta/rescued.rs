@@ -1,5 +1,7 @@
-//! The catalog after `mainstem rescue`. Its lost entries may have given ids and revisions, and restored streams: none of these ids
-//! and revisions is given again, and no removed stream ends soon.
+//! Repairs the catalog after `mainstem rescue`.
+//!
+//! The log entries lost in a rescue may have assigned ids and revisions, or restored streams. The catalog therefore
+//! skips a range of ids and revisions, and extends the grace period of removed streams.
 
 use std::sync::Arc;
 
@@ -9,47 +11,49 @@ use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::StreamState;
 
-/// More ids and revisions than the lost entries can have given.
+/// Number of ids and revisions to skip. It exceeds the number that the lost entries can have assigned.
 const SKIPPED: u64 = 1_000_000_000;
-/// The same for the ids of nodes.
+/// Number of node ids to skip.
 const NODE_IDS_SKIPPED: u64 = 10_000;
-/// Removed streams can be restored for at least this long after a rescue: a week.
+/// Minimum time for which removed streams can be restored after a rescue: one week.
 const GRACE_US: u64 = 7 * 24 * 3_600 * 1_000_000;
 
 impl pb::ClusterRecord {
-    /// Whether an id of this kind may have been given by an entry that a rescue has lost.
+    /// Returns whether an id of this kind may have been assigned by an entry that was lost in a rescue.
     pub fn is_skipped(&self, id: u64, kind: impl Fn(&pb::SkippedIds) -> u64) -> bool {
         let mut firsts = self.skipped.iter().map(kind);
         firsts.any(|first| (first..first + SKIPPED).contains(&id))
     }
 
-    /// Up to here, ids of nodes may have been given by entries that a rescue has lost.
+    /// Returns the highest node id that may have been assigned by entries that were lost in a rescue.
     pub fn skipped_node_ids(&self) -> u64 {
         self.skipped.len() as u64 * NODE_IDS_SKIPPED
     }
 
-    /// Whether a replica got its id before the last rescue.
+    /// Returns whether a replica's id was assigned before the last rescue.
     pub fn is_from_before_rescue(&self, replica: u64) -> bool {
         self.skipped
             .last()
             .is_some_and(|ids| replica < ids.replica_id + SKIPPED)
     }
 
-    /// Whether the move into this group was planned before a rescue: the lost entries may have decided it.
+    /// Returns whether the move into `to_group` was planned before a rescue. If so, the lost entries may have decided
+    /// its outcome.
     pub fn may_have_moved(&self, to_group: u64) -> bool {
         self.skipped.last().is_some_and(|ids| to_group < ids.group_id + SKIPPED)
     }
 }
 
 impl pb::StreamRecord {
-    /// The revision that its next change gets.
+    /// Returns the revision for the stream's next change.
     pub(super) fn next_revision(&self) -> u64 {
         (self.revision + 1).max(self.revision_floor)
     }
 }
 
 impl MetaMachine {
-    /// Whether the lost entries may have made a voter of a learner, and its node may come back with the only copy.
+    /// Returns whether the lost entries may have promoted `learner`, whose node could then return with the only copy of
+    /// the data.
     pub(super) fn may_vote(&self, learner: &pb::ReplicaRecord) -> bool {
         let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
         let node = self.nodes.get(&NodeId::new(learner.node_id));
@@ -57,8 +61,11 @@ impl MetaMachine {
             && node.is_some_and(|node| node.state() != pb::NodeState::Removed)
     }
 
-    /// Forgets the last streams if they never became active. The entries that created them may never have been committed, and lost
-    /// ones may have given the same ids to other streams. Returns the first ids that the catalog does not know afterwards.
+    /// Forgets the most recently created streams if they never became active. Returns the first ids that are unknown to
+    /// the catalog afterwards.
+    ///
+    /// The entries that created these streams may never have been committed, and lost entries may have assigned the
+    /// same ids to other streams.
     fn forget_unconfirmed(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) -> pb::SkippedIds {
         let mut first = pb::SkippedIds {
             group_id: cluster.next_group_id,
@@ -68,7 +75,7 @@ impl MetaMachine {
         let mut streams: Vec<_> = self.streams.values().cloned().collect();
         streams.sort_by_key(|stream| stream.shards.first().map(|place| place.shard_id));
         let is_new = |stream: &&Arc<pb::StreamRecord>| {
-            // It takes the place of a stream that was set aside, and was never active.
+            // A stream that replaces a quarantined stream and has never been active.
             let replaces = stream.copy.as_ref().is_some_and(|copy| !copy.aside_id.is_empty());
             let replaces = replaces && stream.publish_revision == 0;
             stream.state() == StreamState::Creating && (stream.revision == 1 || replaces)
@@ -81,7 +88,7 @@ impl MetaMachine {
             self.requests.forget_stream(sink, &stream.stream_id);
             first.shard_id = stream.shards.first().map_or(first.shard_id, |place| place.shard_id);
         }
-        // The groups that were created for them.
+        // Remove the groups that were created for those streams.
         for id in before.iter().copied().rev().filter(|_| !unconfirmed.is_empty()) {
             let is_used = |group: &Arc<pb::GroupRecord>| group.formed || group.shards > 0;
             if self.groups.get(&id).is_some_and(is_used) || self.move_of(id).is_some() {
@@ -96,7 +103,8 @@ impl MetaMachine {
         first
     }
 
-    /// Gives the replica that is the only voter now to its node. The catalog may have that one's predecessor, or its successor.
+    /// Assigns the rescued replica, which is now the only voter, to its node. The catalog may list an earlier or later
+    /// replica for that node.
     fn keep_rescuer(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, by: &pb::Rescued) {
         let node = self.present_node(by.node_id).ok();
         let node = node.filter(|node| node.meta_replica_id != by.replica_id);
@@ -128,7 +136,8 @@ impl MetaMachine {
         cluster.next_move_id += SKIPPED;
         let streams = self.streams.values().map(|stream| pb::StreamRecord::clone(stream));
         for mut stream in streams.collect::<Vec<_>>() {
-            // The revision itself stays: otherwise the catalog's older settings, which may keep less, would come back unasked.
+            // Keep the revision itself. Raising it would push the catalog's older settings, which may retain less, to
+            // the shards.
             stream.revision_floor = stream.next_revision() + SKIPPED;
             if stream.rescued_revision == 0 {
                 stream.rescued_revision = stream.revision;

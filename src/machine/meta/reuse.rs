@@ -1,6 +1,7 @@
-//! Decides when a name or subjects may pass from one stream to another. A node with an old view still publishes to the
-//! former stream, so every shard of that stream must first have applied the change: from then on it refuses such
-//! messages (docs/decisions/0061).
+//! Decides when a name or subjects may pass from one stream to another.
+//!
+//! A node with a stale view of the catalog still publishes to the former stream. Every shard of that stream must
+//! therefore apply the change first, after which it rejects such publishes. See `docs/internals/state-machines.md`.
 
 use std::sync::Arc;
 
@@ -21,12 +22,12 @@ pub fn late_shards(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Shard
     stream.shards.iter().filter(late)
 }
 
-/// Whether some shard has yet to apply such a change.
+/// Returns whether the stream has [`late_shards`].
 pub fn is_updating(stream: &pb::StreamRecord) -> bool {
     late_shards(stream).next().is_some()
 }
 
-/// Whether a stream with such shards may still accept messages that are meant for the owner of this spec.
+/// Returns whether the late shards of `other` could still accept messages that are meant for a stream with `spec`.
 fn may_take(other: &pb::StreamRecord, spec: &StreamSpec, filters: &[Filter]) -> bool {
     let theirs = spec_of(other);
     let is_removed = !is_live(other);
@@ -39,8 +40,10 @@ fn may_take(other: &pb::StreamRecord, spec: &StreamSpec, filters: &[Filter]) -> 
     theirs.namespace == spec.namespace && ((is_removed && theirs.name == spec.name) || former.any(overlaps))
 }
 
-/// What the stream with this id must wait for before it gets the name and the subjects of this spec. `updating` are the
-/// streams with [late shards](is_updating); groups that can never have a quorum again are not waited for.
+/// Describes the shard that a stream must wait for before it takes the name and subjects of `spec`, if there is one.
+///
+/// `updating` lists the streams with [late shards](is_updating). Groups that have permanently lost their quorum are
+/// ignored.
 fn reuse_waits_for<'a>(
     stream_id: &str,
     spec: &StreamSpec,
@@ -55,8 +58,8 @@ fn reuse_waits_for<'a>(
     });
     let (other, shard) = late.next()?;
     Some(format!(
-        "stream {:?} must wait for stream {:?} ({}), which had this name or some of these subjects: its shard {} in group {} has \
-         not applied that change yet, and needs a quorum for it",
+        "stream {:?} must wait for stream {:?} ({}), which had this name or some of these subjects: its shard {} in \
+         group {} has not applied that change yet, and needs a quorum to do so",
         spec.name,
         spec_of(other).name,
         other.stream_id,
@@ -65,7 +68,8 @@ fn reuse_waits_for<'a>(
     ))
 }
 
-/// As `reuse_waits_for`, for a stream that is to become active: its own shards must have applied that it was restored.
+/// Like `reuse_waits_for`, for a stream that is about to become active. A restored stream also waits for its own shards
+/// to apply the restore.
 pub fn activation_waits_for<'a>(
     stream: &pb::StreamRecord,
     updating: impl IntoIterator<Item = &'a Arc<pb::StreamRecord>>,
@@ -75,8 +79,8 @@ pub fn activation_waits_for<'a>(
     let own = late_shards(stream).find(|place| can_apply(GroupId::new(place.group_id)));
     if let Some(shard) = own {
         return Some(format!(
-            "stream {:?} must wait for its shard {} in group {}, which has not applied its last change yet, and needs a quorum \
-             for it",
+            "stream {:?} must wait for its shard {} in group {}, which has not applied the last change yet, and \
+             needs a quorum to do so",
             spec.name, shard.shard_id, shard.group_id
         ));
     }
@@ -84,13 +88,13 @@ pub fn activation_waits_for<'a>(
 }
 
 impl MetaMachine {
-    /// Whether, at the current cluster version, shards check publishes against the stream's revision.
+    /// Returns whether shards check publishes against the stream's revision, which they do from cluster version 2.
     pub(super) fn is_checked(&self) -> bool {
         self.cluster_version() >= CHECKED_FROM
     }
 
-    /// Marks the streams that were removed before shards were informed of removals, so that their shards are informed
-    /// now.
+    /// Raises the revision of streams that were removed at cluster version 1, so that their shards are notified of the
+    /// removal.
     pub(super) fn close_removed(&mut self, sink: &mut dyn ShardSink) {
         let is_removed = |stream: &&Arc<pb::StreamRecord>| stream.state() == StreamState::Removed && !stream.doomed;
         let removed: Vec<_> = self.streams.values().filter(is_removed).cloned().collect();
@@ -121,7 +125,7 @@ impl MetaMachine {
             .map_or(Ok(()), |what| Err(MetaRefusal::InFlight { what }))
     }
 
-    /// Whether a stream may get the subjects that a new spec adds.
+    /// Checks that a stream may take the subjects that a new spec adds.
     pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRefusal> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
         if added.is_empty() || !self.is_checked() {
@@ -135,8 +139,8 @@ impl MetaMachine {
         wait.map_or(Ok(()), |what| Err(MetaRefusal::InFlight { what }))
     }
 
-    /// The `publish_revision` of a stream that is removed, restored, or loses subjects with its next revision. No node
-    /// can have an old view of a stream that was never active.
+    /// Returns the `publish_revision` for a stream whose next revision removes it, restores it or drops subjects. It
+    /// stays unchanged for a stream that was never active, because no node can have a stale view of such a stream.
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
         match was_active && self.is_checked() {
@@ -145,7 +149,7 @@ impl MetaMachine {
         }
     }
 
-    /// The new `publish_revision` and `former_subjects` of a stream after an update.
+    /// Returns the `publish_revision` and `former_subjects` of a stream after an update.
     pub(super) fn lose_subjects(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> (u64, Vec<String>) {
         let mut former = stream.former_subjects.clone();
         let lost = without(&spec_of(stream).subjects, &new.subjects);

@@ -23,9 +23,12 @@ impl MetaMachine {
     ) -> Outcome {
         let bad = |why: &str| MetaRefusal::BadSpec { why: why.to_string() };
         let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRefusal::NotInitialised)?);
-        let spec = create.spec.as_ref().ok_or_else(|| bad("there is none"))?;
+        let spec = create
+            .spec
+            .as_ref()
+            .ok_or_else(|| bad("the command contains no spec"))?;
         if let Some(stream) = self.stream_by_name(&spec.namespace, &spec.name) {
-            // A mirror never takes the place of another stream, and no other stream that of a mirror.
+            // A mirror and a regular stream never count as the same stream, even if their specs are equal.
             let is_mirror =
                 |copy: &Option<pb::StreamCopy>| copy.as_ref().is_some_and(|c| c.role() == pb::CopyRole::Mirror);
             let is_same = create.copy.is_none() || stream.stream_id == create.stream_id;
@@ -36,7 +39,7 @@ impl MetaMachine {
             }
             let current = spec_of(stream);
             let asked = match create.copy.is_some() {
-                // A mirror has the rest from the cluster that it follows.
+                // A mirror takes all other settings from its origin.
                 true => StreamSpec {
                     replicas: spec.replicas,
                     placement: spec.placement.clone(),
@@ -55,8 +58,9 @@ impl MetaMachine {
         let id = StreamId::parse(&create.stream_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
         if self.streams.contains_key(&id) {
             return Err(bad(
-                "this cluster has it already, removed or under another name: `mainstem stream ls --removed` shows it; `mainstem \
-                 stream undelete`, then `stream rm --now`, removes it for good",
+                "this cluster already has the stream, either removed or under another name. List it with `mainstem \
+                 stream ls --removed`. To delete it permanently, run `mainstem stream undelete` and then `stream rm \
+                 --now`",
             ));
         }
         if self.streams.len() >= STREAMS_MAX {
@@ -82,7 +86,7 @@ impl MetaMachine {
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
-                // Parsed and printed again, so that there is one spelling.
+                // Store the id in its canonical form.
                 stream_id: id.to_string(),
                 epoch: 1,
                 revision: 1,
@@ -133,17 +137,17 @@ impl MetaMachine {
             });
         }
         let new = update.spec.as_ref().ok_or_else(|| MetaRefusal::BadSpec {
-            why: "there is none".into(),
+            why: "the command contains no spec".into(),
         })?;
         let old = spec_of(&stream);
         if let Some(fields) = spec::fixed_difference(old, new) {
             return Err(MetaRefusal::Fixed { name: name(), fields });
         }
-        // After a rescue, its shards may have other settings than these.
+        // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none() && stream.rescued_revision == 0 {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
-        // A mirror gets whatever its origin has.
+        // A mirror accepts any change that its origin made.
         if let Some(fault) = spec::lasting_fault(old, new).filter(|_| takes_messages(stream.copy.as_ref())) {
             let why = fault.to_string();
             return Err(MetaRefusal::BadSpec { why });
@@ -178,7 +182,8 @@ impl MetaMachine {
         Ok(MetaOutcome::StreamUpdated(stream))
     }
 
-    /// Sets the wanted replicas of the stream's own groups. The planner splits its shards out of pooled groups.
+    /// Updates the desired replica count and placement of the stream's dedicated groups. The planner moves the stream's
+    /// shards out of pooled groups.
     fn retarget_groups(&mut self, sink: &mut dyn ShardSink, stream: &pb::StreamRecord, spec: &StreamSpec) {
         for place in &stream.shards {
             let group_id = place.moving.as_ref().map_or(place.group_id, |moving| moving.to_group);
@@ -257,7 +262,7 @@ impl MetaMachine {
                 state: LOST,
             });
         }
-        // It may have been removed before all its shards existed: the proposer checks that and activates it.
+        // The stream may have been removed before all its shards existed. The proposer checks that and activates it.
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
@@ -273,8 +278,8 @@ impl MetaMachine {
         Ok(MetaOutcome::StreamUndeleted(stream))
     }
 
-    /// Finds the removed stream with this id, or the one of this name that was removed last. A stream that can be
-    /// restored takes precedence over those that cannot; in cluster version 1 it did not.
+    /// Finds the removed stream with the given id, or the most recently removed stream with the given name. From
+    /// cluster version 2, a stream that can be restored takes precedence.
     fn find_removed(&self, time_us: u64, undelete: &pb::UndeleteStream) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
         let not_found = || MetaRefusal::NotFound {
             name: undelete.name.clone(),
@@ -362,8 +367,10 @@ impl MetaMachine {
         self.release_shards(sink, &stream.shards);
     }
 
-    /// Whether a removed stream can still be restored: until its end is decided, which takes agreeing clocks. In cluster
-    /// version 1 a single time stamp decided.
+    /// Returns whether a removed stream can still be restored.
+    ///
+    /// From cluster version 2, it can be restored until it is marked `doomed`, which requires the nodes' clocks to
+    /// agree. At version 1, the timestamp of the command decides.
     fn can_return(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
         !stream.doomed && (self.is_checked() || stream.removed_until_us > time_us)
     }
@@ -378,7 +385,7 @@ impl MetaMachine {
         stream.ok_or_else(|| MetaRefusal::NotFound { name: id.to_string() })
     }
 
-    /// No subject may belong to two live streams of a namespace.
+    /// Checks that no subject would belong to two live streams of a namespace.
     fn check_overlap(&self, spec: &StreamSpec, except: Option<StreamId>) -> Result<(), MetaRefusal> {
         let filters = filters_of(spec)?;
         let Some(index) = self.subjects.get(&spec.namespace) else {

@@ -1,5 +1,5 @@
-//! Finds the streams whose filters overlap a given filter. The tree by tokens avoids comparing ten thousand streams one
-//! by one.
+//! Finds the streams whose filters overlap a given filter. A trie of tokens avoids comparing against each of thousands
+//! of streams.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use crate::model::{Filter, StreamId};
 
 #[derive(Debug, Default)]
 struct Node {
-    /// By literal token.
+    /// Child nodes by literal token.
     children: BTreeMap<Box<str>, Node>,
-    /// Behind `*`.
+    /// Child node for `*`.
     star: Option<Box<Node>>,
-    /// Filters that end here.
+    /// Owners of the filters that end here.
     end: Vec<StreamId>,
-    /// Filters that end here with `>`.
+    /// Owners of the filters that end here with `>`.
     rest: Vec<StreamId>,
 }
 
@@ -63,7 +63,7 @@ impl Node {
         self.children.values().chain(self.star.as_deref())
     }
 
-    /// The first owner, other than `except`, of a filter that overlaps the remaining tokens.
+    /// Returns the first owner, other than `except`, of a filter that overlaps the remaining tokens.
     fn find(&self, tokens: &[&str], except: Option<StreamId>) -> Option<StreamId> {
         let other = |owners: &[StreamId]| owners.iter().copied().find(|owner| Some(*owner) != except);
         let Some((token, after)) = tokens.split_first() else {
@@ -84,7 +84,7 @@ impl Node {
         }
     }
 
-    /// The owner of a filter that matches the rest of a subject.
+    /// Returns the owner of a filter that matches the rest of a subject.
     fn owner_of(&self, subject: Option<&str>) -> Option<StreamId> {
         let Some(subject) = subject else {
             return self.end.first().copied();
@@ -128,18 +128,18 @@ impl SubjectIndex {
         self.root.remove(&mut filter.tokens(), owner);
     }
 
-    /// A stream other than `except` with a filter that overlaps this one. The choice between several is deterministic.
+    /// Returns a stream other than `except` that has a filter overlapping `filter`. The choice among several is
+    /// deterministic.
     pub fn find_overlap(&self, filter: &Filter, except: Option<StreamId>) -> Option<StreamId> {
         let tokens: Vec<&str> = filter.tokens().collect();
         self.root.find(&tokens, except)
     }
 
-    /// The stream whose filters match a subject.
+    /// Returns the stream whose filters match `subject`.
     pub fn owner_of(&self, subject: &str) -> Option<StreamId> {
         self.root.owner_of(Some(subject))
     }
 
-    /// Whether there is no filter.
     pub fn is_empty(&self) -> bool {
         self.root.is_empty()
     }
@@ -149,7 +149,6 @@ impl SubjectIndex {
 mod tests {
     use super::*;
 
-    /// Checks the result against a comparison of each filter with each.
     #[test]
     fn agrees_with_comparing_one_by_one() {
         let tokens = ["a", "b", "*", ">"];

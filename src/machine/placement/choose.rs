@@ -1,4 +1,4 @@
-//! Choosing nodes for the replicas of a group.
+//! Chooses nodes for the replicas of a Raft group.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,73 +8,70 @@ use crate::model::NodeId;
 use crate::wire::internal::v1::NodeState;
 use crate::wire::v1::Placement;
 
-/// A request for nodes.
+/// The constraints for choosing nodes.
 #[derive(Debug, Clone, Default)]
 pub struct Request<'a> {
     /// The number of nodes to choose.
     pub replicas: u32,
-    /// Nodes that hold a replica of the group and keep it: never chosen, but counted for the spread.
+    /// Nodes that keep their replica of the group. They are never chosen, but count toward the spread across zones.
     pub holding: Vec<NodeId>,
-    /// The allowed nodes; `None`: any.
+    /// Restricts the eligible nodes. `None` allows all nodes.
     pub placement: Option<&'a Placement>,
     /// Nodes that must not be chosen, each with the reason.
     pub exclude: BTreeMap<NodeId, String>,
-    /// Nodes in maintenance may be chosen if the others are not enough: they keep their data and come back, so the
-    /// creation of a stream need not wait for them.
+    /// Allows nodes in maintenance if there are not enough others. They keep their data and will return, so stream
+    /// creation need not wait for them.
     pub or_in_maintenance: bool,
 }
 
 /// The chosen nodes, with the reasons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Choice {
-    /// In the order in which they were chosen; fewer than requested if there are not enough.
+    /// The nodes in the order in which they were chosen. There are fewer than requested if not enough are eligible.
     pub nodes: Vec<NodeId>,
     /// The number of nodes that could not be found.
     pub missing: u32,
-    /// A verdict for each node, by id.
+    /// A verdict for each node, in id order.
     pub verdicts: Vec<Verdict>,
 }
 
-/// Why a node was chosen or not.
+/// Explains why a node was or was not chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// Which node.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Chosen, or why not.
     pub kind: VerdictKind,
 }
 
-/// Chosen, or the reason why not.
+/// The reason why a node was or was not chosen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VerdictKind {
-    /// The `order`-th choice, from 1; at that moment its zone held `in_zone` replicas of the group, and the node
-    /// `replicas` of any group.
+    /// The node was choice number `order`, counting from 1. At that point its zone held `in_zone` replicas of the
+    /// group, and the node held `replicas` replicas in total.
     Chosen { order: u32, in_zone: u32, replicas: u32 },
-    /// It holds a replica of the group.
+    /// The node already holds a replica of the group.
     Holds,
-    /// It was removed from the cluster.
+    /// The node was removed from the cluster.
     Removed,
-    /// It is being drained.
+    /// The node is being drained.
     Draining,
-    /// It is in maintenance.
+    /// The node is in maintenance.
     Maintenance,
-    /// It cannot be reached.
+    /// The node is unreachable.
     NotLive,
-    /// The placement names other zones.
+    /// The placement does not allow the node's zone.
     OtherZone { zone: String },
-    /// The placement requires a tag that the node lacks, or has with another value.
+    /// The placement requires a tag that the node does not have, or has with a different value.
     OtherTag {
         key: String,
         wanted: String,
         has: Option<String>,
     },
-    /// The request excludes it.
+    /// The request excludes the node.
     Excluded { why: String },
-    /// Suitable, but its zone holds more replicas of the group than that of another suitable node.
+    /// The node is eligible, but another eligible node is in a zone with fewer replicas of the group.
     ZoneTaken { zone: String, in_zone: u32 },
-    /// Suitable, but others have a lower load.
+    /// The node is eligible, but other nodes have a lower load.
     Busier { replicas: u32 },
 }
 
@@ -87,47 +84,47 @@ impl fmt::Display for VerdictKind {
                 replicas,
             } => write!(
                 f,
-                "chosen {order}.: {in_zone} replicas of the group in its zone, {replicas} replicas on it"
+                "choice {order}: {in_zone} replicas of the group in its zone, {replicas} replicas on the node"
             ),
-            VerdictKind::Holds => f.write_str("holds a replica already"),
-            VerdictKind::Removed => f.write_str("not: removed from the cluster"),
-            VerdictKind::Draining => f.write_str("not: being drained"),
-            VerdictKind::Maintenance => f.write_str("not: in maintenance"),
-            VerdictKind::NotLive => f.write_str("not: cannot be reached"),
-            VerdictKind::OtherZone { zone } if zone.is_empty() => f.write_str("not: it is in no zone"),
-            VerdictKind::OtherZone { zone } => write!(f, "not: zone {zone} is not allowed"),
+            VerdictKind::Holds => f.write_str("already holds a replica"),
+            VerdictKind::Removed => f.write_str("not eligible: removed from the cluster"),
+            VerdictKind::Draining => f.write_str("not eligible: being drained"),
+            VerdictKind::Maintenance => f.write_str("not eligible: in maintenance"),
+            VerdictKind::NotLive => f.write_str("not eligible: unreachable"),
+            VerdictKind::OtherZone { zone } if zone.is_empty() => f.write_str("not eligible: has no zone"),
+            VerdictKind::OtherZone { zone } => write!(f, "not eligible: zone {zone} is not allowed"),
             VerdictKind::OtherTag {
                 key,
                 wanted,
                 has: Some(has),
-            } => write!(f, "not: tag {key} is {has}, not {wanted}"),
-            VerdictKind::OtherTag { key, wanted, has: None } => write!(f, "not: it has no tag {key}={wanted}"),
-            VerdictKind::Excluded { why } => write!(f, "not: {why}"),
+            } => write!(f, "not eligible: tag {key} is {has}, not {wanted}"),
+            VerdictKind::OtherTag { key, wanted, has: None } => write!(f, "not eligible: missing tag {key}={wanted}"),
+            VerdictKind::Excluded { why } => write!(f, "not eligible: {why}"),
             VerdictKind::ZoneTaken { zone, in_zone } => {
                 write!(
                     f,
-                    "not needed: zone {zone:?} holds {in_zone} replicas of the group already"
+                    "not needed: zone {zone:?} already holds {in_zone} replicas of the group"
                 )
             }
-            VerdictKind::Busier { replicas } => write!(f, "not needed: it has more to do ({replicas} replicas)"),
+            VerdictKind::Busier { replicas } => write!(f, "not needed: higher load ({replicas} replicas)"),
         }
     }
 }
 
 impl fmt::Display for Choice {
-    /// One line for each node.
+    /// Writes one line per node.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for verdict in &self.verdicts {
             writeln!(f, "{} ({}): {}", verdict.name, verdict.node, verdict.kind)?;
         }
         if self.missing > 0 {
-            writeln!(f, "{} more are needed and there are none", self.missing)?;
+            writeln!(f, "{} more nodes are needed, but none are eligible", self.missing)?;
         }
         Ok(())
     }
 }
 
-/// Whether a node may hold replicas under this placement at all, whatever its state; otherwise the reason.
+/// Checks that `placement` allows a node, regardless of the node's state.
 pub(super) fn allows(placement: Option<&Placement>, node: &NodeShape) -> Result<(), VerdictKind> {
     let Some(placement) = placement else { return Ok(()) };
     if !placement.zones.is_empty() && !placement.zones.contains(&node.zone) {
@@ -170,10 +167,12 @@ fn eligible(request: &Request<'_>, node: &NodeShape) -> Result<(), VerdictKind> 
     allows(request.placement, node)
 }
 
-/// Chooses nodes: only those that are live, active, not excluded and allowed by the placement; from the zone with the
-/// fewest replicas of the group; then the one with the fewest replicas, leaders, bytes; then the lowest id. Nodes in
-/// maintenance, if allowed at all, are chosen when there are no others. The nodes are chosen one after the other, so
-/// that the first choices do not depend on the number requested.
+/// Chooses nodes for new replicas.
+///
+/// A node is eligible if it is live, active, not excluded, and allowed by the placement. Eligible nodes are ranked by
+/// the number of the group's replicas in their zone, then by replica count, leader count, bytes and id. Nodes in
+/// maintenance, if allowed, rank last. Nodes are chosen one at a time, so the first choices do not depend on how many
+/// are requested.
 pub fn place(nodes: &Nodes, request: &Request<'_>) -> Choice {
     let mut kinds: BTreeMap<NodeId, VerdictKind> = BTreeMap::new();
     let mut free: Vec<&NodeShape> = Vec::new();
@@ -214,7 +213,7 @@ pub fn place(nodes: &Nodes, request: &Request<'_>) -> Choice {
         chosen.push(node.id);
     }
     for node in free {
-        // The state at the last choice.
+        // Compare with the zone counts at the time of the last choice.
         let in_zone = in_zone.get(node.zone.as_str()).copied().unwrap_or(0);
         let kind = match last {
             Some((least, zone)) if in_zone - u32::from(node.zone == zone) > least => VerdictKind::ZoneTaken {

@@ -1,6 +1,7 @@
-//! Placement of replicas: [`ClusterShape`], the cluster as far as placement needs it, and [`place`], a pure function
-//! that chooses nodes and gives its reasons. The catalog places new groups with it, the planner of the control plane
-//! everything else.
+//! Replica placement.
+//!
+//! [`ClusterShape`] is the subset of the catalog that placement needs. [`place`] is a pure function that chooses nodes
+//! and explains its choice. The catalog uses it for new groups, and the control plane's planner for all other changes.
 
 mod choose;
 mod shape;

@@ -1,4 +1,4 @@
-//! The cluster as far as placement needs it, from the catalog's records.
+//! The view of the cluster that placement works with, derived from the catalog's records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::wire::v1::{Placement, StreamState};
 /// All nodes by id.
 pub type Nodes = BTreeMap<NodeId, NodeShape>;
 
-/// A node.
+/// The placement properties of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeShape {
     pub id: NodeId,
@@ -19,21 +19,21 @@ pub struct NodeShape {
     pub zone: String,
     pub tags: BTreeMap<String, String>,
     pub state: NodeState,
-    /// In maintenance: it is draining, and keeps its replicas.
+    /// Whether the node is in maintenance: it hands off its leaderships but keeps its replicas.
     pub leaders_only: bool,
     pub meta_replica: Option<ReplicaId>,
-    /// Whether the node can be reached, from reports; true in a shape made from records alone.
+    /// Whether the node is reachable, according to status reports. Always true in a shape built from records alone.
     pub live: bool,
-    /// Replicas of data groups on it, including learners under way.
+    /// Number of data group replicas on the node, including learners.
     pub replicas: u32,
-    /// The number of groups that it leads, from reports.
+    /// Number of groups that the node leads, according to status reports.
     pub leaders: u32,
-    /// The size of its replicas' data, from reports.
+    /// Size of the node's replica data, according to status reports.
     pub bytes: u64,
 }
 
 impl NodeShape {
-    /// The node as in its record: without replicas, and assumed to be live.
+    /// Builds the shape from a record. The node has no replicas yet and is assumed to be live.
     pub fn of(record: &pb::NodeRecord) -> Self {
         Self {
             id: NodeId::new(record.node_id),
@@ -50,7 +50,7 @@ impl NodeShape {
         }
     }
 
-    /// Whether the node may hold a replica under this placement, whatever its state; otherwise the reason.
+    /// Checks that `placement` allows this node, regardless of the node's state.
     pub fn allowed_by(&self, placement: Option<&Placement>) -> Result<(), VerdictKind> {
         allows(placement, self)
     }
@@ -65,13 +65,13 @@ pub struct ReplicaShape {
     pub caught_up: bool,
 }
 
-/// A change of a group's replicas under way.
+/// A membership change in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeShape {
     pub reason: ChangeReason,
     pub add: BTreeSet<ReplicaId>,
     pub remove: BTreeSet<ReplicaId>,
-    /// The joint change may be under way.
+    /// All new replicas have caught up, so the joint-consensus change may have started.
     pub ready: bool,
 }
 
@@ -83,18 +83,17 @@ pub struct GroupShape {
     pub formed: bool,
     pub epoch: u64,
     pub replicas: Vec<ReplicaShape>,
-    /// The number of voters that it should have.
+    /// The desired number of voters.
     pub wanted: u32,
     pub placement: Option<Placement>,
     pub change: Option<ChangeShape>,
     pub shards: u32,
     pub log_floor: u64,
-    /// Nodes that have not yet confirmed that their former replica of the group is gone: they cannot take another.
+    /// Nodes that have not yet confirmed the removal of their former replica of this group. They cannot take a new one.
     pub leaving: BTreeSet<NodeId>,
 }
 
 impl GroupShape {
-    /// The group as in its record.
     pub fn of(record: &pb::GroupRecord) -> Self {
         let replicas: Vec<ReplicaShape> = record
             .replicas
@@ -131,19 +130,18 @@ impl GroupShape {
         }
     }
 
-    /// The voters, in the order in which they were created.
+    /// Returns the voters in the order in which they were created.
     pub fn voters(&self) -> impl Iterator<Item = &ReplicaShape> {
         self.replicas
             .iter()
             .filter(|replica| replica.role == ReplicaRole::Voter)
     }
 
-    /// One of its replicas.
     pub fn replica(&self, id: ReplicaId) -> Option<&ReplicaShape> {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// The nodes that will hold the group after the change under way.
+    /// Returns the nodes that will hold the group once the current membership change completes.
     pub fn nodes_after(&self) -> impl Iterator<Item = NodeId> {
         let goes = |id: &ReplicaId| self.change.as_ref().is_some_and(|change| change.remove.contains(id));
         self.replicas
@@ -153,13 +151,13 @@ impl GroupShape {
     }
 }
 
-/// The voters of a group.
+/// Returns the voters of a group.
 pub fn voters_of(record: &pb::GroupRecord) -> impl Iterator<Item = &pb::ReplicaRecord> {
     let votes = |replica: &&pb::ReplicaRecord| replica.role() == ReplicaRole::Voter;
     record.replicas.iter().filter(votes)
 }
 
-/// The voters after the change under way.
+/// Returns the voters that the group will have once the current membership change completes.
 pub fn voters_after(record: &pb::GroupRecord) -> impl Iterator<Item = &pb::ReplicaRecord> {
     let (add, remove) = match &record.change {
         Some(change) => (&change.add[..], &change.remove[..]),
@@ -171,23 +169,24 @@ pub fn voters_after(record: &pb::GroupRecord) -> impl Iterator<Item = &pb::Repli
     })
 }
 
-/// Whether the group may have made the change under way already: only its leader knows until it has reported it to the
-/// catalog.
+/// Returns whether the group may already have committed its membership change. Only the leader knows until it reports
+/// to the catalog.
 pub fn may_have_changed(record: &pb::GroupRecord) -> bool {
     record.change.as_ref().is_some_and(|change| change.ready)
 }
 
-/// Whether a group can never have a quorum again: half or more of its voters are gone for good.
+/// Returns whether a group has permanently lost its quorum, meaning that `is_gone` holds for at least half of its
+/// voters.
 pub fn is_lost(record: &pb::GroupRecord, is_gone: impl Fn(&pb::ReplicaRecord) -> bool) -> bool {
     let voters = voters_of(record).count();
     let gone = voters_of(record).filter(|replica| is_gone(replica));
     voters > 0 && gone.count() * 2 >= voters
 }
 
-/// The number of voters that a group should have.
+/// Returns the desired number of voters.
 pub(in crate::machine) fn wanted_replicas(record: &pb::GroupRecord) -> u32 {
     match record.replica_count {
-        // A record from before there could be several nodes.
+        // Records from single-node releases have no replica count.
         0 => record.replicas.len() as u32,
         count => count,
     }
@@ -204,13 +203,12 @@ pub struct MoveShape {
 }
 
 impl MoveShape {
-    /// The current step of the move.
     pub fn step(&self) -> MoveStep {
         self.record.step()
     }
 }
 
-/// A shard in a pooled group whose stream wants another replication than the group has.
+/// A shard that must leave its pooled group because its stream needs a different replica count or placement.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SplitShape {
     pub stream: StreamId,
@@ -221,7 +219,7 @@ pub struct SplitShape {
     pub placement: Option<Placement>,
 }
 
-/// The meta group.
+/// The membership of the catalog group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MetaShape {
     pub voters: BTreeSet<ReplicaId>,
@@ -229,14 +227,14 @@ pub struct MetaShape {
     pub epoch: u64,
 }
 
-/// The cluster's settings, defaults filled in.
+/// The cluster's settings, with defaults applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// Voters of the meta group at most; odd.
+    /// Maximum number of catalog voters. Always odd.
     pub meta_voters_max: u32,
-    /// How long a node may be gone before its replicas are rebuilt elsewhere, in microseconds.
+    /// How long a node may be offline before its replicas are rebuilt on other nodes, in microseconds.
     pub replace_after_us: u64,
-    /// Replicas that may come to or leave one node at a time.
+    /// Maximum number of replicas that may move to or from one node concurrently.
     pub moves_per_node_max: u32,
 }
 
@@ -251,7 +249,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The settings in the cluster's record.
+    /// Reads the settings from the cluster record.
     pub fn of(cluster: &pb::ClusterRecord) -> Self {
         let default = Self::default();
         let Some(set) = &cluster.settings else { return default };
@@ -267,7 +265,7 @@ impl Settings {
     }
 }
 
-/// The whole cluster.
+/// The placement properties of the whole cluster.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ClusterShape {
     pub nodes: Nodes,
@@ -279,7 +277,7 @@ pub struct ClusterShape {
 }
 
 impl ClusterShape {
-    /// The cluster as in the catalog's records.
+    /// Builds the shape from the catalog's records.
     pub fn of<'a>(
         cluster: &pb::ClusterRecord,
         nodes: impl IntoIterator<Item = &'a pb::NodeRecord>,
@@ -350,7 +348,7 @@ impl ClusterShape {
         }
     }
 
-    /// The moves that a group takes part in.
+    /// Returns the moves whose source or target is `group`.
     pub fn moves_of(&self, group: GroupId) -> impl Iterator<Item = &MoveShape> {
         self.moves
             .iter()

@@ -37,7 +37,7 @@ impl ConsumerTable {
         self.states.get_mut(&id)
     }
 
-    /// All consumers, ordered by id.
+    /// Returns all consumers in id order.
     pub fn values(&self) -> impl Iterator<Item = &ConsumerState> {
         self.states.values()
     }
@@ -54,12 +54,12 @@ impl ConsumerTable {
         !self.by_filter.is_empty()
     }
 
-    /// Whether `test` holds for a consumer with a filter that matches `subject`.
+    /// Returns whether `test` holds for any consumer with a filter that matches `subject`.
     pub fn any_filtered(&self, subject: &str, test: impl Fn(&ConsumerState) -> bool) -> bool {
         self.by_filter.any_match(subject, |id| self.get(id).is_some_and(&test))
     }
 
-    /// The other consumer with the lowest id that can receive some of the same messages as `consumer`.
+    /// Returns the other consumer with the lowest id that can receive some of the same messages as `consumer`.
     pub fn first_overlap(&self, consumer: &pb::ConsumerRecord) -> Option<&ConsumerState> {
         let mut filters = filters_of(consumer);
         if filters.is_empty() {

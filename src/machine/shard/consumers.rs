@@ -1,4 +1,6 @@
-//! The consumers of a shard. In the first shard of a stream it is decided which consumers the stream has.
+//! Applies consumer commands to a shard, and deletes the messages that consumers have finished.
+//!
+//! The first shard of a stream is the authority on which consumers the stream has.
 
 use std::ops::Range;
 
@@ -17,26 +19,28 @@ use crate::model::limits::CONSUMERS_MAX;
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::RetentionPolicy;
 
-/// Why a stream cannot have a consumer.
+/// The reason why a consumer cannot be created or updated.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ConsumerConflict {
-    #[error("there is another consumer with this name")]
+    #[error("another consumer has this name")]
     Exists(Box<pb::ConsumerRecord>),
-    #[error("it was changed since: it has revision {revision} now")]
+    #[error("the consumer was changed concurrently and now has revision {revision}")]
     Revision { revision: u64 },
-    #[error("consumer {other:?} gets some of these messages: in a work queue, each message has one consumer")]
+    #[error(
+        "consumer {other:?} receives some of these messages: in a work queue, each message can have only one consumer"
+    )]
     Overlaps { other: String },
-    #[error("the stream has {CONSUMERS_MAX} consumers, which is the most")]
+    #[error("the stream has reached its limit of {CONSUMERS_MAX} consumers")]
     TooMany,
-    #[error("it was removed")]
+    #[error("the consumer was removed")]
     Removed,
 }
 
-/// So many removed consumers are remembered.
+/// Number of removed consumer ids that a shard remembers, so that a late command cannot recreate them.
 const REMOVED_MAX: usize = 16;
 
 impl ShardMachine {
-    /// Adds the consumers, by id and part.
+    /// Loads the shard's consumers from records sorted by consumer id and part.
     pub fn with_consumers(mut self, records: &[((u64, u64), Bytes)]) -> Result<Self, LoadError> {
         for records in records.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
             let Some(((id, _), _)) = records.first() else { continue };
@@ -46,7 +50,7 @@ impl ShardMachine {
         Ok(self)
     }
 
-    /// The state of each consumer.
+    /// Returns the id and state of each consumer.
     pub fn consumers(&self) -> impl Iterator<Item = (u64, &ConsumerState)> {
         self.consumers.values().map(|state| (state.consumer().id, state))
     }
@@ -80,13 +84,13 @@ impl ShardMachine {
         })
     }
 
-    /// Another consumer with the same name.
+    /// Returns the consumer that has the same name but a different id, if any.
     fn namesake(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
         let named = self.consumers.named(name_of(consumer))?.consumer();
         (named.id != consumer.id).then_some(named)
     }
 
-    /// Creates a consumer, or changes it.
+    /// Creates or updates a consumer.
     pub fn apply_set_consumer(
         &mut self,
         view: &dyn ShardView,
@@ -102,7 +106,8 @@ impl ShardMachine {
         {
             return Ok(Err(conflict));
         }
-        // One of two with the same name was removed. Only the first shard knows which: this order may be the late one.
+        // If two consumers have the same name, one of them was removed. Only the first shard knows which, because this
+        // command may be the stale one.
         let namesake = self.namesake(&consumer);
         let mut may_free = namesake.is_some();
         if let Some(other) = namesake.cloned() {
@@ -117,9 +122,9 @@ impl ShardMachine {
             next => Sequence::new(next).clamp(self.floor, self.tail),
         };
         match self.consumers.get_mut(id) {
-            // Applied twice, it changes nothing.
+            // The command is idempotent.
             Some(state) if state.consumer().revision >= consumer.revision => return Ok(Ok(())),
-            // Whichever change brings this, the shard has missed it until now.
+            // The shard has not applied this reset yet. Any later update can carry it.
             Some(state) if state.consumer().reset_revision < consumer.reset_revision => {
                 sink.drop_consumer(shard, id);
                 state.begin_again(consumer, begin);
@@ -140,7 +145,7 @@ impl ShardMachine {
         Ok(Ok(()))
     }
 
-    /// Removes a consumer. What only it has kept goes with it.
+    /// Removes a consumer and deletes the messages that were retained only for it.
     pub fn apply_remove_consumer(
         &mut self,
         view: &dyn ShardView,
@@ -154,7 +159,7 @@ impl ShardMachine {
         Ok(existed)
     }
 
-    /// Returns whether the shard had it.
+    /// Returns whether the consumer existed.
     fn drop_consumer(&mut self, sink: &mut dyn ShardSink, id: u64) -> bool {
         if !self.removed_consumers.contains(&id) {
             self.removed_consumers.push(id);
@@ -169,7 +174,7 @@ impl ShardMachine {
         existed
     }
 
-    /// Applies what a consumer's clients do. `None`: the shard does not have the consumer.
+    /// Applies a consumer's acks and claims. Returns `None` if the consumer does not exist in this shard.
     pub fn apply_consume(
         &mut self,
         view: &dyn ShardView,
@@ -182,7 +187,7 @@ impl ShardMachine {
             return Ok(None);
         };
         let (consumed, done) = state.consume(level, consume, floor, tail);
-        // Consumers also pass over scheduled messages, which are not lost.
+        // Consumers also skip scheduled messages, which must not count as lost.
         if level >= 3 && !has_schedules {
             state.count_skipped(&done);
         }
@@ -197,7 +202,7 @@ impl ShardMachine {
                 self.done_everywhere(view, acknowledged.into_iter().chain(passed).collect())?
             }
         };
-        // Nothing of a mirror is removed by its own clients.
+        // Consumers of a mirror never delete messages.
         if !gone.is_empty() && !self.config.follows {
             let gone = self.but_waiting(view, gone)?;
             self.remove_done(view, sink, gone)?;
@@ -213,7 +218,7 @@ impl ShardMachine {
         }
     }
 
-    /// The messages in these ranges that every consumer is done with, or does not want.
+    /// Returns the messages in `ranges` that every consumer has either finished or filtered out.
     pub(super) fn done_everywhere(
         &self,
         view: &dyn ShardView,
@@ -229,7 +234,7 @@ impl ShardMachine {
         })
     }
 
-    /// The messages in this range that a matching consumer has finished. The result may contain a message twice.
+    /// Returns the messages in `range` that a matching consumer has finished. The result may contain a message twice.
     pub(super) fn done_by_any(&self, view: &dyn ShardView, range: Range<u64>) -> Result<Vec<Range<u64>>, ViewError> {
         let unfiltered = self.consumers.unfiltered();
         let mut done: Vec<_> = unfiltered.flat_map(|state| state.done_of(range.clone())).collect();
@@ -242,14 +247,15 @@ impl ShardMachine {
         Ok(done)
     }
 
-    /// The messages in these ranges that every consumer without filters is done with.
+    /// Returns the messages in `ranges` that every unfiltered consumer has finished.
     pub(super) fn done_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         self.consumers.unfiltered().fold(ranges, |ranges, state| {
             ranges.into_iter().flat_map(|range| state.done_of(range)).collect()
         })
     }
 
-    /// The messages in these ranges that are for this consumer: an ack may also cover what is not.
+    /// Returns the messages in `ranges` that match the consumer's filters. An acknowledged range can include other
+    /// messages.
     fn wanted(
         &self,
         view: &dyn ShardView,
@@ -262,7 +268,8 @@ impl ShardMachine {
         }
     }
 
-    /// The retained messages in these disjoint ranges that match, one by one. Each batch is read once, however many of the ranges are in it.
+    /// Returns the retained messages in the disjoint `ranges` for which `matches` holds, as single-message ranges. Each
+    /// batch is read only once.
     fn select(
         &self,
         view: &dyn ShardView,
@@ -293,7 +300,7 @@ impl ShardMachine {
         Ok(found)
     }
 
-    /// Likewise after a publish, from `base` on: removes what is for no consumer.
+    /// Under interest retention, deletes the newly published messages from `base` on that match no consumer.
     pub(super) fn drop_unwanted(
         &mut self,
         view: &dyn ShardView,
@@ -310,8 +317,10 @@ impl ShardMachine {
         self.remove_done(view, sink, gone)
     }
 
-    /// Removes messages that are not needed any more, all in this entry: no later one would look for them. The floor may pass what was
-    /// removed before in several.
+    /// Deletes the messages in `ranges`.
+    ///
+    /// All of them are deleted in this entry, because no later entry would look for them. Advancing the floor past
+    /// earlier deletions may take several entries.
     pub(super) fn remove_done(
         &mut self,
         view: &dyn ShardView,
@@ -321,7 +330,8 @@ impl ShardMachine {
         self.remove_known(view, sink, ranges, &[])
     }
 
-    /// The same, where some of the messages are known, ascending: their batches need not be read.
+    /// Like [`delete_ranges`](Self::delete_ranges), but avoids reading the batches of the messages in `known`, which
+    /// must be in ascending order.
     pub(super) fn remove_known(
         &mut self,
         view: &dyn ShardView,
@@ -386,7 +396,8 @@ impl ShardMachine {
     }
 }
 
-/// Offsets and sizes of the first messages, if all that are to be removed from their batch are known.
+/// Returns the offsets and sizes of the messages to delete from the first affected batch, provided that all of them are
+/// in `known`.
 fn known_together(left: &[Range<Sequence>], known: &[Last]) -> Option<(Last, Vec<(u32, u32)>)> {
     let start = left.first()?.start;
     let known = &known[known.partition_point(|last| last.sequence < start)..];

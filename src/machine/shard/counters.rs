@@ -1,5 +1,6 @@
-//! Streams whose messages add to the number kept under their subject. A message is stored with the new total as its payload,
-//! and so the last message of a subject has what the next one adds to.
+//! Counter streams, in which each message adds to a total kept per subject.
+//!
+//! A message is stored with the new total as its payload, so the last message of a subject holds the current total.
 
 use std::collections::HashMap;
 
@@ -11,22 +12,24 @@ use crate::model::Sequence;
 use crate::model::batch::BatchView;
 use crate::wire::internal::v1 as pb;
 
-/// The total that a message has. One that is no number, such as a mark of a removal, ends a counter.
+/// Parses the total in a payload. A payload that is not a number, such as that of a delete marker, resets the counter
+/// to 0.
 fn total_in(payload: &[u8]) -> i64 {
     let text = std::str::from_utf8(payload).ok();
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// An item after counting.
+/// A publish item after its increments were applied.
 pub(super) struct Counted {
-    /// What is stored in the place of the producer's batch.
+    /// The batch to store in place of the producer's batch.
     pub view: BatchView,
-    /// For each record: the total of its counter; of a duplicate, the present one.
+    /// The total of each record's counter. A duplicate record gets the current total.
     pub totals: Vec<i64>,
 }
 
 impl ShardMachine {
-    /// The totals of these subjects, by group. `base` is that of the entry's postings, which are not written yet.
+    /// Returns the current total of each subject group. `base` is the base of the entry's postings, which are not
+    /// written yet.
     fn totals(
         &self,
         view: &dyn ShardView,
@@ -51,7 +54,7 @@ impl ShardMachine {
         places.sort_unstable();
         let mut left = places.into_iter().peekable();
         while let Some((first, _)) = left.peek() {
-            // Each batch is read once, however many of the totals it has.
+            // Read each batch once, even if it holds several totals.
             let batch = self.batch_at(view, *first)?;
             let mut rejected = batch.rejected.iter().copied().peekable();
             let mut sequence = batch.base;
@@ -66,13 +69,13 @@ impl ShardMachine {
                 sequence = sequence.plus(1);
             }
             if left.peek().is_some_and(|(last, _)| *last < batch.end()) {
-                return Err(self.damaged(&batch, "it has fewer records than it says"));
+                return Err(self.damaged(&batch, "it has fewer records than its header states"));
             }
         }
         Ok(totals)
     }
 
-    /// Adds the increments of an item, one for each record.
+    /// Applies the increments of an item, which has one increment per record.
     pub(super) fn count(
         &self,
         view: &dyn ShardView,

@@ -1,18 +1,18 @@
-//! When the next entry by which something expires is worth proposing.
+//! Tells the leader when to propose the next expiry entry.
 
 use super::ShardMachine;
 use crate::model::TimeUs;
 
-/// Expiry waits for a while after the first message (or id) is due, so that one entry removes many: a sixteenth of the
-/// age, but at most this long.
+/// Maximum delay after the first message or id is due. Expiry waits for a sixteenth of the age limit, up to this value,
+/// so that one entry deletes many messages.
 const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 
-/// When something expires next; `None`: never.
+/// The next deadline for each kind of expiry, or `None` if there is none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Due {
-    /// Messages, for their age or another limit.
+    /// Messages that exceed the age limit or another limit.
     pub messages: Option<TimeUs>,
-    /// Messages, for their time to live, or to be delivered.
+    /// TTLs and scheduled deliveries.
     pub timed: Option<TimeUs>,
     pub ids: Option<TimeUs>,
     pub producers: Option<TimeUs>,
@@ -28,10 +28,12 @@ impl Due {
 }
 
 impl ShardMachine {
-    /// When an expiry would next remove enough to justify an entry, in the current state. Propose `Expire` with the leader's time at that
-    /// moment; any entry may change it.
+    /// Returns the times at which an expiry would delete enough to justify a log entry.
+    ///
+    /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied entry can
+    /// change the deadlines.
     pub fn due(&self) -> Due {
-        // A mirror removes what the other copy has removed.
+        // A mirror deletes only what its origin has deleted.
         if self.seal.is_some() || self.config.follows {
             return Due::NEVER;
         }
@@ -56,7 +58,7 @@ impl ShardMachine {
         }
     }
 
-    /// The first of these times; `None`: never.
+    /// Returns the earliest expiry deadline, if any.
     pub fn next_expiry(&self) -> Option<TimeUs> {
         let Due {
             messages,
@@ -67,7 +69,7 @@ impl ShardMachine {
         [messages, timed, ids, producers].into_iter().flatten().min()
     }
 
-    /// Whether an expiry at this time would remove enough to justify an entry.
+    /// Returns whether an expiry at `now` would delete enough to justify a log entry.
     pub fn needs_expiry(&self, now: TimeUs) -> bool {
         self.next_expiry().is_some_and(|due| due <= now)
     }

@@ -1,30 +1,33 @@
-//! The epochs in which a shard's messages were written. An epoch has one writer: it begins when a cluster starts to write
-//! the stream in the place of another. So two copies are equal up to the end of the last epoch that they share.
+//! The writer epochs of a shard's messages, used to find where two copies of a shard diverge.
+//!
+//! An epoch has a single writer. A new epoch begins when a cluster takes over writing the stream from another. Two
+//! copies are therefore equal up to the end of the last epoch that they share.
 
 use crate::model::Sequence;
 use crate::wire::internal::v1::EpochStart;
 
-/// How many epochs a shard remembers although their messages are gone. Copies that share none count as having nothing in common.
+/// Number of epochs that a shard keeps even after their messages are deleted. Copies that share no stored epoch are
+/// treated as unrelated.
 const EPOCHS_KEPT: usize = 32;
-/// How many it remembers in any case. All are written with every entry.
+/// Hard limit on the number of stored epochs. The whole list is written with every entry.
 const EPOCHS_MAX: usize = 1_024;
 
 /// The epochs of a shard's messages, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Epochs(
-    /// Empty: everything is of the first epoch.
+    /// Empty if all messages belong to the first epoch.
     Vec<EpochStart>,
 );
 
 const FIRST: EpochStart = EpochStart { mark: 0, start: 1 };
 
 impl Epochs {
-    /// From their stored form.
+    /// Creates the list from its stored form.
     pub fn of(stored: Vec<EpochStart>) -> Self {
         Self(stored)
     }
 
-    /// In their stored form.
+    /// Returns the stored form.
     pub fn stored(&self) -> &[EpochStart] {
         &self.0
     }
@@ -36,30 +39,31 @@ impl Epochs {
         }
     }
 
-    /// All of them, oldest first.
+    /// Returns all epochs, oldest first.
     pub fn starts(&self) -> Vec<EpochStart> {
         self.all().to_vec()
     }
 
-    /// Where the epoch with this mark ends; `None`: it goes on, or is not known.
+    /// Returns the sequence at which the epoch `mark` ends, or `None` if it is the current epoch or is unknown.
     pub fn end(&self, mark: u64) -> Option<u64> {
         let at = self.all().iter().position(|epoch| epoch.mark == mark)?;
         self.all().get(at + 1).map(|next| next.start)
     }
 
-    /// The mark of the newest epoch.
+    /// Returns the marker of the newest epoch.
     pub fn newest(&self) -> u64 {
         self.all().last().map_or(0, |epoch| epoch.mark)
     }
 
-    /// The first sequence of the newest one.
+    /// Returns the first sequence of the newest epoch.
     pub fn newest_start(&self) -> Sequence {
         self.all()
             .last()
             .map_or(Sequence::FIRST, |epoch| Sequence::new(epoch.start))
     }
 
-    /// Begins an epoch at the tail. A new copy begins at the floor, and must find the epoch of what is before that.
+    /// Begins an epoch at `tail` and prunes old epochs. The epoch just before `floor` is kept, because a new copy
+    /// starts at the floor and must find it.
     pub(super) fn begin(&mut self, mark: u64, floor: Sequence, tail: Sequence) {
         if self.0.is_empty() {
             self.0.push(FIRST);
@@ -74,32 +78,32 @@ impl Epochs {
         self.0.drain(..excess);
     }
 
-    /// Those in which something was written below `tail`.
+    /// Returns the epochs that start below `tail`.
     #[must_use]
     pub fn below(&self, tail: Sequence) -> Self {
         let written = self.0.iter().filter(|epoch| epoch.start < tail.get());
         let written: Vec<_> = written.copied().collect();
-        // One that only has the first epoch is stored as an empty one.
+        // A list that contains only the first epoch is stored as an empty list.
         match written.as_slice() {
             [only] if *only == FIRST => Self::default(),
             _ => Self(written),
         }
     }
 
-    /// The end of an epoch in a copy that has written up to `tail`.
+    /// Returns the end of the epoch at `index` in a copy whose tail is `tail`.
     fn end_of(&self, index: usize, tail: Sequence) -> Sequence {
         let next = self.all().get(index + 1);
         next.map_or(tail, |next| Sequence::new(next.start).min(tail))
     }
 
-    /// Whether a reader that has read up to `next` in the epoch with this mark has read what is here.
+    /// Returns whether a reader that has read up to `next` in epoch `mark` has seen only messages of this history.
     pub fn continues(&self, next: Sequence, mark: u64) -> bool {
         let at = self.all().iter().position(|epoch| epoch.mark == mark);
         at.is_some_and(|at| next <= self.end_of(at, Sequence::new(u64::MAX)))
     }
 
-    /// The sequence up to which a copy with this tail is equal to another one. `None`: they have nothing in common. The
-    /// other copy may have more than `tail`, if it is the one that is being followed.
+    /// Returns the sequence up to which this copy, whose tail is `tail`, equals another copy. Returns `None` if they
+    /// have nothing in common. The other copy may be longer if it is the origin.
     pub fn common(&self, tail: Sequence, other: &Self, other_tail: Sequence) -> Option<Sequence> {
         if tail == Sequence::FIRST || other_tail == Sequence::FIRST {
             return Some(Sequence::FIRST);
@@ -118,7 +122,8 @@ impl Epochs {
         Some(self.end_of(index, tail).min(other.end_of(at, other_tail)))
     }
 
-    /// Whether everything that a copy with this tail has is in the other one, whose tail may be known only roughly.
+    /// Returns whether this copy, whose tail is `tail`, is a prefix of `other`. The other copy's tail need not be
+    /// known.
     pub fn is_part_of(&self, tail: Sequence, other: &Self) -> bool {
         self.common(tail, other, Sequence::new(u64::MAX)) == Some(tail)
     }
@@ -144,11 +149,11 @@ mod tests {
     fn copies_agree_up_to_the_end_of_the_last_epoch_that_they_share() {
         let first = epochs(&[]);
         let forced = epochs(&[(7, 90)]);
-        // The former writer went on to 100, the new one began at 90.
+        // The former writer reached 100, and the new writer started at 90.
         assert_eq!(first.common(q(100), &forced, q(500)), Some(q(90)));
         assert_eq!(forced.common(q(500), &first, q(100)), Some(q(90)));
         assert!(!first.is_part_of(q(100), &forced) && first.is_part_of(q(90), &forced));
-        // Two forced ones at the same place.
+        // Two forced promotions at the same sequence.
         let other = epochs(&[(8, 90)]);
         assert_eq!(forced.common(q(95), &other, q(99)), Some(q(90)));
         // An epoch in which nothing was written does not count.
@@ -160,7 +165,7 @@ mod tests {
         assert!(epochs(&[]).is_part_of(q(1), &back), "an empty copy");
         assert!(
             forced.continues(q(90), 0) && !forced.continues(q(91), 0),
-            "read in the epoch that was given up"
+            "the reader has read past the end of the abandoned epoch"
         );
         assert!(forced.continues(q(700), 7) && !forced.continues(q(5), 8));
     }

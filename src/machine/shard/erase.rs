@@ -1,6 +1,8 @@
-//! Frees the space of deleted messages. Only the oldest batches are dropped, and one message may keep all that come after it. So a
-//! batch in which few messages are left is written again, without the content of the others. From feature level 3 on,
-//! a batch in which none is left shrinks to a stub of about 60 bytes.
+//! Reclaims the space of deleted messages.
+//!
+//! Only the oldest batches are ever dropped, so a single retained message keeps all later batches on disk. A batch with
+//! few remaining messages is therefore rewritten without the content of the deleted ones. From feature level 3, a batch
+//! with no remaining messages shrinks to a stub of about 60 bytes.
 
 use bytes::Bytes;
 
@@ -9,28 +11,29 @@ use crate::machine::port::{ShardSink, ViewError};
 use crate::model::batch::erased_batch;
 use crate::model::{Sequence, StoredBatch};
 
-/// A smaller one costs little more than its records in the engine.
+/// Smaller batches are not rewritten, because they cost little more than the storage engine's overhead.
 const BATCH_BYTES_MIN: usize = 512;
-/// The same for a batch whose messages are all deleted.
+/// Smaller batches are not replaced by a stub.
 const STUBBED_BYTES_MIN: usize = 128;
 
-/// Whether a batch is to be written again, now that `left` of its messages are left, and no longer `before`: first when three quarters
-/// are gone, then after each further three quarters, and at the end. So everything that is written again costs less than the batch
-/// did.
+/// Returns whether a batch of `all` messages should be rewritten now that `left` remain instead of `before`.
+///
+/// A batch is rewritten each time it shrinks to a quarter, and when it becomes empty. All rewrites together therefore
+/// cost less than the original write.
 fn is_due(all: u64, before: u64, left: u64) -> bool {
     left == 0 || (all / before.max(1)).max(1).ilog(4) < (all / left).max(1).ilog(4)
 }
 
 impl ShardMachine {
-    /// Whether a batch is worth writing again if it is not small. `all` messages were stored with it, `holes` are deleted; `new` of them
-    /// now.
+    /// Returns whether a batch should be rewritten, size permitting. It was stored with `all` messages. `holes` lists
+    /// the deleted ones, of which `new` were just deleted.
     pub(super) fn is_erased_now(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
-        // The batch at the floor is dropped soon.
+        // The batch at the floor will be dropped soon anyway.
         base > self.floor && is_due(all, left + new as u64, left)
     }
 
-    /// Writes a batch again without the messages that are deleted, if it is large enough.
+    /// Rewrites a batch without its deleted messages, unless the batch is too small to be worth it.
     pub(super) fn erase(
         &mut self,
         sink: &mut dyn ShardSink,

@@ -1,4 +1,4 @@
-//! What must hold for a publish to be stored.
+//! Checks the expected sequences of a conditional publish.
 
 use super::ShardMachine;
 use super::last::last_of_subject;
@@ -45,8 +45,8 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// The last sequence of a subject or, from level 3 on, of a wildcard filter; 0 if no such message is retained. Returns `None` if
-    /// the filter would examine more subjects than `budget` allows.
+    /// Returns the last sequence of a subject or, from level 3, of a wildcard filter. The sequence is 0 if no such
+    /// message is retained. Returns `None` if the filter would examine more subjects than `budget` allows.
     fn last_expected(
         &self,
         entry: &Entry<'_>,
@@ -80,7 +80,7 @@ impl ShardMachine {
         Ok(Some(last.unwrap_or(Sequence::new(0))))
     }
 
-    /// The last retained message of exactly this subject, as of the entries applied before.
+    /// Returns the last retained message of `subject`, as of the previous entry. Wildcards are not expanded.
     pub fn last_by_subject(&self, view: &dyn ShardView, subject: &str) -> Result<Option<Sequence>, ViewError> {
         if let Some(last) = self.newest.get(subject) {
             return Ok(Some(last).filter(|last| *last >= self.floor));

@@ -1,5 +1,4 @@
-//! What a stream does not allow: changes of a sealed one, the removal of messages on request, more messages of a subject
-//! than it keeps.
+//! Enforces a stream's restrictions: sealing, `deny_delete`, `deny_purge` and `discard_new_per_subject`.
 
 use std::collections::HashMap;
 
@@ -12,7 +11,7 @@ use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
 impl ShardMachine {
-    /// Why the stream does not allow a purge.
+    /// Returns the reason why the stream does not allow `purge`, if there is one.
     pub(super) fn denies(&self, purge: &pb::Purge) -> Option<PurgeRefusal> {
         let is_single = purge.only_sequence.is_some();
         match &self.config {
@@ -23,7 +22,7 @@ impl ShardMachine {
         }
     }
 
-    /// Removes a single message, with its id.
+    /// Deletes a single message and removes its id from the deduplication window.
     pub(super) fn delete_one(
         &mut self,
         view: &dyn ShardView,
@@ -46,8 +45,10 @@ impl ShardMachine {
         })
     }
 
-    /// The first record of an item that its subject has no room for. `groups` has the group of each record's subject;
-    /// the entry's earlier items are in `subjects` only.
+    /// Returns the position of the first record that would exceed its subject's message limit.
+    ///
+    /// `groups` holds the subject group of each record of the item. `subjects` holds the records of the entry's earlier
+    /// items.
     pub(super) fn first_without_room(
         &self,
         view: &dyn ShardView,

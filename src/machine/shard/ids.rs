@@ -1,8 +1,8 @@
-//! The message ids of the de-duplication window.
+//! The message ids of the deduplication window.
 //!
-//! Memory always holds exactly the ids on disk with `time + window > clock`, so a machine that is loaded continues like
-//! one that kept running. Forgotten ids stay on disk until an expiry (or a change of the window) drops them, because
-//! dropping them with each publish would cost a range delete each time.
+//! Memory always holds exactly the stored ids with `time + window > clock`, so a reloaded machine behaves like one that
+//! kept running. Expired ids stay on disk until an expiry entry or a change of the window drops them, because dropping
+//! them on every publish would cost a range delete each time.
 //!
 //! From feature level 3 on, an id takes about 24 bytes of memory whatever its length. Forgetting ids costs one step per
 //! block, not per id.
@@ -26,8 +26,8 @@ use crate::machine::LoadError;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The ids of the entry that is being applied. They enter the index only when the entry is complete, because a refused
-/// item takes its ids back.
+/// The ids of the entry that is being applied. They enter the index only when the entry is complete, because the ids of
+/// a rejected item are rolled back.
 #[derive(Debug, Default)]
 struct Fresh {
     ids: Vec<(Fingerprint, Sequence)>,
@@ -44,12 +44,12 @@ pub(super) struct IdWindow {
     /// The number of ids in `blocks`.
     stored: usize,
     fresh: Fresh,
-    /// Blocks below this key are forgotten but still on disk; with the time of the first of them.
+    /// The key below which blocks have expired but are still on disk, and the time of the oldest such block.
     undropped: Option<(Sequence, TimeUs)>,
 }
 
 impl IdWindow {
-    /// Loads the blocks found on disk, ascending by key.
+    /// Loads the stored blocks, which must be in ascending key order.
     pub fn load<'a>(
         blocks: impl IntoIterator<Item = (Sequence, &'a [u8])>,
         clock: TimeUs,
@@ -82,12 +82,12 @@ impl IdWindow {
         self.undropped = Some((at.plus(1), first));
     }
 
-    /// The number of remembered ids.
+    /// Returns the number of ids in the window.
     pub fn len(&self) -> usize {
         self.stored + self.fresh()
     }
 
-    /// The memory that the remembered ids take.
+    /// Returns the memory used by the window, in bytes.
     pub fn bytes(&self) -> usize {
         self.index.bytes() + self.blocks.iter().map(Block::bytes).sum::<usize>()
     }
@@ -104,8 +104,8 @@ impl IdWindow {
         })
     }
 
-    /// Remembers an id of the entry being applied, which has this feature level. If the id is known, returns `Err` with
-    /// the sequence of the earlier message.
+    /// Adds an id of the entry being applied at feature level `level`. If the id is a duplicate, returns `Err` with the
+    /// sequence of the earlier message.
     pub fn insert(&mut self, level: u32, id: &str, sequence: Sequence) -> Result<(), Sequence> {
         let fingerprint = Fingerprint::of(id);
         if let Some(original) = self.find_stored(fingerprint) {
@@ -122,12 +122,12 @@ impl IdWindow {
         Ok(())
     }
 
-    /// The number of ids that the entry being applied has added so far.
+    /// Returns the number of ids that the current entry has added so far.
     pub fn fresh(&self) -> usize {
         self.fresh.ids.len()
     }
 
-    /// Keeps only the first `fresh` ids of the entry being applied: the others belong to a refused item.
+    /// Keeps only the first `fresh` ids of the current entry. The others belong to a rejected item.
     pub fn roll_back(&mut self, fresh: usize) {
         for (id, _) in self.fresh.ids.drain(fresh..) {
             self.fresh.sequences.remove(&id);
@@ -137,7 +137,8 @@ impl IdWindow {
         }
     }
 
-    /// Makes a block of the ids inserted since the last one, and returns its encoding, if there were any.
+    /// Moves the ids of the current entry into a new block and returns its encoding. Returns `None` if there are no
+    /// such ids.
     pub fn close_block(&mut self, at: Sequence, time: TimeUs) -> Option<Vec<u8>> {
         let Fresh { ids, texts, .. } = std::mem::take(&mut self.fresh);
         if ids.is_empty() {
@@ -169,7 +170,7 @@ impl IdWindow {
         }
     }
 
-    /// Forgets the oldest blocks, as long as `count` ids are left.
+    /// Forgets the oldest blocks while at least `count` ids would remain.
     pub fn forget_beyond(&mut self, count: usize) {
         while self
             .blocks
@@ -180,7 +181,7 @@ impl IdWindow {
         }
     }
 
-    /// Treats ids that were remembered after this time as remembered then. Passes each changed block to `rewrite`.
+    /// Moves timestamps later than `time` back to `time`. Passes each changed block to `rewrite`.
     pub fn date_back(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
         let from = self.blocks.partition_point(|block| block.time <= time);
         for block in self.blocks.range_mut(from..) {
@@ -198,8 +199,8 @@ impl IdWindow {
         self.index.drop_below(oldest.unwrap_or(u64::MAX));
     }
 
-    /// Forgets the ids of purged messages below a sequence. Passes the block that is cut, if there is one, to
-    /// `rewrite`; the blocks before it have to be dropped, see [`IdWindow::take_undropped`].
+    /// Forgets the ids of purged messages below `below`. Passes the block that straddles the boundary, if any, to
+    /// `rewrite`. The caller must drop the earlier blocks; see [`IdWindow::take_undropped`].
     pub fn purge_below(&mut self, below: Sequence, rewrite: impl FnMut(Sequence, &[u8])) {
         // An empty block has lost all of its ids to earlier purges.
         let is_below = |block: &Block| block.at < below && block.last_sequence().is_none_or(|last| last < below);
@@ -209,7 +210,8 @@ impl IdWindow {
         self.purge_ranges(std::slice::from_ref(&(0..below.get())), rewrite);
     }
 
-    /// Forgets the ids of these purged messages, ascending. Passes each changed block to `rewrite`.
+    /// Forgets the ids of the purged messages in `gone`, which must be in ascending order. Passes each changed block to
+    /// `rewrite`.
     pub fn purge(&mut self, gone: &[Sequence], rewrite: impl FnMut(Sequence, &[u8])) {
         let mut ranges = Vec::new();
         gone.iter().for_each(|sequence| push(&mut ranges, sequence.get()));
@@ -233,12 +235,12 @@ impl IdWindow {
         }
     }
 
-    /// The key below which the caller must now drop blocks from the disk.
+    /// Returns the key below which the caller must now drop blocks from disk.
     pub fn take_undropped(&mut self) -> Option<Sequence> {
         self.undropped.take().map(|(below, _)| below)
     }
 
-    /// Time of the oldest block that is on disk, forgotten or not.
+    /// Returns the time of the oldest block on disk, even if it has expired.
     pub fn oldest(&self) -> Option<TimeUs> {
         match (self.undropped, self.blocks.front()) {
             (Some((_, time)), _) => Some(time),

@@ -1,5 +1,7 @@
-//! Which message ids are remembered, for copies of a shard in other clusters. A purge makes ids new again, any other removal does not.
-//! A copy cannot tell the two apart by what is gone, so it is sent what is still known.
+//! Keeps a mirror's deduplication window in step with its origin.
+//!
+//! A purge removes message ids from the window, but other deletions do not. A mirror cannot tell the two apart from the
+//! deleted messages alone, so the origin sends it the set of ids that remain.
 
 use std::ops::Range;
 
@@ -13,11 +15,11 @@ use crate::machine::port::ShardSink;
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// The limit of the encoded ranges, which travel in one log entry.
+/// Maximum size of the encoded ranges, which must fit in one log entry.
 const RUNS_BYTES_MAX: usize = 8 << 20;
 
-/// The messages below `upto` whose ids are remembered, according to the shard's `IdBlock`s. `purged` is the shard's count
-/// of purged ids from before the blocks were read.
+/// Returns the sequences below `upto` whose ids are in the shard's `IdBlock`s. `purged` is the shard's count of purged
+/// ids, taken before the blocks were read.
 ///
 /// If the ids are scattered over millions of ranges, the oldest are left out. The mirror then forgets those ids early,
 /// which can admit a duplicate after a failover, but never drops a message.
@@ -44,23 +46,24 @@ pub fn known_ids(blocks: &[(Sequence, Bytes)], upto: Sequence, purged: u64) -> R
     })
 }
 
-/// What another cluster's copy has heard of purged ids.
+/// Tracks which id purges have been sent to a mirror.
 #[derive(Debug, Default)]
 pub struct PurgesSent {
-    /// How many had been purged when ids were last sent to it.
+    /// The shard's count of purged ids when ids were last sent.
     purged: u64,
-    /// They were of messages below this. When it gets these, the ids have to be sent again.
+    /// Those ids covered the sequences below this one. When the mirror receives such messages, the ids must be sent
+    /// again.
     below: u64,
 }
 
 impl PurgesSent {
-    /// Whether the other copy has to be sent the ids that are remembered, when the shard has purged so many, and with what begins with
-    /// this batch.
+    /// Returns whether the ids must accompany the next transfer. `purged` is the shard's count of purged ids, and
+    /// `first` is the first batch of the transfer.
     pub fn lacks(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
         purged > self.purged || first.is_some_and(|first| first.base < self.below)
     }
 
-    /// Records that these ids were sent to it.
+    /// Records that `ids` were sent to the mirror.
     pub fn note_sent(&mut self, ids: &pb::KnownIds) {
         if ids.purged > self.purged {
             (self.purged, self.below) = (ids.purged, ids.upto);
@@ -68,7 +71,7 @@ impl PurgesSent {
     }
 }
 
-/// The ids that the other copy remembers.
+/// The sequences whose ids are in the origin's deduplication window.
 #[derive(Debug, Default)]
 pub(super) struct Known {
     upto: u64,
@@ -83,7 +86,7 @@ impl Known {
         }
     }
 
-    /// The messages for which the other copy remembers no id, as ascending ranges.
+    /// Returns the sequences for which the origin has no id, as ascending ranges.
     fn gaps(&self) -> Vec<Range<u64>> {
         let starts = std::iter::once(0).chain(self.runs.iter().map(|run| run.end));
         let ends = self.runs.iter().map(|run| run.start).chain([self.upto]);
@@ -91,7 +94,7 @@ impl Known {
         gaps.filter(|gap| !gap.is_empty()).collect()
     }
 
-    /// Whether the other copy has forgotten the id of a message, if it had any.
+    /// Returns whether the origin has no id for the message at `sequence`.
     pub fn lacks(&self, sequence: Sequence) -> bool {
         let at = self.runs.partition_point(|run| run.end <= sequence.get());
         let is_known = self.runs.get(at).is_some_and(|run| run.start <= sequence.get());
@@ -100,12 +103,12 @@ impl Known {
 }
 
 impl ShardMachine {
-    /// The memory that the remembered message ids take, in bytes.
+    /// Returns the memory used by the deduplication window, in bytes.
     pub fn id_memory(&self) -> usize {
         self.ids.bytes()
     }
 
-    /// How many message ids purges have made new again.
+    /// Returns the number of message ids that purges have removed from the deduplication window.
     pub fn ids_purged(&self) -> u64 {
         self.ids_purged
     }
@@ -121,12 +124,12 @@ impl ShardMachine {
         self.ids_purged += (before - self.ids.len()) as u64;
     }
 
-    /// Forgets the ids that the other copy has forgotten. Returns which ones it remembers.
+    /// Forgets the ids that the origin has forgotten. Returns the ids that the origin still has.
     pub(super) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> Known {
         let Some(ids) = ids else { return Known::default() };
         let known = Known::of(ids);
         self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
-        // Copies that follow this one later have to be told.
+        // Mirrors that follow this copy later must also be sent the ids.
         self.ids_purged = self.ids_purged.max(ids.purged);
         known
     }

@@ -1,6 +1,7 @@
-//! Finds the last messages of a subject. A purge by subject leaves the postings of the removed messages in place. There
-//! may be a million of them above the message in question, so skipping one costs no more than a look at the list of
-//! deleted records that contains it.
+//! Finds the last messages of a subject by walking its postings backwards.
+//!
+//! A purge by subject leaves the postings of deleted messages in place. There can be a million of them above the wanted
+//! message, so skipping one must cost no more than a search in a cached list of deleted offsets.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,13 @@ use super::newest::Last;
 use crate::machine::port::{Posting, ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 
-/// The deleted records of a batch: its base, and their offsets from it.
+/// The base of a batch and the offsets of its deleted records.
 type Holes = (Sequence, Vec<u32>);
 
-/// The last message of exactly this subject that is retained, from `floor` on, and not deleted. `written` has the
-/// deletions that the view need not show yet; `None`: nothing was ever deleted.
+/// Returns the last retained message of `subject`. Wildcards are not expanded.
+///
+/// `place` is the shard and its floor. `written` holds the deletions that the view may not reflect yet, or is `None` if
+/// the shard has no deleted messages.
 pub fn last_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -27,16 +30,16 @@ pub fn last_of_subject(
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Found {
     pub sequence: Sequence,
-    /// The base of the posting that names it.
+    /// The base of the posting that lists the message.
     pub posting: Sequence,
-    /// The posting names no later one.
+    /// Whether this is the last message of that posting.
     pub is_last: bool,
-    /// Its batch and size, if the posting has them.
+    /// The message's batch and size, if the posting stores them.
     pub located: Option<Last>,
 }
 
-/// The same in a shard that changes meanwhile. A newer message may come, and take the place of the one that is looked at: then it is
-/// looked for again.
+/// Like [`last_of_subject`], for a shard that may change during the lookup. If a newer message replaces the one being
+/// examined, the lookup is retried.
 pub fn last_of_subject_now(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -54,7 +57,7 @@ pub fn last_of_subject_now(
     }
 }
 
-/// The same for the last so many messages, newest first.
+/// Like [`last_of_subject`], but returns the last `count` messages, newest first.
 pub(super) fn newest_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -79,17 +82,17 @@ pub(super) fn newest_of_subject(
     Ok(found)
 }
 
-/// What a subject has from the floor on.
+/// The retained messages and postings of a subject.
 #[derive(Debug, Default)]
 pub(super) struct OfSubject {
     pub messages: Vec<Sequence>,
     /// The messages whose batch and size are known.
     pub located: Vec<Last>,
-    /// The bases of its postings, also of those of which everything was deleted.
+    /// The bases of the subject's postings, including those whose messages are all deleted.
     pub postings: Vec<Sequence>,
 }
 
-/// Everything that a subject has. `None`: more than `max` messages.
+/// Returns all retained messages of a subject, or `None` if there are more than `max`.
 pub(super) fn all_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -117,7 +120,7 @@ pub(super) fn all_of_subject(
     }))
 }
 
-/// Passes on the messages of a subject, newest first, until `each` returns false.
+/// Calls `each` with the messages of a subject, newest first, until it returns false.
 pub fn messages_of_subject(
     view: &dyn ShardView,
     place: (ShardId, Sequence),
@@ -128,7 +131,8 @@ pub fn messages_of_subject(
     walk(view, place, subject, written, |_| (), |found| each(found.sequence))
 }
 
-/// Calls `pass` for each posting that it looks into, and `each` for each message, newest first, until that returns false.
+/// Calls `pass` for each visited posting and `each` for each retained message, newest first, until `each` returns
+/// false.
 fn walk(
     view: &dyn ShardView,
     (shard, floor): (ShardId, Sequence),
@@ -138,7 +142,7 @@ fn walk(
     mut each: impl FnMut(Found) -> bool,
 ) -> Result<(), ViewError> {
     let none = (Sequence::new(0), Vec::new());
-    // The walk goes down, so the last list that was read is valid until the position is below its base.
+    // The walk descends, so the last list of holes stays valid until the position falls below its base.
     let mut holes: Option<Holes> = written.is_none().then(|| none.clone());
     let mut posting = view.posting(shard, subject, None)?;
     while let Some(Posting {
@@ -204,7 +208,7 @@ mod tests {
     use crate::machine::port::{Awaited, DueAt, ShardState};
     use crate::model::{StoredBatch, TimeUs};
 
-    /// A subject of which one message is kept. It gets the next one whenever somebody has looked for its last one, a few times.
+    /// A subject that keeps one message. Each of the first `changes` lookups triggers a new message that replaces it.
     struct Busy {
         last: Cell<u64>,
         changes: Cell<u32>,

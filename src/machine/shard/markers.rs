@@ -1,7 +1,8 @@
-//! The expiry of removal markers, from feature level 3 on.
+//! The expiry of delete markers, from feature level 3 on.
 //!
-//! A marker hides the earlier values of its subject, so they are removed with it. The shard also records the highest sequence of an
-//! expired marker: a watch that has not read that far may have missed a removal.
+//! A marker hides the earlier values of its subject, so those values are deleted together with it. The shard also
+//! records the highest sequence of an expired marker, because a watch that has not read that far may have missed a
+//! deletion.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,12 @@ use crate::model::Sequence;
 use crate::model::batch::RecordView;
 use crate::model::instruction::is_removal;
 
-/// The subjects whose removal markers an entry expires, each with the sequence of its newest such marker.
+/// The subjects whose delete markers an entry expires, each with the sequence of its newest such marker.
 #[derive(Debug, Default)]
 pub(super) struct ExpiredMarkers(BTreeMap<String, Sequence>);
 
 impl ExpiredMarkers {
-    /// Records an expiring message if it is a removal marker.
+    /// Records an expiring message if it is a delete marker.
     pub fn note(&mut self, sequence: Sequence, record: &RecordView<'_>) {
         if is_removal(record.headers) {
             let newest = self.0.entry(record.subject.to_owned()).or_default();

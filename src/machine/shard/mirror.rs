@@ -1,5 +1,7 @@
-//! Applies what another cluster's copy of the shard has. Batches are stored as they are there: with the same sequences,
-//! times and bytes. Nothing is checked that was decided there already, such as expectations, limits and duplicates.
+//! Applies data mirrored from another cluster's copy of the shard, the origin.
+//!
+//! Batches are stored exactly as they are at the origin, with the same sequences, times and bytes. Expectations, limits
+//! and duplicates are not checked again.
 
 use std::cell::RefCell;
 
@@ -21,8 +23,8 @@ thread_local! {
     static SUBJECTS: RefCell<Subjects> = RefCell::default();
 }
 
-/// Forgotten ids and producers stay on disk until this part of their time has passed again, so that not every entry
-/// deletes some.
+/// Expired ids and producers stay on disk for an extra `1 / SLACK` of their lifetime, so that not every entry has to
+/// delete some.
 const SLACK: u64 = 16;
 
 fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
@@ -42,22 +44,22 @@ fn stored(batch: &pb::MirroredBatch) -> StoredBatch {
 }
 
 impl ShardMachine {
-    /// The epochs in which the shard's messages were written.
+    /// Returns the writer epochs of the shard's messages.
     pub fn epochs(&self) -> &Epochs {
         &self.epochs
     }
 
-    /// Whether the shard takes its messages from another cluster's copy.
+    /// Returns whether the shard mirrors another cluster's copy.
     pub fn follows(&self) -> bool {
         self.config.follows
     }
 
-    /// Whether it is written here in the place of another cluster, and has no message of its own yet.
+    /// Returns whether this cluster has taken over as the writer and has not stored a message since.
     pub(super) fn has_just_taken_over(&self) -> bool {
         self.epochs.newest() != 0 && self.epochs.newest_start() >= self.tail
     }
 
-    /// Begins the epoch that the settings name, if this cluster has just started to write the stream.
+    /// Begins the epoch named in the settings, if this cluster has just become the writer.
     pub(super) fn begin_epoch(&mut self, did_follow: bool) {
         let (mark, newest) = (self.config.epoch_mark, self.epochs.newest());
         if self.config.follows || newest == mark {
@@ -66,14 +68,16 @@ impl ShardMachine {
         if mark != 0 && self.epochs.end(mark).is_none() {
             self.epochs.begin(mark, self.floor, self.tail);
         } else if did_follow {
-            // A rescue has forgotten the hand-over that ended it. What is written now must not pass for the other cluster's.
+            // A rescue lost the failover that ended this epoch. Start a distinct epoch, so that new messages cannot be
+            // mistaken for the other cluster's.
             let own = xxh3_64_with_seed(&newest.to_le_bytes(), self.revision.get()).max(1);
             self.epochs.begin(own, self.floor, self.tail);
         }
     }
 
-    /// Stores the next batches, and removes what the other copy has removed. The work is bounded: with `more`, the same
-    /// floor has to be proposed again.
+    /// Stores the next batches and deletes the messages that the origin has deleted.
+    ///
+    /// The work is bounded. If the outcome has `more` set, the same floor must be proposed again.
     pub fn apply_mirror(
         &mut self,
         view: &dyn ShardView,
@@ -95,13 +99,13 @@ impl ShardMachine {
         if let Some(refusal) = self.refuses(mirror, &epochs) {
             return Ok(MirrorOutcome::Refused(refusal));
         }
-        // What comes is not compared with what subjects have.
+        // Mirrored messages do not update the cache of last messages.
         self.newest.clear();
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
-        // In the shard's record, 0 stands for the same as `clock`.
+        // In the shard's record, 0 means "equal to `clock`", so these must be at least 1.
         let earliest = self.clock.min(TimeUs::new(1));
         (self.window, self.stamped) = (self.window.max(earliest), self.stamped.max(earliest));
-        // Not by the shard's own time, which a fast clock may have set ahead while it was written here.
+        // Use the origin's time. A fast clock may have advanced the shard's own time while this cluster was the writer.
         if let Some(last) = mirror.batches.last() {
             let time = TimeUs::new(mirror.clock_us.max(last.append_time_us));
             self.advance_window(sink, level, time, time);
@@ -109,7 +113,8 @@ impl ShardMachine {
         self.ids.forget(self.window, self.config.duplicate_window_us);
         let known = self.follow_ids(sink, mirror.ids.as_ref());
         let mut work = Work::of(level, &self.config);
-        // The other copy has removed them in the same entry, which is sent later.
+        // The origin deleted the scheduled originals in the entry that delivered them, but reports those deletions
+        // later.
         let waited = self.follow_deliveries(&mirror.batches);
         let stored = SUBJECTS.with_borrow_mut(|subjects| {
             subjects.clear();
@@ -122,7 +127,7 @@ impl ShardMachine {
         }
         self.remove_done(view, sink, waited)?;
         self.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
-        // Whatever came, some of what is below the floor goes: the same entry again makes progress.
+        // Trimming gets a separate budget, so that repeating the same entry always makes progress.
         let mut work = Work::of(level, &self.config);
         let floor = Sequence::new(mirror.floor);
         if mirror.is_empty && floor > self.tail {
@@ -130,7 +135,7 @@ impl ShardMachine {
         }
         let trimmed = self.trim(view, sink, Rule::Below(floor), &mut work)?;
         if self.messages == 0 && self.floor < self.tail {
-            // Everything that came was deleted already.
+            // All received messages were already deleted.
             sink.drop_batches(self.shard, self.floor, self.tail);
             self.floor = self.tail;
         }
@@ -140,7 +145,7 @@ impl ShardMachine {
                 .iter()
                 .for_each(|stamp| self.follow_source(stamp.source, stamp.upto));
         }
-        // Of the other copy's later epochs, only those count of which something is here.
+        // Keep only the origin's epochs for which this copy has messages.
         self.epochs = epochs.below(self.tail);
         if level >= 3 {
             self.expired_marker = self.expired_marker.max(mirror.expired_marker);
@@ -168,21 +173,21 @@ impl ShardMachine {
             if end <= self.tail {
                 continue;
             }
-            // The other copy has removed what would be in between.
+            // The origin has deleted the messages in the gap.
             let is_after_gap = base > next && next == self.tail && mirror.floor >= batch.base;
             if base != next && !is_after_gap {
                 return Some(MirrorRefusal::Gap { tail: self.tail });
             }
             next = end;
         }
-        // Its proposer may have read from a copy that is not followed any more.
+        // The proposer may have read from a copy that is no longer the origin.
         (!self.epochs.is_part_of(self.tail, epochs)).then_some(MirrorRefusal::OtherHistory {
             common: self.epochs.common(self.tail, epochs, Sequence::new(u64::MAX)),
         })
     }
 
-    /// Stores the new batches, with a posting for each of their subjects, and their ids. A refusal that is returned comes
-    /// from bytes that passed their checksum and are no batch.
+    /// Stores the new batches with their postings and message ids. Returns a rejection only for data that passed its
+    /// checksum but is not a valid batch.
     fn store_mirrored(
         &mut self,
         view: &dyn ShardView,
@@ -206,7 +211,8 @@ impl ShardMachine {
                 return Ok(Some(MirrorRefusal::Damaged { at: self.tail }));
             }
         }
-        // What is more than the limit of a subject goes when the other copy tells: what it has deleted since may not count.
+        // The per-subject limit is not enforced here. The origin reports those deletions, and messages that it has
+        // deleted since may not count toward the limit.
         let Some(base) = first else { return Ok(None) };
         self.put_postings(sink, subjects, base);
         self.put_timed(sink, base);
@@ -220,7 +226,8 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// Removes all messages, and goes on at this sequence. Producers stay: they would not be fenced any more.
+    /// Deletes all messages and continues at sequence `base`. Producers are kept, because fenced producers must stay
+    /// fenced.
     pub(super) fn jump_to(
         &mut self,
         view: &dyn ShardView,
@@ -238,7 +245,7 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Stores one batch. `None`: it cannot be read.
+    /// Stores one mirrored batch. Returns `None` if the batch cannot be decoded.
     fn take(
         &mut self,
         sink: &mut dyn ShardSink,
@@ -263,11 +270,12 @@ impl ShardMachine {
                 bytes += u64::from(brief.size);
                 messages += 1;
             }
-            // Also of a deleted message: it may be sent again by who has no answer yet.
+            // Keep the ids of deleted messages too, because a producer that has no response yet may retry.
             if let Some(id) = brief.message_id.filter(|_| remembers_ids && !known.lacks(next))
                 && let Ok(id) = std::str::from_utf8(id)
             {
-                // A known id was forgotten by the other copy, whose window may have been shorter for a while.
+                // A duplicate here means that the origin had forgotten the id. Its window may have been shorter at the
+                // time.
                 let _ = self.ids.insert(self.written.level, id, next);
             }
             next = next.plus(1);
@@ -292,13 +300,14 @@ impl ShardMachine {
                 time: batch.append_time,
                 term: batch.term,
             };
-            // What was deleted may have been erased, and some streams store messages otherwise than they were sent.
+            // The digest must match the batch as it was sent. Deleted messages may have been erased, and counters and
+            // transforms rewrite batches.
             let is_as_sent = !self.config.counters && !self.config.renames;
             let digest = match deleted.is_empty() && is_as_sent {
                 true => Digest::of_batch(&batch.batch),
                 false => Digest::UNKNOWN,
             };
-            // The other copy has forgotten them: one may have begun again with a lower epoch.
+            // Expire producers as the origin did, because one of them may have restarted with a lower epoch.
             let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
             self.producers
                 .forget(batch.append_time, idle_us, |id| sink.drop_producer(shard, id));
@@ -306,7 +315,7 @@ impl ShardMachine {
             self.producers.follow(&stamp, batch.append_time, answer, digest, max);
         }
         if self.messages == 0 {
-            // The first message may be a deleted one: the trim that follows finds out.
+            // The first message may be deleted. The trim that follows determines `first_time`.
             self.first_time = None;
             self.forget_head();
         }
@@ -321,7 +330,7 @@ impl ShardMachine {
         Ok(Some(()))
     }
 
-    /// Deletes what the other copy has deleted of the batches that are here.
+    /// Applies the origin's deletions to the batches that are stored here.
     fn delete_mirrored(
         &mut self,
         view: &dyn ShardView,
@@ -353,13 +362,14 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Forgets the ids and producers whose time is over, on disk too, from time to time.
+    /// Periodically removes expired ids and producers from memory and from disk.
     fn forget_mirrored(&mut self, sink: &mut dyn ShardSink) {
         let clock = self.window;
         let is_due = |oldest: Option<TimeUs>, time_us: u64| {
             oldest.is_some_and(|oldest| oldest.plus_us(time_us + time_us / SLACK) <= clock)
         };
-        // The times of the messages stand still after a fast clock. No origin remembers more than this.
+        // After a fast clock, append times stand still and ids stop expiring, so also enforce the most ids that any
+        // origin can hold.
         let configured = if self.written.level >= 3 {
             self.config.duplicate_ids_max
         } else {

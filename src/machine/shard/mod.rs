@@ -1,8 +1,7 @@
-//! One shard: order, de-duplication, producers, expectations, retention.
+//! The state machine of one shard: ordering, deduplication, producers, expectations and retention.
 //!
-//! Every field is either in the shard's records or derived from them, so a machine that is loaded continues exactly as
-//! the one that wrote them. Fields that are only a cache are marked as such; they do not affect what an apply writes or
-//! answers.
+//! Every field is either stored in the shard's records or derived from them, so a reloaded machine behaves exactly like
+//! the one that wrote the records. Fields marked as caches never affect the writes or the outcome of an apply.
 
 mod consumer_table;
 mod consumers;
@@ -65,10 +64,10 @@ use timed::{Emptied, Timed};
 use trim::{Head, Rule, Trimmed, Work};
 use waiting::Waiting;
 
-/// A time that is further behind than this shows that an earlier leader's clock was ahead.
+/// If an entry's time is further than this behind the last stamp, an earlier leader's clock was ahead.
 const WINDOW_BACK_US: u64 = 30_000_000;
 
-/// The limits in force, from the shard's config.
+/// The effective limits, derived from the shard's config.
 #[derive(Debug, Clone, Copy, Default)]
 struct Bounds {
     max_age_us: Option<u64>,
@@ -80,7 +79,7 @@ struct Bounds {
 
 impl Bounds {
     fn of(config: &pb::ShardConfig) -> Self {
-        // Nothing of a mirror is removed by its own limits, and nothing of a sealed stream by any.
+        // A mirror deletes only what its origin has deleted, and a sealed stream deletes nothing.
         let limits = config.limits.filter(|_| !config.follows && !config.sealed);
         let limits = limits.unwrap_or_default();
         let max_bytes = limits.max_bytes.unwrap_or(u64::MAX);
@@ -89,7 +88,7 @@ impl Bounds {
             max_age_us: limits.max_age_us,
             max_bytes: limits.max_bytes,
             max_messages: limits.max_messages,
-            // A message over max_bytes would be acknowledged and removed at once.
+            // A message larger than `max_bytes` would be acknowledged and then immediately deleted.
             message_bytes_max: (MESSAGE_BYTES_MAX as u64).min(message_bytes).min(max_bytes),
             discard_new: limits.discard == DiscardPolicy::New as i32,
         }
@@ -103,57 +102,58 @@ pub struct ShardMachine {
     group: GroupId,
     config: pb::ShardConfig,
     bounds: Bounds,
-    /// The revision of the config. Advanced by updates.
+    /// The revision of `config`.
     revision: Revision,
-    /// First retained sequence, inclusive; never one of a deleted message. Advanced by trims.
+    /// The first retained sequence. Advanced by trims.
     floor: Sequence,
     /// The next sequence to be assigned. Advanced by publishes.
     tail: Sequence,
-    /// The number of retained messages: those from the floor on that are not deleted.
+    /// The number of retained messages: those at or above the floor that are not deleted.
     messages: u64,
-    /// The sum of their sizes.
+    /// The total size of the retained messages.
     bytes: u64,
-    /// Append time of the newest message, retained or not.
+    /// Append time of the newest message, even if it is no longer retained.
     last_time: TimeUs,
     /// Append time of the oldest retained message.
     first_time: Option<TimeUs>,
-    /// The greatest time of all applied entries.
+    /// The latest timestamp of any applied entry.
     clock: TimeUs,
-    /// The time by which ids and producers are forgotten: the earliest one, while clocks disagree.
+    /// The time against which message ids and producers expire. While the nodes' clocks disagree, it follows the
+    /// slowest.
     window: TimeUs,
-    /// The time that new ids and producers are stamped with. It follows the clock, and goes back when that was ahead.
+    /// The timestamp given to new ids and producers. It follows `clock`, but moves back after a clock that was ahead.
     stamped: TimeUs,
     ids: IdWindow,
-    /// How many ids were forgotten because their messages were purged.
+    /// The number of message ids that purges have removed from the deduplication window.
     ids_purged: u64,
     producers: Producers,
-    /// The seal, if the shard went to another group: then the machine must not change any more.
+    /// Set once the shard is sealed for a move to another group. A sealed machine must not change.
     seal: Option<pb::ShardSeal>,
-    /// The group that the shard came from.
+    /// The group from which the shard was adopted.
     origin: Option<pb::ShardOrigin>,
-    /// Seals of moves up to this one have no effect; 0: all have.
+    /// The id of the last aborted move, or 0. Seals for moves up to this id are ignored.
     given_up: u64,
     epochs: Epochs,
-    /// How far other streams' shards were gathered into this one.
+    /// The position reached in each source shard.
     sources: BTreeMap<u64, u64>,
-    /// When the first record of what is due is due. It may be of messages that are gone.
+    /// The earliest TTL deadline. Its messages may already have been deleted.
     next_due: Option<TimeUs>,
-    /// Likewise for the first message that waits to be delivered.
+    /// The earliest delivery time of a scheduled message. That message may already have been deleted.
     next_delivery: Option<TimeUs>,
-    /// Repeated messages that were due by then were delivered by another cluster, which wrote the stream.
+    /// The previous writer cluster has delivered all repeating schedules up to this time.
     repeated_until: TimeUs,
-    /// The highest sequence of a removal marker that has expired; 0 if there is none.
+    /// The highest sequence of an expired delete marker, or 0 if there is none.
     expired_marker: u64,
     consumers: ConsumerTable,
-    /// Ids of those that were removed last, oldest first.
+    /// Ids of the most recently removed consumers, oldest first.
     removed_consumers: Vec<u64>,
-    /// Here consumers may be done with messages that were not removed yet.
+    /// Sequences that remain to be scanned for messages that no consumer needs.
     unchecked: Range<u64>,
     /// Cache: the batch that holds the floor.
     head: Option<Head>,
-    /// Cache: the last messages of subjects.
+    /// Cache: the location of the last message of recently written subjects.
     newest: Newest,
-    /// The writes of the current apply, which the view need not show yet. Empty between applies.
+    /// The writes of the current apply, which the view may not reflect yet. Empty between applies.
     written: Written,
 }
 
@@ -161,11 +161,11 @@ pub struct ShardMachine {
 struct Written {
     /// The entry's feature level inside [`ShardMachine::at_level`], and 0 outside.
     level: u32,
-    /// Ascending; all after the batches that existed before.
+    /// New batches in ascending order. They follow all existing batches.
     batches: Vec<StoredBatch>,
-    /// By base of the batch.
+    /// Deleted offsets, by batch base.
     holes: BTreeMap<Sequence, Vec<u32>>,
-    /// Batches that were written again, by base.
+    /// Rewritten batches, by base.
     replaced: BTreeMap<Sequence, StoredBatch>,
     timed: Timed,
     rollup: Replaced,
@@ -173,7 +173,7 @@ struct Written {
 }
 
 impl ShardMachine {
-    /// A new, empty shard.
+    /// Creates an empty shard.
     pub fn create(sink: &mut dyn ShardSink, shard: ShardId, group: GroupId, config: pb::ShardConfig) -> Self {
         let mut machine = Self {
             shard,
@@ -214,7 +214,7 @@ impl ShardMachine {
         machine
     }
 
-    /// The sequence of the first message that the shard ever has. A mirror begins where the other copy does.
+    /// Returns the configured first sequence. A mirror ignores it and starts where its origin does.
     fn first(&self) -> Sequence {
         match self.config.follows {
             true => Sequence::FIRST,
@@ -222,15 +222,15 @@ impl ShardMachine {
         }
     }
 
-    /// Begins at the first sequence, if nothing was ever here.
+    /// Moves the floor and tail to the configured first sequence if the shard has never stored a message.
     fn go_to_first(&mut self) {
         if self.tail == Sequence::FIRST {
             (self.floor, self.tail) = (self.first(), self.first());
         }
     }
 
-    /// Loads the shard from its records: an encoded `ShardRecord`, its `ProducerRecord`s by id, its `IdBlock`s
-    /// ascending by key.
+    /// Loads a shard from its encoded `ShardRecord`, its `ProducerRecord`s by id, and its `IdBlock`s in ascending key
+    /// order.
     pub fn load<'a>(
         shard: ShardId,
         group: GroupId,
@@ -247,7 +247,7 @@ impl ShardMachine {
         let window = or_clock(record.window_us);
         if floor < Sequence::FIRST || floor > tail || record.messages > tail.since(floor) {
             return Err(fail(format!(
-                "floor {floor}, tail {tail} and {} messages do not fit together",
+                "floor {floor}, tail {tail} and message count {} are inconsistent",
                 record.messages
             )));
         }
@@ -287,91 +287,94 @@ impl ShardMachine {
         })
     }
 
-    /// Its identity in the cluster.
+    /// Returns the shard's id.
     pub fn shard(&self) -> ShardId {
         self.shard
     }
 
-    /// The group that holds it.
+    /// Returns the group that owns the shard.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// The settings in force.
     pub fn config(&self) -> &pb::ShardConfig {
         &self.config
     }
 
-    /// Whether its stream is removed. The stream may be restored.
+    /// Returns whether the shard's stream is removed. The stream may still be restored.
     pub fn is_closed(&self) -> bool {
         self.config.closed
     }
 
-    /// The stream it belongs to; `None` if the config never had a valid id.
+    /// Returns the id of the shard's stream, or `None` if the config has no valid id.
     pub fn stream_id(&self) -> Option<StreamId> {
         StreamId::parse(&self.config.stream_id)
     }
 
-    /// The stream's epoch.
+    /// Returns the stream's epoch.
     pub fn epoch(&self) -> Epoch {
         Epoch::new(self.config.epoch)
     }
 
-    /// The revision of the settings in force.
+    /// Returns the revision of the shard's settings.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// First retained sequence, inclusive; equals the tail when nothing is retained.
+    /// Returns the first retained sequence. It equals the tail if the shard is empty.
     pub fn floor(&self) -> Sequence {
         self.floor
     }
 
-    /// The next sequence to be assigned.
+    /// Returns the next sequence to be assigned.
     pub fn tail(&self) -> Sequence {
         self.tail
     }
 
-    /// Messages retained.
+    /// Returns the number of retained messages.
     pub fn messages(&self) -> u64 {
         self.messages
     }
 
-    /// Sum of the retained messages' sizes, in bytes.
+    /// Returns the total size of the retained messages, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Append time of the oldest retained message.
+    /// Returns the append time of the oldest retained message.
     pub fn first_time(&self) -> Option<TimeUs> {
         self.first_time
     }
 
-    /// Append time of the newest message, retained or not; `None` if there never was one.
+    /// Returns the append time of the newest message, even if it is no longer retained. Returns `None` if the shard has
+    /// never stored a message.
     pub fn last_time(&self) -> Option<TimeUs> {
         (self.tail > self.first()).then_some(self.last_time)
     }
 
-    /// Message ids remembered.
+    /// Returns the number of message ids in the deduplication window.
     pub fn ids(&self) -> usize {
         self.ids.len()
     }
 
-    /// Producers remembered.
+    /// Returns the number of tracked producers.
     pub fn producers(&self) -> usize {
         self.producers.len()
     }
 
-    /// Epoch and last sequence used up by a producer.
+    /// Returns a producer's epoch and its last consumed sequence.
     pub fn producer(&self, id: u64) -> Option<(u64, u64)> {
         self.producers.get(id)
     }
 
-    /// Removes messages that are older than the age limit at this time, those whose time to live is over, and those over the other
-    /// limits since the limits were changed; and forgets ids and producers. The work is bounded, so more may be left. `level` is the
-    /// entry's feature level, as in every other apply.
+    /// Applies an expiry command at feature level `level`.
     ///
-    /// The time depends on the age limit, as earlier stamps may be known to be wrong.
+    /// Deletes messages that have exceeded the age limit, their TTL, or a lowered size limit. Also expires message ids
+    /// and producers, and delivers scheduled messages that are due. The work per entry is bounded, so the outcome may
+    /// ask for another expiry.
+    ///
+    /// The proposer chooses the command's time for a specific age limit, because it corrects for append times that are
+    /// known to be wrong. From level 2, age expiry is therefore skipped if the shard's revision has changed.
     pub fn apply_expire(
         &mut self,
         view: &dyn ShardView,
@@ -402,8 +405,8 @@ impl ShardMachine {
         });
         let mut work = Work::of(level, &self.config);
         let mut emptied = Emptied::default();
-        // Uses the entry's own time, not the shard's clock: if an earlier leader's clock was ahead, no message expires
-        // early.
+        // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
+        // leader's clock was ahead.
         let is_meant = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
         let aged = match is_meant {
             true => self.expire_aged(view, sink, time, &mut work, &mut emptied)?,
@@ -433,8 +436,8 @@ impl ShardMachine {
         })
     }
 
-    /// Puts new settings in force. Messages over a lowered limit are removed now; if there are more than one entry may
-    /// remove, the next expiry continues.
+    /// Applies new settings. Messages that exceed a lowered limit are deleted up to the work limit of one entry, and
+    /// later expiries delete the rest.
     pub fn apply_update(
         &mut self,
         view: &dyn ShardView,
@@ -455,13 +458,14 @@ impl ShardMachine {
         if did_follow && !self.config.follows {
             self.begin_deliveries();
         }
-        // This includes the ids that the old window had forgotten: they must not return under a longer one.
+        // Drop expired ids from disk now. Otherwise a longer window would bring them back after a reload.
         self.forget_ids(sink);
         let mut work = Work::of(level, &self.config);
         self.trim(view, sink, Rule::Limits, &mut work)?;
         if did_follow && !self.config.follows && !self.consumers.is_empty() {
-            // Its own clients have acknowledged messages that it had to keep until now. Without consumers here, others in the cluster
-            // that wrote the stream until now may still need all of them.
+            // As a mirror, the shard had to keep messages that local consumers had acknowledged. Delete them now. If
+            // there are no local consumers, keep everything: consumers in the previous writer cluster may still need
+            // it.
             self.check_all(view, sink)?;
         }
         self.write(sink);
@@ -473,7 +477,7 @@ impl ShardMachine {
         sink.drop_shard(self.shard);
     }
 
-    /// Forgets ids that are outside the window, on disk too.
+    /// Removes expired ids from memory and from disk.
     fn forget_ids(&mut self, sink: &mut dyn ShardSink) {
         self.ids.forget(self.window, self.config.duplicate_window_us);
         if let Some(below) = self.ids.take_undropped() {
@@ -481,16 +485,18 @@ impl ShardMachine {
         }
     }
 
-    /// Advances the times of ids and producers: `time` stamps new ones, and what is older by `earliest` is forgotten. If an
-    /// earlier leader's clock was ahead, what was stamped by it counts as stamped now: otherwise nothing would be forgotten
-    /// until the true time has caught up.
+    /// Advances the clocks of message ids and producers. New ones are stamped with `time`, and expiry is measured
+    /// against `earliest`.
+    ///
+    /// If an earlier leader's clock was ahead, its timestamps are moved back to `time`. Otherwise nothing would expire
+    /// until real time had caught up.
     fn advance_window(&mut self, sink: &mut dyn ShardSink, level: u32, time: TimeUs, earliest: TimeUs) {
         if level < 2 {
             (self.window, self.stamped) = (self.clock, self.clock);
             return;
         }
         if time.plus_us(WINDOW_BACK_US) < self.stamped {
-            // Whoever loads the shard later must not remember again what is forgotten here.
+            // Drop expired ids from disk first, so that a reload does not bring them back once the window moves back.
             self.forget_ids(sink);
             let shard = self.shard;
             self.ids.date_back(time, |at, block| sink.put_ids(shard, at, block));
@@ -501,7 +507,7 @@ impl ShardMachine {
         self.window = self.window.max(earliest.min(self.stamped));
     }
 
-    /// Whether any message from the floor on was deleted.
+    /// Returns whether any message at or above the floor was deleted.
     fn has_holes(&self) -> bool {
         self.messages < self.tail.since(self.floor)
     }
@@ -516,7 +522,7 @@ impl ShardMachine {
         self.written.holes.insert(base, holes);
     }
 
-    /// The batch with the largest base at or below a sequence, including those of the current apply.
+    /// Returns the batch with the largest base at or below `sequence`, including batches of the current apply.
     fn batch_at_or_before(&self, view: &dyn ShardView, sequence: Sequence) -> Result<Option<StoredBatch>, ViewError> {
         let at = self.written.batches.partition_point(|batch| batch.base <= sequence);
         let batch = match at.checked_sub(1) {
@@ -526,7 +532,7 @@ impl ShardMachine {
         Ok(batch.map(|batch| self.written.replaced.get(&batch.base).cloned().unwrap_or(batch)))
     }
 
-    /// Offsets of deleted records of the batch with this base, including those deleted by the current apply.
+    /// Returns the deleted offsets of the batch at `base`, including deletions of the current apply.
     fn holes(&self, view: &dyn ShardView, base: Sequence) -> Result<Vec<u32>, ViewError> {
         match self.written.holes.get(&base) {
             Some(holes) => Ok(holes.clone()),
@@ -534,7 +540,7 @@ impl ShardMachine {
         }
     }
 
-    /// Writes the shard's record: the last step of every apply.
+    /// Writes the shard's record. This is the last step of every apply.
     fn write(&mut self, sink: &mut dyn ShardSink) {
         self.written.batches.clear();
         self.written.holes.clear();

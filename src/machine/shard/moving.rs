@@ -1,6 +1,7 @@
-//! Moves a shard between two groups on the same nodes: one seals it, the other adopts it. The keys of its records do
-//! not contain the group, so nothing is copied: after the seal the old group writes nothing of the shard any more, and
-//! after the adoption the new group does.
+//! Moves a shard between two Raft groups on the same nodes: one group seals the shard, and the other adopts it.
+//!
+//! The storage keys of a shard do not contain the group, so no data is copied. The old group stops writing the shard's
+//! keys at the seal, and the new group starts at the adoption.
 
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
@@ -10,15 +11,16 @@ use crate::machine::port::{ShardSink, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId};
 use crate::wire::internal::v1 as pb;
 
-/// Why a replica cannot adopt a shard. None of these is an answer to the command: the replica must not continue.
+/// A fatal error while adopting a shard. The replica must stop; the error is not a response to the command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptFault {
-    /// This replica's copy has not applied the seal, which should have been awaited.
-    #[error("shard {shard} is not sealed here yet by {from}: its seal must be applied first")]
+    /// The local replica of the old group has not applied the seal. The caller should have waited for it.
+    #[error("shard {shard} is not yet sealed by {from} on this node: its seal must be applied first")]
     NotSealed { shard: ShardId, from: GroupId },
-    /// This replica's copy does not match the seal: one of them is damaged.
+    /// The local copy does not match the seal, so either this replica or the one that reported the seal is damaged.
     #[error(
-        "shard {shard} has tail {tail} and digest {digest:016x}, its seal said {sealed_tail} and {sealed_digest:016x}"
+        "shard {shard} has tail {tail} and digest {digest:016x}, but was sealed with {sealed_tail} and \
+         {sealed_digest:016x}"
     )]
     Differs {
         shard: ShardId,
@@ -33,18 +35,18 @@ pub enum AdoptFault {
 }
 
 impl ShardMachine {
-    /// The seal, if this group has applied it; it names the new group.
+    /// Returns the seal, which names the target group, if this group has applied one.
     pub fn seal(&self) -> Option<&pb::ShardSeal> {
         self.seal.as_ref()
     }
 
-    /// The group that the shard came from; `None` if it was created here.
+    /// Returns the group from which the shard was adopted, or `None` if it was created here.
     pub fn origin(&self) -> Option<&pb::ShardOrigin> {
         self.origin.as_ref()
     }
 
-    /// A digest of everything that must be equal on all replicas: counters, settings, producers, message ids. The same
-    /// before and after the seal.
+    /// Returns a digest of the state that must be equal on all replicas: counts, settings, producers, message ids and
+    /// consumers. Sealing does not change the digest.
     pub fn digest(&self) -> u64 {
         let mut hash = Xxh3::new();
         let record = pb::ShardRecord {
@@ -59,7 +61,8 @@ impl ShardMachine {
         hash.digest()
     }
 
-    /// Seals the shard: from here on nothing changes in this group. False: the move was given up, and nothing was done.
+    /// Seals the shard, so that this group no longer changes it. Returns false and does nothing if the move was
+    /// aborted.
     pub fn apply_seal(&mut self, sink: &mut dyn ShardSink, to: GroupId, move_id: u64) -> bool {
         if move_id <= self.given_up {
             return false;
@@ -72,26 +75,27 @@ impl ShardMachine {
         true
     }
 
-    /// Ends a move that was given up: the shard is open now, whether or not it was sealed, and a late seal has no
-    /// effect.
+    /// Aborts a move. The shard is open afterwards, whether or not it was sealed, and a late seal for this move is
+    /// ignored.
     pub fn apply_unseal(&mut self, sink: &mut dyn ShardSink, move_id: u64) {
         self.seal = self.seal.take().filter(|seal| seal.move_id > move_id);
         self.given_up = self.given_up.max(move_id);
         self.write(sink);
     }
 
-    /// The group that a shard is sealed for, from its record; `None` also if the record cannot be read.
+    /// Returns the target group of the seal in an encoded shard record. Returns `None` if there is no seal or the
+    /// record is invalid.
     pub fn target_in(record: &[u8]) -> Option<GroupId> {
         let seal = pb::ShardRecord::decode(record).ok()?.seal?;
         Some(GroupId::new(seal.to_group))
     }
 
-    /// The same for the number of the move.
+    /// Returns the move id of the seal in an encoded shard record.
     pub fn move_in(record: &[u8]) -> Option<u64> {
         Some(pb::ShardRecord::decode(record).ok()?.seal?.move_id)
     }
 
-    /// Whether the shard is here as its old group left it for this move, or was adopted already.
+    /// Returns whether the shard is stored locally and sealed for this move, or has already been adopted.
     pub fn is_adoptable(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let Some((group, record)) = view.shard_summary(ShardId::new(adopt.shard_id))? else {
             return Ok(false);
@@ -104,7 +108,7 @@ impl ShardMachine {
         Ok(adopted || (sealed && group.get() == adopt.from_group))
     }
 
-    /// Whether the shard has moved on since: the entry then comes from a leader with an old view.
+    /// Returns whether a later move has adopted the shard. If so, `adopt` comes from a leader with a stale view.
     pub fn went_on(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let found = view.shard_summary(ShardId::new(adopt.shard_id))?;
         // If the record cannot be read, the adoption itself reports it.
@@ -113,7 +117,7 @@ impl ShardMachine {
         Ok(origin.is_some_and(|origin| origin.move_id > adopt.move_id))
     }
 
-    /// Loads the shard in its new group, from what the old one left in the applied state.
+    /// Loads the shard into its new group from the applied state that the old group left.
     pub fn apply_adopt(
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -140,7 +144,7 @@ impl ShardMachine {
         let expected = adopt
             .seal
             .as_ref()
-            .ok_or_else(|| bad("the entry holds no seal".into()))?;
+            .ok_or_else(|| bad("the entry contains no seal".into()))?;
         let state = found.filter(|state| state.group == from);
         let state = state.ok_or(AdoptFault::NotSealed { shard, from })?;
         let mut machine = Self::load(

@@ -1,5 +1,7 @@
-//! Where the last messages of subjects are, for streams that keep one of each: replacing one then needs no look at the disk. Only a cache:
-//! what is not in it is looked up, and an entry has the same outcome either way.
+//! Caches the location of each subject's last message, for streams that keep one message per subject.
+//!
+//! A hit lets a publish replace that message without a disk read. A miss falls back to the subject index, and the
+//! outcome of an entry is the same either way.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,31 +10,32 @@ use foldhash::fast::RandomState;
 
 use crate::model::Sequence;
 
-/// Subjects that one shard remembers: so many that were written last, and up to as many from before.
+/// Maximum number of subjects in each of a shard's two cache generations.
 const SUBJECTS_MAX: usize = 1 << 18;
-/// The same for all shards of the process, about 100 bytes each. A shard that comes later remembers few.
+/// Maximum number of cached subjects in the whole process, at about 100 bytes each.
 const ALL_MAX: usize = 1 << 19;
+/// Size of a shard's cache generations once the process-wide limit is reached.
 const FEW: usize = 64;
-/// Removed messages that are kept in mind. After more, everything is looked up again.
+/// Maximum number of tracked deletions. Beyond this, the cache is cleared.
 const GONE_MAX: usize = 1 << 14;
 
 static ALL: AtomicUsize = AtomicUsize::new(0);
 
-/// The last message of a subject.
+/// The location of a subject's last message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Last {
     pub sequence: Sequence,
     pub size: u32,
-    /// How many messages its batch was stored with.
+    /// Number of messages that its batch was stored with.
     pub stored: u32,
-    /// The base of its batch …
+    /// The base of its batch.
     pub batch: Sequence,
-    /// … and of its posting, which names no later one.
+    /// The base of its posting, in which it is the last message.
     pub posting: Sequence,
 }
 
 impl Last {
-    /// The end of its batch, exclusive.
+    /// Returns the exclusive end of the message's batch.
     pub fn batch_end(&self) -> Sequence {
         self.batch.plus(u64::from(self.stored))
     }
@@ -42,12 +45,12 @@ impl Last {
 pub(super) struct Newest {
     recent: HashMap<Box<str>, Last, RandomState>,
     earlier: HashMap<Box<str>, Last, RandomState>,
-    /// What was removed without being replaced.
+    /// Sequences that were deleted without being replaced.
     gone: HashSet<Sequence>,
 }
 
 impl Newest {
-    /// Takes out the last message of a subject, if it is known. It may be below the floor.
+    /// Removes and returns the cached last message of `subject`. The message may be below the floor.
     pub fn take(&mut self, subject: &str) -> Option<Last> {
         let (recent, earlier) = (&mut self.recent, &mut self.earlier);
         let last = recent.remove(subject).or_else(|| earlier.remove(subject))?;
@@ -55,7 +58,7 @@ impl Newest {
         self.unless_gone(last)
     }
 
-    /// Remembers the last message of a subject, and takes out the one before it as [`take`](Self::take) does.
+    /// Caches the last message of `subject`, and returns the previous one as [`take`](Self::take) does.
     pub fn replace(&mut self, subject: &str, last: Last) -> Option<Last> {
         if let Some(known) = self.recent.get_mut(subject) {
             let before = std::mem::replace(known, last);
@@ -70,7 +73,7 @@ impl Newest {
         (self.gone.is_empty() || !self.gone.remove(&last.sequence)).then_some(last)
     }
 
-    /// The sequence of the last message of a subject, if it is known.
+    /// Returns the sequence of the cached last message of `subject`.
     pub fn get(&self, subject: &str) -> Option<Sequence> {
         let last = self.recent.get(subject).or_else(|| self.earlier.get(subject))?;
         (!self.gone.contains(&last.sequence)).then_some(last.sequence)
@@ -88,7 +91,7 @@ impl Newest {
         }
     }
 
-    /// Notes that a message was removed.
+    /// Records that a message was deleted.
     pub fn forget(&mut self, sequence: Sequence) {
         if self.recent.is_empty() && self.earlier.is_empty() {
             return;
@@ -99,7 +102,7 @@ impl Newest {
         self.gone.insert(sequence);
     }
 
-    /// Notes that a message was replaced: its subject has a later one.
+    /// Records that a message was replaced by a later message of its subject.
     pub fn replaced(&mut self, sequence: Sequence) {
         if !self.gone.is_empty() {
             self.gone.remove(&sequence);

@@ -1,4 +1,4 @@
-//! Keeps only the newest messages of each subject.
+//! Enforces `max_per_subject` by deleting the oldest messages of each subject.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -16,7 +16,7 @@ pub(super) fn one(sequence: Sequence) -> Range<u64> {
 }
 
 impl ShardMachine {
-    /// Whether the current apply has deleted a message that it has written.
+    /// Returns whether the current apply has deleted the message at `sequence`.
     fn is_deleted_now(&self, sequence: Sequence) -> bool {
         let (base, holes) = match self.written.holes.range(..=sequence).next_back() {
             Some(found) => found,
@@ -25,7 +25,8 @@ impl ShardMachine {
         u32::try_from(sequence.since(*base)).is_ok_and(|offset| holes.binary_search(&offset).is_ok())
     }
 
-    /// Removes what the subjects of an entry have too much. Its postings, counted from `base`, are not written yet.
+    /// Deletes the messages that exceed the limit for each subject of an entry. The entry's postings, which start at
+    /// `base`, are not written yet.
     pub(super) fn keep_newest(
         &mut self,
         view: &dyn ShardView,
@@ -38,10 +39,10 @@ impl ShardMachine {
             return Ok(());
         }
         let (mut gone, mut known) = (Vec::new(), Vec::new());
-        // The totals of counters are put into the batches: their sizes are not those that were sent.
+        // Counter totals are written into the batches, so the stored sizes differ from the sizes that were sent.
         let is_remembered = max == 1 && !self.config.counters;
         for (subject, all, size) in subjects.sorted() {
-            // Of a mirrored entry, some messages were deleted before it came.
+            // In a mirrored entry, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
             let offsets: Cow<'_, [u32]> = match !self.written.holes.is_empty() && all.iter().any(is_deleted) {
                 true => all.iter().copied().filter(|offset| !is_deleted(offset)).collect(),
@@ -65,7 +66,8 @@ impl ShardMachine {
                 }
                 Some(_) | None => {}
             }
-            // There never are more than this many, except that a mirror has what its origin removes a moment later.
+            // A subject normally has at most `max` messages. A former mirror can have more, because its origin reports
+            // deletions after the new messages.
             let deleted = self.has_holes().then_some(&self.written.holes);
             let place = (self.shard, self.floor);
             let mut before = newest_of_subject(view, place, subject, deleted, max)?;
@@ -78,7 +80,7 @@ impl ShardMachine {
             for old in before.into_iter().skip(max - new.len()) {
                 gone.push(one(old.sequence));
                 known.extend(old.located);
-                // Nothing before it is left, either: who looks for the last message of the subject need not pass it.
+                // The posting has no retained messages left, so drop it to speed up later lookups.
                 if old.is_last {
                     sink.drop_posting(self.shard, subject, old.posting);
                 }
@@ -94,8 +96,9 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// The location to store in a posting of this entry, if later messages may replace its last message. Without it, an
-    /// entry that replaces messages all over a large shard would have to read as many batches.
+    /// Returns the location to store in a posting of this entry, if later messages may replace the posting's last
+    /// message. Without it, an entry that replaces messages all over a large shard would have to read one batch per
+    /// message.
     pub(super) fn location_of_last(&self, base: Sequence, offsets: &[u32], size: u32) -> Option<Location> {
         let config = &self.config;
         // The stored size of a counter's message is not the size that was sent.
@@ -111,7 +114,7 @@ impl ShardMachine {
         })
     }
 
-    /// Where a message of this entry is, whose posting begins at `base`.
+    /// Returns the location of a message of this entry, given its offset from the posting's `base`.
     fn placed(&self, base: Sequence, offset: u32, size: u32) -> Option<Last> {
         let sequence = base.plus(u64::from(offset));
         let batches = &self.written.batches;

@@ -1,5 +1,7 @@
-//! The producers that a shard remembers, so that a resent batch gets the same answer as the first time. The answer is
-//! valid for the same bytes only: another batch under the same number is refused.
+//! Makes publishes idempotent by tracking each producer's sequence and recent responses.
+//!
+//! A retried batch gets the original response, provided that its bytes are identical. A different batch with the same
+//! producer sequence is rejected.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -12,30 +14,31 @@ use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The answer to a producer's batch.
+/// The stored response to a producer's batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BatchAnswer {
-    /// `count` messages from `first` on; with 0, all were duplicates, and `first` is the tail at that time.
+    /// `count` messages were stored starting at `first`. If `count` is 0, all were duplicates, and `first` was the
+    /// tail.
     Stored {
         first: Sequence,
         count: u64,
         time: TimeUs,
         term: Term,
     },
-    /// A refusal that uses up a number.
+    /// A rejection that consumed the producer sequence.
     Refused(Refusal),
 }
 
-/// Identifies the batch that a number was used for. The digest is stored with the answer, because the batch itself may
-/// be trimmed, or was never stored.
+/// Identifies the batch that consumed a producer sequence. The digest is stored with the response, because the batch
+/// itself may have been trimmed or rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
 impl Digest {
-    /// For a batch of feature level 1, or an empty one that does not say what it stands for.
+    /// The digest of a batch written at feature level 1, or of an empty placeholder that carries no digest.
     pub const UNKNOWN: Self = Self(0);
 
-    /// The digest of the batch that the producer sent, as an entry of this feature level carries it.
+    /// Returns the digest of the batch that the producer sent, for an entry at feature level `level`.
     pub fn of(level: u32, item: &pb::PublishItem) -> Self {
         match item.digest {
             _ if level < 2 => Self::UNKNOWN,
@@ -45,42 +48,44 @@ impl Digest {
         }
     }
 
-    /// The digest of a stored batch.
+    /// Returns the digest of a stored batch.
     pub fn of_batch(batch: &[u8]) -> Self {
         Self(batch_digest(batch))
     }
 
-    /// Whether both digests may be of the same batch.
+    /// Returns whether both digests can belong to the same batch.
     fn fits(self, other: Self) -> bool {
         self == other || self == Self::UNKNOWN || other == Self::UNKNOWN
     }
 }
 
-/// The digest by which a resent batch is recognised. Never 0. Disk format.
+/// Returns the digest that identifies a retried batch. The digest is never 0 and is part of the disk format.
 pub fn batch_digest(batch: &[u8]) -> u64 {
     xxh3_64(batch).max(1)
 }
 
-/// No attempt to publish a batch is under way for so long: nodes give up what another one does not answer.
+/// How long a closed producer is safe from eviction. No publish stays in flight this long, because forwarded requests
+/// time out.
 const CLOSED_US: u64 = 20_000_000;
 
-/// How many producers may be remembered.
+/// The limits on the producers that a shard tracks.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
-    /// Feature level of the entry. At level 1 no producer was forgotten to make room.
+    /// Feature level of the entry. Level 1 never evicts a producer to admit a new one.
     pub level: u32,
     pub max: u32,
-    /// After this idle time a producer is forgotten even if no room is needed.
+    /// A producer expires after this idle time, even if the table is not full.
     pub idle_us: u64,
-    /// The time by which producers that are not closed are idle: that of the slowest clock. It may stand still for hours.
+    /// The time of the slowest clock, against which the idle time of open producers is measured. It can stall for
+    /// hours.
     pub slowest: TimeUs,
 }
 
 /// The result of checking a batch's producer stamp.
 pub(super) enum Check {
-    /// The next number in order: apply the batch.
+    /// The batch has the next sequence and should be applied.
     Next,
-    /// Sent before: repeat this answer.
+    /// The batch is a retry and gets this stored response.
     Again(BatchAnswer),
     /// The batch must not be applied.
     Refused(Refusal),
@@ -89,12 +94,12 @@ pub(super) enum Check {
 #[derive(Debug)]
 struct Producer {
     epoch: u64,
-    /// The last number that was used up.
+    /// The last consumed sequence.
     sequence: u64,
     time: TimeUs,
-    /// The answers to `sequence`, `sequence` - 1, …: newest first, each with the digest of its batch.
+    /// The responses to `sequence`, `sequence - 1`, and so on, each with the digest of its batch.
     answers: VecDeque<(BatchAnswer, Digest)>,
-    /// The producer has ended its session after all answers, and has sent nothing since.
+    /// The producer closed its session after receiving all responses, and has sent nothing since.
     closed: bool,
     /// Changed by the publish being applied.
     dirty: bool,
@@ -106,9 +111,9 @@ pub(super) struct Producers {
     by_time: BTreeSet<(TimeUs, u64)>,
     /// The closed producers.
     closed: BTreeSet<(TimeUs, u64)>,
-    /// Forgotten to make room, but still on disk.
+    /// Producers that were evicted but are still on disk.
     displaced: Vec<u64>,
-    /// In the order of their first change.
+    /// Changed producers, in the order of their first change.
     dirty: Vec<u64>,
 }
 
@@ -123,7 +128,7 @@ impl Producers {
                 || record.answers.len() % 4 != 0
                 || (digests != 0 && digests * 4 != record.answers.len())
             {
-                return Err(fail("the record is not of this producer, or malformed"));
+                return Err(fail("the record is malformed or belongs to another producer"));
             }
             let digests = record.digests.iter().copied().chain(std::iter::repeat(0));
             let answers = record
@@ -132,7 +137,7 @@ impl Producers {
                 .zip(digests.map(Digest))
                 .map(|(numbers, digest)| Some((decode_answer(&record, numbers)?, digest)))
                 .collect::<Option<VecDeque<_>>>()
-                .ok_or_else(|| fail("an answer is of an unknown kind"))?;
+                .ok_or_else(|| fail("a stored response is of an unknown kind"))?;
             let time = TimeUs::new(record.time_us);
             producers.by_time.insert((time, id));
             if record.closed {
@@ -157,13 +162,15 @@ impl Producers {
         self.known.len()
     }
 
-    /// Epoch and last sequence used up.
+    /// Returns a producer's epoch and its last consumed sequence.
     pub fn get(&self, id: u64) -> Option<(u64, u64)> {
         self.known.get(&id).map(|producer| (producer.epoch, producer.sequence))
     }
 
-    /// Whether a batch with this stamp has to be applied. Registers the producer or its new epoch in any case: even if
-    /// the batch is then refused as not processed, later ones must be recognised as out of order.
+    /// Decides whether a batch with this stamp should be applied.
+    ///
+    /// A new producer or epoch is registered even if the batch is later rejected without consuming its sequence, so
+    /// that the following batches are detected as out of order.
     pub fn check(&mut self, stamp: &pb::ProducerStamp, digest: Digest, time: TimeUs, room: Room) -> Check {
         let pb::ProducerStamp {
             producer_id,
@@ -223,7 +230,7 @@ impl Producers {
         }
     }
 
-    /// Records the answer to a batch that [`Producers::check`] let pass: its number is used up.
+    /// Consumes the sequence of a batch that passed [`Producers::check`], and stores its response.
     pub fn use_up(&mut self, id: u64, time: TimeUs, answer: BatchAnswer, digest: Digest) {
         let producer = self
             .known
@@ -235,8 +242,8 @@ impl Producers {
         self.touch(id, time);
     }
 
-    /// Records a batch that another cluster's copy of the shard has stored. Numbers in between were refused there, or held
-    /// only duplicates: their answers are not known here.
+    /// Records a batch that the origin of a mirror has stored. Skipped sequences were rejected at the origin or held
+    /// only duplicates, so their responses are unknown here.
     pub fn follow(&mut self, stamp: &pb::ProducerStamp, time: TimeUs, answer: BatchAnswer, digest: Digest, max: u32) {
         let id = stamp.producer_id;
         while !self.known.contains_key(&id) && self.known.len() >= max.max(1) as usize {
@@ -253,7 +260,7 @@ impl Producers {
                 dirty: false,
             }
         });
-        // Each batch comes once. A number that was used up here was given again by the other cluster.
+        // Each batch is mirrored only once. If its sequence was already consumed here, the origin has reused it.
         if stamp.epoch < producer.epoch || stamp.sequence == 0 {
             return;
         }
@@ -273,12 +280,12 @@ impl Producers {
         }
     }
 
-    /// Closes a producer that has ended its session and got the answers to everything up to this stamp.
+    /// Marks a producer as closed. It has ended its session and received all responses up to `stamp`.
     pub fn close(&mut self, stamp: &pb::ProducerStamp) {
         let Some(producer) = self.known.get_mut(&stamp.producer_id) else {
             return;
         };
-        // A producer that this very entry changes has come back.
+        // A producer that this entry has changed is active again.
         let is_last = (producer.epoch, producer.sequence) == (stamp.epoch, stamp.sequence);
         if is_last && !producer.closed && !producer.dirty {
             producer.closed = true;
@@ -288,9 +295,11 @@ impl Producers {
         }
     }
 
-    /// Forgets a producer to make room for a new one: the longest idle of the closed ones, or else of all. An attempt of its
-    /// first batch may still be in flight and would then be stored twice, so it is kept for a minimum time; longer if it
-    /// is not closed, as it may still resend that batch.
+    /// Evicts a producer to admit a new one. Prefers the longest idle closed producer, and otherwise takes the longest
+    /// idle of all.
+    ///
+    /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
+    /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
     fn make_room(&mut self, now: TimeUs, room: Room) -> bool {
         let is_over =
             |&(time, _): &(TimeUs, u64)| time.plus_us(CLOSED_US.min(room.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now;
@@ -307,7 +316,7 @@ impl Producers {
         true
     }
 
-    /// The forgotten producers, which the caller must remove from the disk before anything else is written.
+    /// Returns the evicted producers. The caller must delete them from disk before it writes any producer record.
     pub fn take_displaced(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.displaced)
     }
@@ -332,7 +341,7 @@ impl Producers {
     pub fn write_dirty(&mut self, tail: Sequence, term: Term, mut write: impl FnMut(u64, &[u8])) {
         let mut buffer = Vec::new();
         for id in self.dirty.drain(..) {
-            // A producer that was closed by this entry may have made room for another.
+            // A producer that this entry closed may have been evicted since.
             let Some(producer) = self.known.get_mut(&id) else {
                 continue;
             };
@@ -356,7 +365,7 @@ impl Producers {
                 record.digests = producer.answers.iter().map(|(_, digest)| digest.0).collect();
             }
             buffer.clear();
-            record.encode(&mut buffer).expect("a vector grows");
+            record.encode(&mut buffer).expect("encoding into a Vec cannot fail");
             write(id, &buffer);
         }
     }
@@ -377,7 +386,7 @@ impl Producers {
         count
     }
 
-    /// Treats producers that were last used after this time as used then.
+    /// Moves activity timestamps later than `time` back to `time`.
     pub fn date_back(&mut self, time: TimeUs) {
         let later: Vec<u64> = self.by_time.range((time.plus_us(1), 0)..).map(|(_, id)| *id).collect();
         for id in later {
@@ -403,7 +412,7 @@ impl Producers {
         }
     }
 
-    /// The last activity of the producer that has been idle longest.
+    /// Returns the last activity time of the producer that has been idle longest.
     pub fn oldest(&self) -> Option<TimeUs> {
         self.by_time.first().map(|(time, _)| *time)
     }
@@ -420,14 +429,13 @@ fn encode_answer(record: &pb::ProducerRecord, answer: &BatchAnswer) -> [u64; 4] 
             count * 2,
             record.tail - first.get(),
             record.time_us.wrapping_sub(time.get()),
-            // The term in the record can be the higher one if the shard came from another group, since each group
-            // counts its own terms.
+            // The subtraction can wrap after a shard move, because each Raft group counts its own terms.
             record.term.wrapping_sub(term.get()),
         ],
         BatchAnswer::Refused(refusal) => {
             let (code, figure) = refusal
                 .to_stored()
-                .expect("only refusals that use up a number are kept");
+                .expect("only rejections that consume a sequence are stored");
             [code * 2 + 1, figure, 0, 0]
         }
     }
@@ -443,7 +451,7 @@ fn decode_answer(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchAn
     Some(BatchAnswer::Stored {
         first: Sequence::new(record.tail.checked_sub(figure)?),
         count: kind / 2,
-        // The append time can be the later one: the producer's may have been dated back.
+        // The append time can be later than the record's time, which may have been backdated.
         time: TimeUs::new(record.time_us.wrapping_sub(time)),
         term: Term::new(record.term.wrapping_sub(term)),
     })

@@ -19,13 +19,13 @@ use crate::wire::internal::v1 as pb;
 #[derive(Default)]
 struct Scratch {
     subjects: Subjects,
-    /// For each record of the current item: the group of its subject.
+    /// The subject group of each record of the current item.
     groups: Vec<u32>,
-    /// … and its size.
+    /// The size of each record of the current item.
     sizes: Vec<u32>,
 }
 
-/// The number under which an item comes.
+/// Returns the producer, source or schedule number to store with an item's batch.
 fn number_of(item: &pb::PublishItem) -> Option<ProducerNumber> {
     let of_source = item.source.as_ref().map(|stamp| ProducerNumber {
         producer: stamp.source,
@@ -48,32 +48,34 @@ thread_local! {
 /// The values that all items of an entry have in common.
 pub(super) struct Entry<'a> {
     pub view: &'a dyn ShardView,
-    /// The feature level that it was written at.
+    /// The feature level at which the entry was written.
     pub level: u32,
     term: Term,
-    /// First sequence of the entry: the base of its postings.
+    /// The first sequence of the entry, which is the base of its postings.
     pub base: Sequence,
 }
 
-/// The result of the walk over an item's records.
+/// The result of scanning an item's records.
 struct Found {
     view: BatchView,
     duplicates: Vec<Duplicate>,
     duplicate_bytes: u64,
     /// Number of fresh message ids before this item.
     fresh_before: usize,
-    /// On a stream of counters: of each record.
+    /// For a counter stream, the total of each record.
     totals: Vec<i64>,
 }
 
-/// Of a batch that is stored as a whole or not at all: a message that is known without the others. If all are known, they
-/// must have been stored one after the other, as a first attempt of this batch would have done.
+/// Returns the position of a duplicate that violates an atomic batch, if there is one.
+///
+/// Either none or all of the messages may be duplicates. If all are, their originals must be consecutive, as an earlier
+/// attempt of this batch would have stored them.
 fn is_in_parts(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
     let first = duplicates.first().filter(|_| item.atomic)?;
     if messages > 0 {
         return Some(first.position);
     }
-    // Those that were trimmed since came first.
+    // Originals that have been trimmed precede the others and are ignored.
     let known = duplicates.iter().filter_map(|one| Some((one.position, one.original?)));
     let begins = known.map(|(position, original)| (position, original.get().checked_sub(u64::from(position))));
     let mut others = begins.clone().skip(1);
@@ -82,11 +84,13 @@ fn is_in_parts(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) 
 }
 
 impl ShardMachine {
-    /// Applies the items in order: each is stored as a whole (except for duplicates), or not at all. Writes at most one
-    /// posting per subject, one block of ids and the shard's record, whatever the number of items.
+    /// Applies the items of a publish in order.
     ///
-    /// An item whose ids are all known is answered as a duplicate even if its expectation does not hold (any more): it
-    /// is a retry of an item that was stored.
+    /// Each item is stored entirely, except for duplicate records, or not at all. Regardless of the number of items,
+    /// the entry writes at most one posting per subject, one block of ids and the shard's record.
+    ///
+    /// An item whose message ids are all duplicates is reported as a duplicate even if its expectation no longer holds,
+    /// because it is a retry of an item that was stored.
     pub fn apply_publish(
         &mut self,
         view: &dyn ShardView,
@@ -96,7 +100,8 @@ impl ShardMachine {
         publish: &pb::Publish,
     ) -> Result<Vec<ItemOutcome>, ViewError> {
         if self.config.follows {
-            // Sent by a node with an old view. Not even the producer's number may count: another cluster has the stream.
+            // The sender has a stale view, and another cluster now writes the stream. Do not consume the producer
+            // sequence.
             let refusal = Refusal::StreamChanged {
                 revision: self.revision.get(),
             };
@@ -115,7 +120,7 @@ impl ShardMachine {
         result
     }
 
-    /// Stores something in an entry that begins here, with empty buffers.
+    /// Runs `store` with empty buffers, for an entry that starts at the current tail.
     fn in_entry<T>(
         &mut self,
         view: &dyn ShardView,
@@ -151,7 +156,8 @@ impl ShardMachine {
         self.advance_window(sink, entry.level, TimeUs::new(publish.time_us), TimeUs::new(earliest));
         self.ids.forget(self.window, self.config.duplicate_window_us);
         if self.has_just_taken_over() {
-            // As a mirror it has had no expiry. The former writer has forgotten them, and they may have begun again with 1.
+            // A mirror applies no expiry entries. The former writer has expired these producers, so they may have
+            // restarted at sequence 1.
             let (shard, idle_us) = (self.shard, self.config.producer_idle_us);
             self.producers
                 .forget(self.window, idle_us, |id| sink.drop_producer(shard, id));
@@ -159,7 +165,7 @@ impl ShardMachine {
         self.store_all(entry, sink, &publish.items, scratch)
     }
 
-    /// Stores what no producer has sent, at the shard's current time.
+    /// Stores items that the shard generates itself, such as delete markers, at the shard's current time.
     pub(super) fn publish_own(
         &mut self,
         view: &dyn ShardView,
@@ -172,7 +178,7 @@ impl ShardMachine {
         })
     }
 
-    /// Stores items, with all that follows from them.
+    /// Stores items, then updates the indexes and enforces the limits.
     fn store_all(
         &mut self,
         entry: &Entry<'_>,
@@ -284,8 +290,10 @@ impl ShardMachine {
         Ok(outcome)
     }
 
-    /// Refuses an item that was checked against an old view, in which the stream was not yet removed, still had subjects that may
-    /// belong to another stream now, or allowed what it does not allow now; or against a newer one than the shard has.
+    /// Rejects an item that was validated against different stream settings.
+    ///
+    /// In the sender's view, the stream may not have been removed yet, may have had subjects that now belong to another
+    /// stream, or may have allowed a feature that this shard does not allow.
     fn changed_since(&self, item: &pb::PublishItem) -> Option<Refusal> {
         let is_old = item.stream_revision < self.config.publish_revision;
         let asked = item.instructions.as_ref();
@@ -295,7 +303,7 @@ impl ShardMachine {
         })
     }
 
-    /// Stores an item, or returns the reason for refusing it. A refusal changes nothing.
+    /// Stores an item or rejects it. A rejection changes nothing.
     fn store(
         &mut self,
         entry: &Entry<'_>,
@@ -311,8 +319,8 @@ impl ShardMachine {
             },
             Err(refusal) => Err(refusal),
         };
-        // The limit was raised, but the shard has not applied that yet. Or it was lowered, and once the client's node knows that, it
-        // has the batch divided.
+        // If the revisions differ, a limit violation is retriable. Either the limit was raised and this shard has not
+        // applied that yet, or it was lowered and the client's node will have the batch split once it learns that.
         let revision = self.revision.get();
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|refusal| {
@@ -344,7 +352,7 @@ impl ShardMachine {
         })
     }
 
-    /// Visits each record once: its size, its subject's group, its id.
+    /// Scans each record once for its size, subject group and message id.
     fn walk(&mut self, item: &pb::PublishItem, scratch: &mut Scratch, fresh_before: usize) -> Result<Found, Refusal> {
         let view = BatchView::trusted(item.batch.clone()).map_err(|_| Refusal::BadBatch)?;
         let mut duplicates = Vec::new();
@@ -389,7 +397,7 @@ impl ShardMachine {
         })
     }
 
-    /// On a stream of counters: puts the new totals into the batch.
+    /// For a counter stream, writes the new totals into the batch.
     fn counted(
         &self,
         entry: &Entry<'_>,
@@ -410,7 +418,7 @@ impl ShardMachine {
         }))
     }
 
-    /// Why a readable item is refused nevertheless.
+    /// Checks a well-formed item against the stream's rules and limits.
     fn check(
         &mut self,
         entry: &Entry<'_>,
@@ -462,7 +470,7 @@ impl ShardMachine {
         Ok(too_large.map(|position| Refusal::RollupTooLarge { position, divisible }))
     }
 
-    /// Stores an accepted item: assigns its sequences.
+    /// Assigns sequences to an accepted item and stores it.
     fn commit(
         &mut self,
         entry: &Entry<'_>,
@@ -488,7 +496,7 @@ impl ShardMachine {
             record_count: found.view.len(),
             rejected: found.duplicates.iter().map(|duplicate| duplicate.position).collect(),
             batch: found.view.encoded().clone(),
-            // Nodes of cluster version 1 cannot read it.
+            // Nodes at cluster version 1 cannot decode a batch with a producer number.
             producer: number_of(item).filter(|_| entry.level >= 2),
         };
         self.tail = batch.end();
@@ -514,7 +522,7 @@ impl ShardMachine {
         })
     }
 
-    /// Repeats the first answer to a producer's batch.
+    /// Rebuilds the original outcome for a retried batch.
     fn answer_again(
         &self,
         entry: &Entry<'_>,
@@ -530,10 +538,10 @@ impl ShardMachine {
                 term,
             } => (first, count, time, term),
         };
-        // Positions of duplicates: all records, or those that the stored batch lists as rejected.
+        // The duplicates are either all records, or those that the stored batch lists as rejected.
         let positions = match count {
             0 => BatchView::trusted(item.batch.clone()).map_or(vec![], |view| (0..view.len()).collect()),
-            // Batches below the floor may or may not exist on this replica any more, so they are not read.
+            // Replicas drop batches below the floor at different times, so reading one would not be deterministic.
             _ if first.plus(count) <= self.floor => vec![],
             _ => match self.batch_at_or_before(entry.view, first)? {
                 Some(batch) if batch.base == first => batch.rejected,

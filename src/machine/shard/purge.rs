@@ -1,4 +1,4 @@
-//! Removes messages on request: up to a sequence, all but the last, or by subject.
+//! Purges messages on request: up to a sequence, all but the last N, or by subject.
 
 use std::ops::Range;
 
@@ -12,26 +12,26 @@ use crate::wire::internal::v1 as pb;
 
 /// The progress of the search for the messages to keep.
 enum Keep {
-    /// The messages below this sequence are to be removed.
+    /// The messages below this sequence should be deleted.
     Below(Sequence),
-    /// This many more have to be kept, below this sequence.
+    /// The search reached the work limit. `remaining` more messages below `below` must be kept.
     Unfinished { remaining: u64, below: Sequence },
 }
 
-/// A batch of which messages are deleted.
+/// A batch from which messages are deleted.
 #[derive(Clone, Copy)]
 pub(super) enum AffectedBatch<'a> {
     Read(&'a StoredBatch),
-    /// Its base, and how many messages were stored with it.
+    /// A batch that has not been read: its base, and the number of messages that it was stored with.
     Known(Sequence, u64),
 }
 
 impl ShardMachine {
-    /// Removes messages. `Ok(Err(_))`: nothing was done. The work is bounded: the outcome may contain another purge to be
-    /// proposed.
+    /// Applies a purge. A rejected purge returns `Ok(Err(_))` and changes nothing. The work is bounded, so the outcome
+    /// may contain a follow-up purge to propose.
     ///
-    /// Their message ids are forgotten with them, and without a filter those of older messages too: purged messages can
-    /// be published again.
+    /// The ids of purged messages leave the deduplication window, so the messages can be published again. A purge
+    /// without a filter also removes the ids of all older messages.
     pub fn apply_purge(
         &mut self,
         view: &dyn ShardView,
@@ -73,7 +73,7 @@ impl ShardMachine {
         let before = self.messages;
         let next = match filter {
             None => {
-                // If at least as many messages are to be kept as there are, nothing is to be removed.
+                // Nothing is purged if `keep` covers all messages.
                 let goes = purge.keep.is_none() || below > self.floor;
                 let trimmed = self.trim(view, sink, Rule::Below(below), &mut work)?;
                 if level >= 2 && goes {
@@ -134,11 +134,11 @@ impl ShardMachine {
             remaining -= matching.len() as u64;
             at = batch.base;
         }
-        // With nothing to keep, everything is removed; with fewer messages than are to be kept, nothing is.
+        // With `keep` 0, everything is purged. With fewer than `keep` matching messages, nothing is.
         Ok(Keep::Below(if keep == 0 { below } else { self.floor }))
     }
 
-    /// Marks messages of a batch as deleted, given by offset and size, and adds them to `gone`.
+    /// Marks messages of a batch as deleted and appends their sequences to `gone`. `messages` holds offsets and sizes.
     pub(super) fn mark_deleted(
         &mut self,
         view: &dyn ShardView,
@@ -156,7 +156,7 @@ impl ShardMachine {
         self.delete_in(view, sink, AffectedBatch::Read(batch), messages, level)
     }
 
-    /// The same for messages whose batch need not have been read.
+    /// Marks messages as deleted in a batch that may not have been read. `messages` holds offsets and sizes.
     pub(super) fn delete_in(
         &mut self,
         view: &dyn ShardView,
@@ -173,14 +173,14 @@ impl ShardMachine {
             AffectedBatch::Read(batch) => (batch.base, batch.stored_count()),
             AffectedBatch::Known(base, all) => (base, all),
         };
-        // Includes those below the floor, which no longer matter: the whole record is replaced.
+        // The list replaces the stored one, so it includes holes below the floor, which no longer matter.
         let mut holes = self.holes(view, base)?;
         for (offset, size) in messages {
             holes.push(offset);
             self.messages -= 1;
             self.bytes -= u64::from(size);
         }
-        // Two ascending parts, which this joins.
+        // The stable sort merges the two ascending parts in linear time.
         holes.sort();
         if level >= 2 && self.is_erased_now(base, all, &holes, new) {
             let level = level.max(self.written.level);
@@ -193,7 +193,8 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Offset and size of each retained message of a batch that matches, within [from, to). Ascending.
+    /// Returns the offset and size of each retained message of `batch` in `from..to` that matches `filter`, in
+    /// ascending order.
     pub(super) fn matching(
         &self,
         view: &dyn ShardView,
@@ -211,7 +212,8 @@ impl ShardMachine {
         Ok(found)
     }
 
-    /// Passes on sequence, size and subject of each retained message of a batch within [from, to). Ascending.
+    /// Calls `each` with the sequence, size and subject of each retained message of `batch` in `from..to`, in ascending
+    /// order.
     pub(super) fn retained(
         &self,
         view: &dyn ShardView,
@@ -244,8 +246,8 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Marks the matching messages in this range as deleted, and adds them to `gone`, ascending. Returns where to
-    /// continue, if there is more to look at than one entry may.
+    /// Marks the matching messages in `range` as deleted and appends their sequences to `gone` in ascending order.
+    /// Returns the sequence at which to continue if the work limit was reached.
     fn delete_matching(
         &mut self,
         view: &dyn ShardView,

@@ -15,7 +15,8 @@ pub(super) struct SubjectQuota {
 }
 
 impl SubjectQuota {
-    /// The quota that is left of an entry's work. It admits at least one subject, so that every entry makes progress.
+    /// Creates a quota from an entry's remaining budget. It admits at least one subject, so that every entry makes
+    /// progress.
     pub fn new(work: &Work) -> Self {
         Self {
             limit: work.subjects_left().max(1),
@@ -24,7 +25,7 @@ impl SubjectQuota {
         }
     }
 
-    /// Whether this entry handles the message. After the first refusal, every message is refused.
+    /// Returns whether this entry handles the message. Once it has returned false, it always does.
     pub fn admits(&mut self, sequence: Sequence, subject: &str) -> bool {
         if self.cut.is_none() && !self.admitted.contains(subject) {
             if self.admitted.len() < self.limit {

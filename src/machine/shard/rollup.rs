@@ -1,5 +1,6 @@
-//! Messages that replace earlier ones: those of their subject, or all of the shard. That happens in the entry that stores them, so no
-//! reader sees the one without the other.
+//! Rollups: messages that replace the earlier messages of their subject or of the whole shard.
+//!
+//! The earlier messages are deleted in the entry that stores the rollup, so readers see both changes atomically.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
@@ -16,29 +17,29 @@ use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
-/// What the entry replaces that is being applied.
+/// The messages that the rollups of the current entry replace.
 #[derive(Debug, Default)]
 pub(super) struct Replaced {
-    /// What subjects had before the entry. Nothing once it is in `gone`.
+    /// The messages that each subject had before the entry. A subject's history is emptied when it moves to `gone`.
     before: BTreeMap<String, OfSubject>,
     gone: Vec<Range<u64>>,
-    /// The messages of `gone` whose batches need not be read.
+    /// The messages of `gone` that can be deleted without reading their batches.
     located: Vec<Last>,
 }
 
-/// Whether messages of a batch replace earlier ones.
+/// Returns whether a batch contains a rollup.
 fn replaces(asked: &pb::Instructions) -> bool {
     !asked.replace_subject.is_empty() || !asked.replace_all.is_empty()
 }
 
 impl ShardMachine {
-    /// Whether a batch asks for what the stream does not allow.
+    /// Returns whether a batch contains a rollup that the stream does not allow.
     pub(super) fn forbids_rollup(&self, asked: &pb::Instructions) -> bool {
         replaces(asked) && !self.config.allow_rollup
     }
 
-    /// Looks for the messages of earlier entries that an item replaces. Returns the first one of the item for which there are more than
-    /// a publish may remove.
+    /// Finds the messages of earlier entries that an item replaces. Returns the position of the first rollup at which
+    /// their number exceeds the limit for one publish.
     pub(super) fn find_replaced(
         &mut self,
         view: &dyn ShardView,
@@ -84,7 +85,8 @@ impl ShardMachine {
         Ok(None)
     }
 
-    /// Removes everything, if a message of an item that is about to be stored replaces all others. Returns its position.
+    /// Deletes all messages if the item that is about to be stored contains a whole-shard rollup. Returns the position
+    /// of the last such rollup.
     pub(super) fn make_way(
         &mut self,
         view: &dyn ShardView,
@@ -97,15 +99,17 @@ impl ShardMachine {
         let is_new = |position: &u32| duplicates.binary_search_by_key(position, |one| one.position).is_err();
         let last = found.rfind(is_new);
         if last.is_some() {
-            // However many there are: none is looked at.
+            // Moving the floor takes constant time, regardless of the number of messages.
             self.jump_to(view, sink, self.tail)?;
             self.written.rollup = Replaced::default();
         }
         Ok(last)
     }
 
-    /// Removes what the messages of an item replace whose batch has just been stored. What their subjects had before goes at the end of the
-    /// entry, whose postings begin at `base`. `all`: the last message that replaces all others.
+    /// Applies the rollups of an item whose batch has just been stored.
+    ///
+    /// Messages replaced by subject are collected and deleted at the end of the entry, whose postings start at `base`.
+    /// `all` is the position of the last whole-shard rollup.
     pub(super) fn replace(
         &mut self,
         view: &dyn ShardView,
@@ -122,7 +126,7 @@ impl ShardMachine {
             subjects.drop_before(at.since(base) as u32);
             self.trim(view, sink, Rule::Below(at), &mut Work::whole(&self.config))?;
         }
-        // The last one of a subject leaves nothing to the others.
+        // Start at the end, because a subject's last rollup covers its earlier ones.
         for position in positions(&asked.replace_subject, batch.record_count).rev() {
             let Some(at) = batch.sequence_of(position) else {
                 continue;
@@ -137,7 +141,7 @@ impl ShardMachine {
             let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
             replaced.gone.extend(before.messages.into_iter().map(one));
             replaced.located.extend(before.located);
-            // Who looks for the last message of the subject need not pass them, and nor does the next message that replaces others.
+            // Drop the postings, so that later lookups and rollups need not skip them.
             for posting in before.postings {
                 sink.drop_posting(self.shard, subject, posting);
             }
@@ -145,7 +149,7 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Removes what the items of an entry have replaced.
+    /// Deletes the messages that the entry's rollups have replaced.
     pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         let Replaced { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
         if gone.is_empty() {

@@ -1,5 +1,7 @@
-//! Applies batches that were gathered from other streams. The position there is stored with them, so that each message comes
-//! exactly once, whoever gathers it and however often.
+//! Applies batches copied from source streams.
+//!
+//! The position in the source is stored atomically with each batch, so every message is copied exactly once, even with
+//! retries or several copiers.
 
 use super::ShardMachine;
 use crate::machine::outcome::{DuplicateItem, ItemOutcome, Refusal};
@@ -7,7 +9,7 @@ use crate::model::Term;
 use crate::wire::internal::v1::{PublishItem, SourceStamp};
 
 impl ShardMachine {
-    /// How far other streams' shards were gathered into this one.
+    /// Returns the position reached in each source shard.
     pub fn gathered(&self) -> Vec<SourceStamp> {
         let at = |(source, upto): (&u64, &u64)| SourceStamp {
             source: *source,
@@ -17,24 +19,24 @@ impl ShardMachine {
         self.sources.iter().map(at).collect()
     }
 
-    /// Whether it has any sources, or had.
+    /// Returns whether the shard has ever copied from a source.
     pub fn has_gathered(&self) -> bool {
         !self.sources.is_empty()
     }
 
-    /// In a mirror: the other copy has gathered a source so far.
+    /// Advances a mirror's position in a source to the position that its origin has reached.
     pub(super) fn follow_source(&mut self, source: u64, upto: u64) {
         let at = self.sources.entry(source).or_default();
         *at = upto.max(*at);
     }
 
-    /// Why a gathered batch does not come next.
+    /// Rejects a batch that does not start at the shard's position in its source.
     pub(super) fn refuses_source(&self, stamp: &SourceStamp) -> Option<Refusal> {
         let next = self.sources.get(&stamp.source).copied().unwrap_or(0);
         (stamp.from != next || stamp.upto <= next).then_some(Refusal::SourceAt { next })
     }
 
-    /// Records a part of another stream that has nothing for this shard.
+    /// Advances past a range of a source that has no messages for this shard.
     pub(super) fn pass_source(&mut self, stamp: &SourceStamp, term: Term) -> ItemOutcome {
         self.sources.insert(stamp.source, stamp.upto);
         ItemOutcome::AllDuplicates(DuplicateItem {
@@ -47,7 +49,7 @@ impl ShardMachine {
         })
     }
 
-    /// Records what an item was gathered from, once it is stored.
+    /// Advances the source position after an item was stored.
     pub(super) fn note_source(&mut self, item: &PublishItem, outcome: &ItemOutcome) {
         let Some(stamp) = &item.source else { return };
         match outcome {

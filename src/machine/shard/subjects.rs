@@ -1,5 +1,7 @@
-//! Groups the records of one applied publish by subject, for one posting each. Every record passes here: tables are
-//! kept between publishes and no record allocates.
+//! Groups the records of one publish by subject, so that each subject gets one posting.
+//!
+//! This is on the hot path of every record. The tables are reused between publishes, so there is no allocation per
+//! record.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::subject::Filter;
 
-/// The most groups kept between publishes, so that a burst of subjects does not occupy memory for ever.
+/// Maximum number of groups kept between publishes, so that a burst of subjects does not hold memory forever.
 const GROUPS_KEPT: usize = 4_096;
 const OFFSETS_KEPT: usize = 1_024;
 
@@ -23,11 +25,11 @@ struct Group {
 #[derive(Debug, Clone, Copy, Default)]
 struct Slot {
     hash: u64,
-    /// Index of the group plus one; 0: free.
+    /// Index of the group plus one, or 0 for a free slot.
     group: u32,
 }
 
-/// A table by subject, filled and emptied with each publish.
+/// A hash table of subjects that is filled and cleared for each publish.
 #[derive(Debug)]
 pub(super) struct Subjects {
     /// Open addressing; the size is a power of two, and at most half is used.
@@ -36,10 +38,10 @@ pub(super) struct Subjects {
     used: usize,
     /// Groups in the order of their subjects, filled by `sorted`.
     order: Vec<u32>,
-    /// Nothing was added since.
+    /// Whether `order` is up to date.
     is_sorted: bool,
-    /// Clients choose the subjects, and subjects that all fall into one hash slot would make this slow; the random seed
-    /// prevents that. It does not affect anything that is written: groups are visited in the order of their subjects.
+    /// A random seed, so that clients cannot choose subjects that collide. It does not affect the writes, because
+    /// groups are visited in subject order.
     seed: u64,
 }
 
@@ -57,7 +59,7 @@ impl Default for Subjects {
 }
 
 impl Subjects {
-    /// The group of a subject, created if it does not exist. `Err` if the subject is not UTF-8.
+    /// Returns the group of `subject`, creating it if needed. Fails if the subject is not UTF-8.
     #[inline]
     pub fn group(&mut self, subject: &[u8]) -> Result<u32, std::str::Utf8Error> {
         let hash = xxh3_64_with_seed(subject, self.seed);
@@ -113,7 +115,7 @@ impl Subjects {
         }
     }
 
-    /// Adds a record of this size to a group, at this offset; ascending.
+    /// Adds a record to a group. Offsets must be added in ascending order.
     #[inline]
     pub fn push(&mut self, group: u32, offset: u32, size: u32) {
         self.is_sorted = false;
@@ -122,13 +124,13 @@ impl Subjects {
         group.size = size;
     }
 
-    /// The subject of a group, and how many records the group has.
+    /// Returns the subject of a group and its number of records.
     pub fn of_group(&self, group: u32) -> (&str, usize) {
         let group = &self.groups[group as usize];
         (&group.subject, group.offsets.len())
     }
 
-    /// Takes the records before this offset out of a group.
+    /// Removes and returns the offsets of a group that are below `offset`.
     pub fn take_before(&mut self, group: u32, offset: u32) -> impl Iterator<Item = u32> {
         let offsets = &mut self.groups[group as usize].offsets;
         let end = offsets.partition_point(|at| *at < offset);
@@ -140,14 +142,14 @@ impl Subjects {
         (0..self.used as u32).for_each(|group| drop(self.take_before(group, offset)));
     }
 
-    /// The last offset of any subject that matches the filter.
+    /// Returns the last offset of any subject that matches `filter`.
     pub fn last_matching(&self, filter: &Filter) -> Option<u32> {
         let groups = self.groups[..self.used].iter();
         let matching = groups.filter(|group| filter.matches(&group.subject));
         matching.filter_map(|group| group.offsets.last().copied()).max()
     }
 
-    /// The last offset of a subject.
+    /// Returns the last offset of `subject`.
     pub fn last(&self, subject: &str) -> Option<u32> {
         let hash = xxh3_64_with_seed(subject.as_bytes(), self.seed);
         let mask = self.slots.len() - 1;
@@ -165,8 +167,11 @@ impl Subjects {
         }
     }
 
-    /// Each subject with its offsets and the size of its last record, in the order of the subjects. That is also the order of their keys:
-    /// a sorted table accepts a thousand keys in order several times faster than in any other. Subjects of refused items have no offsets.
+    /// Returns each subject with its offsets and the size of its last record, in subject order. Subjects that occur
+    /// only in rejected items are omitted.
+    ///
+    /// Subject order is also key order, and the storage engine inserts a thousand sorted keys several times faster than
+    /// unsorted ones.
     pub fn sorted(&mut self) -> impl Iterator<Item = (&str, &[u32], u32)> {
         let groups = &self.groups[..self.used];
         let is_used = |index: &u32| !groups[*index as usize].offsets.is_empty();

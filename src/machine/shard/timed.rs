@@ -1,5 +1,7 @@
-//! Messages with a time to live. An index tells which ones are due when; entries by which something expires remove them. Where the last
-//! message of a subject goes that way, or for its age, a marker may take its place.
+//! Expires messages by TTL and by age.
+//!
+//! A timer index orders messages by TTL deadline, and expiry entries delete the messages that are due. When the last
+//! message of a subject expires, the shard can store a delete marker in its place.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,10 +18,10 @@ use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordV
 use crate::model::{Sequence, StoredBatch, TimeUs, instruction};
 use crate::wire::internal::v1 as pb;
 
-/// The messages with a time to live that an entry has stored, by their append time and that. Ascending ranges of sequences.
+/// The messages with a TTL that the current entry has stored, as ascending sequence ranges by append time and TTL.
 pub(super) type Timed = BTreeMap<(TimeUs, u64), Vec<Range<u64>>>;
 
-/// Adds a sequence behind all others.
+/// Appends `sequence` to ascending ranges.
 pub(super) fn push(ranges: &mut Vec<Range<u64>>, sequence: u64) {
     match ranges.last_mut() {
         Some(last) if last.end == sequence => last.end += 1,
@@ -27,27 +29,27 @@ pub(super) fn push(ranges: &mut Vec<Range<u64>>, sequence: u64) {
     }
 }
 
-/// The positions in runs, in a batch of so many records. Ascending.
+/// Expands `(start, length)` pairs into ascending positions in a batch of `count` records.
 pub(super) fn positions(runs: &[u32], count: u32) -> impl DoubleEndedIterator<Item = u32> {
     let run = move |run: &[u32]| run[0]..run[0].saturating_add(run[1]).min(count);
     runs.chunks_exact(2).flat_map(run)
 }
 
-/// Adds the messages of a batch that were stored, given by runs of their positions.
+/// Appends the sequences of the stored messages at the positions in `runs`.
 pub(super) fn add_runs(ranges: &mut Vec<Range<u64>>, batch: &StoredBatch, runs: &[u32]) {
     // A duplicate has no sequence.
     let stored = positions(runs, batch.record_count).filter_map(|position| batch.sequence_of(position));
     stored.for_each(|sequence| push(ranges, sequence.get()));
 }
 
-/// Ranges as a record of what is due has them: by their distance from the first one.
+/// Encodes ranges for a timer record, as pairs of offset from the first sequence and length.
 pub(super) fn runs_of(ranges: Vec<Range<u64>>) -> Vec<u32> {
     let first = ranges.first().map_or(0, |range| range.start);
     let run = |range: Range<u64>| [(range.start - first) as u32, (range.end - range.start) as u32];
     ranges.into_iter().flat_map(run).collect()
 }
 
-/// By how much an append time is too early.
+/// Returns the correction, in microseconds, for an append time that came from a clock that was behind.
 pub(super) fn early_by(early: &[pb::EarlyStamp], stamped_us: u64) -> u64 {
     let of = early
         .iter()
@@ -58,12 +60,12 @@ pub(super) fn early_by(early: &[pb::EarlyStamp], stamped_us: u64) -> u64 {
 /// The subjects whose messages an entry has expired.
 #[derive(Default)]
 pub(super) struct Emptied {
-    /// Each subject with its newest expired message that is not a removal marker.
+    /// Each subject with its newest expired message that is not a delete marker.
     values: BTreeMap<String, Sequence>,
     pub markers: ExpiredMarkers,
 }
 
-/// Whether whoever knows the message knows that its subject has nothing any more.
+/// Returns whether the message itself signals that its subject was deleted.
 fn tells_of_removal(record: &RecordView<'_>) -> bool {
     let mut headers = record.headers.into_iter();
     headers.any(|(name, _)| name == instruction::MARKER_REASON || name == instruction::KV_OPERATION)
@@ -77,11 +79,11 @@ fn note(emptied: &mut Emptied, sequence: Sequence, record: &RecordView<'_>) {
     }
 }
 
-/// The postings of removed messages: by subject and base, with their sequences.
+/// The sequences of deleted messages, by the subject and base of their posting.
 pub(super) type Postings = BTreeMap<(String, Sequence), Vec<u64>>;
 
 impl ShardMachine {
-    /// Whether the stream does not allow what messages ask for.
+    /// Returns whether `instructions` use a feature that the stream does not allow.
     pub(super) fn forbids(&self, asked: &pb::Instructions) -> bool {
         let config = &self.config;
         (!asked.ttls.is_empty() && !config.allow_ttl)
@@ -89,7 +91,7 @@ impl ShardMachine {
             || self.forbids_rollup(asked)
     }
 
-    /// Remembers the messages of a batch that has just been stored that have a time of their own.
+    /// Collects the messages with a TTL or a schedule from a batch that has just been stored.
     pub(super) fn note_timed(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
         for ttl in instructions.iter().flat_map(|instructions| &instructions.ttls) {
             let key = (batch.append_time, ttl.ttl_us);
@@ -98,7 +100,7 @@ impl ShardMachine {
         self.note_waiting(instructions, batch);
     }
 
-    /// Writes when they are due. `posting` is the base of the entry's postings.
+    /// Writes the collected messages to the timer indexes. `posting` is the base of the entry's postings.
     pub(super) fn put_timed(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
         for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.written.timed) {
             let Some(first) = ranges.first().map(|range| range.start) else {
@@ -123,13 +125,13 @@ impl ShardMachine {
         self.put_waiting(sink, posting);
     }
 
-    /// When a message next goes for its time to live.
+    /// Returns the next TTL deadline, if TTL expiry is active.
     pub(super) fn due_by_ttl(&self) -> Option<TimeUs> {
         self.next_due.filter(|_| self.config.allow_ttl && !self.config.sealed)
     }
 
-    /// Removes messages whose time to live is over. `emptied` gets subjects that may have none any more. True: there are more than one
-    /// entry may remove.
+    /// Deletes messages whose TTL has expired, and adds their subjects to `emptied`. Returns true if more are due than
+    /// one entry may delete.
     pub(super) fn expire_timed(
         &mut self,
         view: &dyn ShardView,
@@ -153,7 +155,7 @@ impl ShardMachine {
             (at, first) = (due, from.plus(1));
             work.look();
             let record = pb::DueRecord::decode(&raw[..])
-                .map_err(|error| ViewError(format!("shard {}: what is due at {due}: {error}", self.shard)))?;
+                .map_err(|error| ViewError(format!("shard {}: invalid TTL record at {due}: {error}", self.shard)))?;
             sink.put_due(self.shard, Awaited::End, due, from, None);
             let stamped = TimeUs::new(record.stamped_us).plus_us(early_by(&expire.early, record.stamped_us));
             let due = stamped.plus_us(record.ttl_us);
@@ -193,7 +195,7 @@ impl ShardMachine {
         Ok(next.is_some_and(|next| next <= now))
     }
 
-    /// The messages of a record of what is due that are not below the floor.
+    /// Returns the ranges of a timer record, clipped to the shard's floor and tail.
     pub(super) fn retained_of(&self, first: Sequence, runs: &[u32]) -> Vec<Range<u64>> {
         let range = |run: &[u32]| {
             let start = first.get() + u64::from(run[0]);
@@ -203,7 +205,7 @@ impl ShardMachine {
         ranges.filter(|range| !range.is_empty()).collect()
     }
 
-    /// Passes on each retained message in these ranges, which ascend and begin at the floor or after it.
+    /// Calls `each` with every retained message in `ranges`, which must be ascending and at or above the floor.
     pub(super) fn each_record(
         &self,
         view: &dyn ShardView,
@@ -233,7 +235,8 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Drops postings of which everything was removed: whoever looks for the last message of a subject would have to pass them.
+    /// Drops the postings whose messages were all deleted, so that lookups of a subject's last message need not skip
+    /// them.
     pub(super) fn drop_postings(
         &self,
         view: &dyn ShardView,
@@ -242,7 +245,7 @@ impl ShardMachine {
     ) -> Result<(), ViewError> {
         for ((subject, base), mut gone) in postings {
             gone.sort_unstable();
-            // Those below the floor are dropped with their batches.
+            // Postings below the floor are dropped together with their batches.
             if gone.last().is_none_or(|last| *last < self.floor.get()) {
                 continue;
             }
@@ -255,7 +258,7 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Removes messages that are older than the age limit. `emptied` gets subjects that may have none any more, if that matters.
+    /// Deletes messages that exceed the age limit. If the stream uses delete markers, adds their subjects to `emptied`.
     pub(super) fn expire_aged(
         &mut self,
         view: &dyn ShardView,
@@ -269,7 +272,7 @@ impl ShardMachine {
             return self.trim(view, sink, rule, work);
         }
         let before = self.messages;
-        // Reading the subjects must not use up what the removal needs: every entry gets on.
+        // Deletion gets a separate budget from reading the subjects, so that every entry makes progress.
         let mut removal = Work::of(work.level(), &self.config);
         while self.messages > 0 && rule.wants(self) && !work.spent() && !removal.spent() {
             let mut below = self.floor;
@@ -292,7 +295,8 @@ impl ShardMachine {
         })
     }
 
-    /// Whether a subject has nothing any more, and nothing that tells so, after its newest message but for older ones was removed.
+    /// Returns whether `subject` needs a delete marker after the message at `removed` has expired. It does if it has no
+    /// messages left, or if its last message is an older one that signals a deletion.
     fn needs_marker(&self, view: &dyn ShardView, subject: &str, removed: Sequence) -> Result<bool, ViewError> {
         let Some(last) = self.last_by_subject(view, subject)?.map(Sequence::get) else {
             return Ok(true);
@@ -312,7 +316,7 @@ impl ShardMachine {
         Ok(tells)
     }
 
-    /// A marker for each of these subjects that has nothing any more.
+    /// Builds a delete marker for each subject in `emptied` that needs one.
     pub(super) fn markers(&self, view: &dyn ShardView, emptied: Emptied) -> Result<Vec<pb::PublishItem>, ViewError> {
         let ttl_us = self.config.delete_marker_ttl_us;
         if ttl_us == 0 || self.config.closed {
@@ -339,18 +343,24 @@ impl ShardMachine {
                 items.extend(marker_item(&mut markers, ttl_us));
                 pushed = markers.push(&fields);
             }
-            pushed.map_err(|error| ViewError(format!("shard {}: a marker for {subject:?}: {error}", self.shard)))?;
+            pushed.map_err(|error| {
+                ViewError(format!(
+                    "shard {}: cannot build a delete marker for {subject:?}: {error}",
+                    self.shard
+                ))
+            })?;
         }
         items.extend(marker_item(&mut markers, ttl_us));
         Ok(items)
     }
 }
 
-/// An item of these markers, each with this time to live.
+/// Builds a publish item from `markers`, each with a TTL of `ttl_us`.
 fn marker_item(markers: &mut BatchBuilder, ttl_us: u64) -> Option<pb::PublishItem> {
     let count = markers.len();
     Some(pb::PublishItem {
-        // Not compressed: what compression makes of it may differ between versions.
+        // Do not compress: the compressor's output may differ between versions, and all replicas must store the same
+        // bytes.
         batch: markers.build(Codec::None)?,
         stream_revision: OWN_REVISION,
         instructions: Some(pb::Instructions {

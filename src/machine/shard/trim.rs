@@ -1,4 +1,5 @@
-//! Advances the floor: by age, by the limits, or up to a sequence. Exact per message, also within a batch.
+//! Advances a shard's floor by age, by size limits, or up to a sequence. Trimming is exact to the message, even within
+//! a batch.
 
 use super::ShardMachine;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
@@ -7,21 +8,21 @@ use crate::model::limits::{EXPIRE_SUBJECTS_MAX, TRIM_BATCHES_MAX, TRIM_BYTES_MAX
 use crate::model::{Sequence, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// The messages to remove.
+/// Selects the messages to trim.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Rule {
-    /// Messages over max_messages or max_bytes, if the stream discards the oldest.
+    /// Messages that exceed `max_messages` or `max_bytes`, if the stream discards old messages.
     Limits,
-    /// Messages older than max_age at this time.
+    /// Messages that are older than `max_age` at `now`.
     Age { now: TimeUs },
     /// Messages below this sequence.
     Below(Sequence),
-    /// The same, but the floor need not have passed the deleted ones that follow.
+    /// Like `Below`, but the floor need not advance past the deleted messages that follow.
     Done(Sequence),
 }
 
 impl Rule {
-    /// Whether the oldest message has to be removed.
+    /// Returns whether the oldest message must be deleted.
     pub fn wants(self, machine: &ShardMachine) -> bool {
         match self {
             Rule::Limits => {
@@ -38,7 +39,7 @@ impl Rule {
         }
     }
 
-    /// Whether the whole rest of the oldest batch has to be removed, given that its oldest message has.
+    /// Returns whether the rest of the oldest batch must be deleted, given that its oldest message must be.
     fn wants_whole(self, machine: &ShardMachine, head: &Head) -> bool {
         match self {
             Rule::Limits => {
@@ -51,15 +52,17 @@ impl Rule {
     }
 }
 
-/// How many stored batches one entry may look at.
+/// Returns the maximum number of stored batches that one entry may read.
 pub(super) fn batches_max(config: &pb::ShardConfig) -> usize {
     config
         .trim_batches_max
         .map_or(TRIM_BATCHES_MAX, |max| max.max(1) as usize)
 }
 
-/// The work that one entry has done so far. It is bounded, so that a purge of a large shard does not hold up its group.
-/// Every replica must stop at the same batch, so the count may not depend on what one of them has cached.
+/// The work budget of one entry.
+///
+/// The budget keeps a purge of a large shard from stalling its Raft group. Every replica must stop at the same batch,
+/// so the counts must not depend on cached state.
 #[derive(Debug)]
 pub(super) struct Work {
     /// Feature level of the entry.
@@ -71,12 +74,12 @@ pub(super) struct Work {
     /// The subjects that need index lookups because a message expired or was delivered. Limited from level 3 on.
     subjects: usize,
     batches_max: usize,
-    /// Passing deleted messages can go on in another entry.
+    /// The batch limit for advancing the floor past deleted messages, which a later entry can always continue.
     passed_max: usize,
 }
 
 impl Work {
-    /// No work yet, for an entry of this feature level.
+    /// Creates the budget for an entry at feature level `level`.
     pub fn of(level: u32, config: &pb::ShardConfig) -> Self {
         let batches_max = batches_max(config);
         Self {
@@ -90,7 +93,8 @@ impl Work {
         }
     }
 
-    /// For an entry that has to remove everything it means to.
+    /// Creates a budget for deletions that must complete within the entry. Only advancing the floor past deleted
+    /// messages is limited.
     pub fn whole(config: &pb::ShardConfig) -> Self {
         Self {
             batches_max: usize::MAX,
@@ -98,12 +102,11 @@ impl Work {
         }
     }
 
-    /// Feature level of the entry.
     pub fn level(&self) -> u32 {
         self.level
     }
 
-    /// Counts a batch that was read. From level 2 on by its size when it is decompressed.
+    /// Charges a batch that was read. From level 2, its decompressed size counts.
     pub fn add(&mut self, batch: &StoredBatch) {
         self.batches += 1;
         self.records += batch.record_count as usize;
@@ -114,7 +117,7 @@ impl Work {
             .max(header.map_or(0, |header| header.body_bytes as usize));
     }
 
-    /// Counts a small record that was looked at.
+    /// Charges the read of a small record.
     pub fn look(&mut self) {
         self.batches += 1;
     }
@@ -124,7 +127,7 @@ impl Work {
         self.subjects += count;
     }
 
-    /// How many more subjects the entry may look up.
+    /// Returns how many more subjects the entry may look up.
     pub fn subjects_left(&self) -> usize {
         if self.level >= 3 {
             EXPIRE_SUBJECTS_MAX.saturating_sub(self.subjects)
@@ -133,7 +136,7 @@ impl Work {
         }
     }
 
-    /// Whether the rest has to wait for the next entry.
+    /// Returns whether the remaining work must wait for the next entry.
     pub fn spent(&self) -> bool {
         self.batches_max < usize::MAX && (self.has_passed_enough() || self.subjects_left() == 0)
     }
@@ -149,14 +152,15 @@ impl Work {
 #[derive(Debug)]
 pub(super) struct Head {
     base: Sequence,
-    /// Exclusive.
+    /// The exclusive end of the batch.
     end: Sequence,
     append_time: TimeUs,
-    /// The number of retained messages in it.
+    /// The number of retained messages in the batch.
     messages: u64,
-    /// The sum of their sizes.
+    /// The total size of those messages.
     bytes: u64,
-    /// By offset from the base; 0 for a deleted message. Read when the floor first falls into the batch.
+    /// Message sizes by offset from the base, with 0 for a deleted message. Loaded when the floor first moves into the
+    /// batch.
     sizes: Option<Vec<u32>>,
 }
 
@@ -168,7 +172,7 @@ pub(super) struct Trimmed {
 }
 
 impl ShardMachine {
-    /// How many messages and bytes exceed the limits.
+    /// Returns the number of messages and bytes by which the shard exceeds its limits.
     fn excess(&self) -> (u64, u64) {
         if self.bounds.discard_new {
             return (0, 0);
@@ -262,13 +266,14 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Whether the floor has yet to pass batches in which everything was deleted, because they were more than one entry may
-    /// read. Expiry continues.
+    /// Returns whether the floor has yet to advance past fully deleted batches, because there were more than one entry
+    /// may read. The next expiry continues.
     pub(super) fn is_unsettled(&self) -> bool {
         self.messages > 0 && self.first_time.is_none()
     }
 
-    /// Advances the floor to the first retained message, or as far as one entry may, and updates what is derived from it.
+    /// Advances the floor to the first retained message, as far as the budget allows, and updates `first_time` and the
+    /// cached head.
     pub(super) fn settle(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<(), ViewError> {
         while self.messages > 0 {
             let mut head = match self.head.take() {
@@ -293,7 +298,7 @@ impl ShardMachine {
                 }
             }
             self.first_time = Some(head.append_time);
-            // Most heads are removed as a whole or not at all; their sizes are only kept while the floor is inside.
+            // Most batches are trimmed whole or not at all, so keep the sizes only while the floor is inside the batch.
             if self.floor == head.base {
                 head.sizes = None;
             }
@@ -311,7 +316,7 @@ impl ShardMachine {
         self.head = None;
     }
 
-    /// Base of the batch that holds the floor.
+    /// Returns the base of the batch that holds the floor.
     pub(super) fn head_base(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<Sequence, ViewError> {
         let head = self.first_head(view, work)?;
         let base = head.base;
@@ -319,9 +324,10 @@ impl ShardMachine {
         Ok(base)
     }
 
-    /// The head as it is before the entry. A machine that was just loaded has to read it, while others may have it
-    /// cached, so this read is never counted. Entries of level 1 keep their old rules, by which it is counted when it
-    /// is read.
+    /// Takes the head as it was before the entry.
+    ///
+    /// A freshly loaded machine must read the head while other replicas have it cached, so the read is not charged to
+    /// the budget. Level 1 entries keep their original rule, which does charge it.
     fn first_head(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<Head, ViewError> {
         if let Some(head) = self.head.take() {
             return Ok(head);
@@ -333,7 +339,7 @@ impl ShardMachine {
         Ok(head)
     }
 
-    /// The batch that contains a retained sequence.
+    /// Returns the batch that contains a retained sequence.
     pub(super) fn batch_at(&self, view: &dyn ShardView, sequence: Sequence) -> Result<StoredBatch, ViewError> {
         match self.batch_at_or_before(view, sequence)? {
             Some(batch) if batch.end() > sequence => Ok(batch),
@@ -344,12 +350,12 @@ impl ShardMachine {
         }
     }
 
-    /// The batch with this base, in which something is retained.
+    /// Returns the batch at `base`, which must have retained messages.
     pub(super) fn batch_with(&self, view: &dyn ShardView, base: Sequence) -> Result<StoredBatch, ViewError> {
         if let Some(batch) = self.written.replaced.get(&base) {
             return Ok(batch.clone());
         }
-        let missing = || ViewError(format!("shard {}: the batch at {base} is gone", self.shard));
+        let missing = || ViewError(format!("shard {}: the batch at {base} is missing", self.shard));
         view.batch(self.shard, base)?.ok_or_else(missing)
     }
 
@@ -376,7 +382,7 @@ impl ShardMachine {
         Ok((head, batch))
     }
 
-    /// Sizes of a batch's messages by offset from its base; 0 for a deleted one.
+    /// Returns the sizes of a batch's messages by offset from its base, with 0 for a deleted message.
     fn record_sizes(&self, view: &dyn ShardView, batch: &StoredBatch) -> Result<Vec<u32>, ViewError> {
         let mut sizes = Vec::with_capacity(batch.stored_count() as usize);
         let mut rejected = batch.rejected.iter().copied().peekable();
@@ -387,13 +393,13 @@ impl ShardMachine {
             }
         }
         if sizes.len() as u64 != batch.stored_count() {
-            return Err(self.damaged(batch, "its records are not as many as were stored"));
+            return Err(self.damaged(batch, "its record count differs from the stored count"));
         }
         if self.has_holes() {
             for hole in self.holes(view, batch.base)? {
                 match sizes.get_mut(hole as usize) {
                     Some(size) => *size = 0,
-                    None => return Err(self.damaged(batch, "a deleted record is not in it")),
+                    None => return Err(self.damaged(batch, "a deleted offset is out of range")),
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! When a consumer goes, or begins again, nobody may need what was kept for it. In a large shard, finding that takes several entries.
+//! Deletes the messages that are no longer needed after a consumer is removed or reset, or after a mirror is promoted.
+//! In a large shard, the scan takes several entries.
 
 use std::ops::Range;
 
@@ -9,7 +10,7 @@ use crate::model::Sequence;
 use crate::wire::v1::RetentionPolicy;
 
 impl ShardMachine {
-    /// Of a stream that keeps messages for its consumers only: removes what all of them are done with.
+    /// Starts a cleanup scan if the stream has interest retention.
     pub(super) fn check_interest(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         match self.config.retention() {
             RetentionPolicy::Interest => self.check_all(view, sink),
@@ -17,7 +18,7 @@ impl ShardMachine {
         }
     }
 
-    /// Removes what consumers are done with, in a shard that had to keep it until now. Expiry continues.
+    /// Starts a scan of the whole shard for messages that consumers have finished. Later expiry entries continue it.
     pub(super) fn check_all(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         if self.config.follows {
             return Ok(());
@@ -29,18 +30,18 @@ impl ShardMachine {
         Ok(())
     }
 
-    /// Whether another expiry has something to do, whatever the time: the floor may also have batches before it in which everything is
-    /// deleted.
+    /// Returns whether an expiry entry has work to do regardless of the time: enforcing limits, advancing the floor
+    /// past deleted batches, or continuing a cleanup scan.
     pub(super) fn has_more(&self) -> bool {
         Rule::Limits.wants(self) || self.is_unsettled() || self.is_unchecked()
     }
 
-    /// Whether consumers may be done with more messages.
+    /// Returns whether a cleanup scan is in progress.
     pub(super) fn is_unchecked(&self) -> bool {
         !self.unchecked.is_empty()
     }
 
-    /// Removes as much as one entry may.
+    /// Continues the cleanup scan as far as the budget allows.
     pub(super) fn check_next(
         &mut self,
         view: &dyn ShardView,
@@ -69,7 +70,7 @@ impl ShardMachine {
         self.remove_done(view, sink, gone)
     }
 
-    /// Before this one, consumers need every message of the range.
+    /// Returns the first sequence in `range` that may be deletable. Consumers need all messages before it.
     fn first_done(&self, range: Range<u64>) -> Option<u64> {
         if range.is_empty() {
             return None;

@@ -1,5 +1,7 @@
-//! Messages that wait for their time. Then the entry by which things expire stores them again, as new messages, and removes those that
-//! have waited. An index tells which ones are due when.
+//! Delivers scheduled messages.
+//!
+//! A scheduled message is stored like any other and listed in a timer index. When it is due, an expiry entry appends a
+//! copy as a new message and deletes the original, unless the schedule repeats.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,16 +20,16 @@ use crate::model::schedule::{TARGET, is_of_schedule, value_of, waits};
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
-/// Bytes of the messages that one entry delivers, but for the last batch that it looks at.
+/// An entry stops delivering once it has delivered this many bytes.
 const DELIVERED_BYTES: usize = 8 << 20;
 
-/// A cluster that writes a stream has delivered everything that was due so long ago, if its clock is right.
+/// A writer cluster with a correct clock delivers each message within this time of its deadline.
 const DELIVERED_WITHIN_US: u64 = 2_000_000;
 
-/// The revision of the stream with which a shard's own items come.
+/// The stream revision of items that the shard generates itself.
 pub(super) const OWN_REVISION: u64 = u64::MAX;
 
-/// What a message waits for, and what becomes of it then. See [`pb::Schedule`].
+/// The timing and options of a schedule. See [`pb::Schedule`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wait {
     pub at_us: Option<u64>,
@@ -48,7 +50,7 @@ impl Wait {
         }
     }
 
-    /// With the messages that wait like this.
+    /// Returns the schedule that applies this timing to the messages in `runs`.
     pub fn with(self, runs: Vec<u32>) -> pb::Schedule {
         pb::Schedule {
             at_us: self.at_us,
@@ -60,12 +62,13 @@ impl Wait {
         }
     }
 
-    /// When a message that was stored at this time is due first.
+    /// Returns the first delivery time of a message that was stored at `stamped`.
     fn first(self, stamped: TimeUs) -> TimeUs {
         self.at_us.map_or_else(|| stamped.plus_us(self.after_us), TimeUs::new)
     }
 
-    /// The time from which the intervals of a repeating message are counted: its start time, or else its append time.
+    /// Returns the time from which the intervals of a repeating message are counted: its start time, or else its append
+    /// time.
     fn origin(self, stamped: TimeUs, level: u32) -> TimeUs {
         match self.at_us {
             Some(start) if self.repeats && level >= 3 => TimeUs::new(start),
@@ -73,7 +76,8 @@ impl Wait {
         }
     }
 
-    /// The first time after `now` that is a whole number of intervals after `origin`. Missed deliveries are skipped.
+    /// Returns the first time after `now` that is a whole number of intervals after `origin`. Missed deliveries are
+    /// skipped.
     fn next(self, origin: TimeUs, now: TimeUs) -> TimeUs {
         let every = self.after_us.max(1);
         let passed = now.get().saturating_sub(origin.get()) / every;
@@ -81,25 +85,26 @@ impl Wait {
     }
 }
 
-/// The messages of an entry that wait, by their append time and how. Ascending ranges of sequences.
+/// The scheduled messages that the current entry has stored, as ascending sequence ranges by append time and timing.
 pub(super) type Waiting = BTreeMap<(TimeUs, Wait), Vec<Range<u64>>>;
 
 /// The messages that an entry delivers.
 #[derive(Default)]
 pub(super) struct Delivery {
     pub items: Vec<pb::PublishItem>,
-    /// There are more than one entry may deliver.
+    /// More messages are due than one entry may deliver.
     pub more: bool,
-    /// The stream allows a time to live.
+    /// Whether the stream allows TTLs.
     allows_ttl: bool,
     bytes: usize,
     batch: BatchBuilder,
-    /// How those in `batch` have waited, and the first of them.
+    /// The timing of the messages in `batch`, and the sequence of the first original.
     of: Option<(Wait, u64)>,
 }
 
 impl Delivery {
-    /// Adds a message as it is delivered. Each batch has consecutive ones, so that a mirror can be told which have waited.
+    /// Adds the delivered copy of a message. The originals of a batch are always consecutive, so that a mirror can
+    /// derive them from the batch.
     fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, wait: Wait) -> Result<(), BuildError> {
         let fits = |(of, first): (Wait, u64)| {
             let is_next = first + u64::from(self.batch.len()) == sequence.get();
@@ -114,7 +119,7 @@ impl Delivery {
         let fields = RecordFields {
             subject: target.unwrap_or(record.subject),
             key: record.key,
-            // It is remembered for the message that has waited: this one would be a duplicate.
+            // The id belongs to the original. Keeping it would make the copy a duplicate.
             message_id: None,
             event_time: record.event_time,
             headers: &headers,
@@ -132,7 +137,8 @@ impl Delivery {
 
     fn end_batch(&mut self) {
         let count = self.batch.len();
-        // Not compressed: what compression makes of it may differ between versions.
+        // Do not compress: the compressor's output may differ between versions, and all replicas must store the same
+        // bytes.
         let (Some((wait, first)), Some(batch)) = (self.of.take(), self.batch.build(Codec::None)) else {
             return;
         };
@@ -149,7 +155,7 @@ impl Delivery {
             }),
             waited: Some(pb::Waited {
                 first,
-                // What is repeated goes on waiting.
+                // The original of a repeating schedule is not deleted.
                 count: if wait.repeats { 0 } else { count.into() },
             }),
             ..pb::PublishItem::default()
@@ -157,7 +163,7 @@ impl Delivery {
     }
 }
 
-/// A batch that is read once for all of its messages that are due: often each has a time of its own.
+/// A decoded batch. It is reused for all of its due messages, which often have separate timer records.
 struct Opened {
     batch: StoredBatch,
     view: BatchView,
@@ -170,14 +176,14 @@ impl Opened {
     }
 }
 
-/// What became of messages whose time has come.
+/// The result of processing due messages in one batch.
 #[derive(Default)]
 struct Looked {
-    /// They have waited, or were replaced. With their subjects.
+    /// The originals to delete because they were delivered or replaced, with their subjects.
     gone: Vec<(u64, String)>,
-    /// They go on waiting.
+    /// The repeating messages, which must be scheduled again.
     again: Vec<Range<u64>>,
-    /// Those from here on were not looked at.
+    /// The first sequence that was not processed.
     upto: u64,
 }
 
@@ -185,7 +191,7 @@ fn one(sequence: u64) -> Range<u64> {
     sequence..sequence + 1
 }
 
-/// The ranges up to `end`, and the others.
+/// Splits `ranges` into the parts below `end` and the rest.
 pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Range<u64>>) {
     let cut = |from: u64, to: u64| {
         let ranges = ranges.iter().map(move |range| range.start.max(from)..range.end.min(to));
@@ -195,7 +201,7 @@ pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Ra
 }
 
 impl ShardMachine {
-    /// Remembers the messages of a batch that has just been stored that wait.
+    /// Collects the scheduled messages of a batch that has just been stored.
     pub(super) fn note_waiting(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
         for schedule in instructions.iter().flat_map(|instructions| &instructions.schedules) {
             let key = (batch.append_time, Wait::of(schedule));
@@ -203,7 +209,7 @@ impl ShardMachine {
         }
     }
 
-    /// Writes until when they wait. `posting` is the base of the entry's postings.
+    /// Writes the collected messages to the delivery index. `posting` is the base of the entry's postings.
     pub(super) fn put_waiting(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
         for ((stamped, wait), ranges) in std::mem::take(&mut self.written.waiting) {
             self.put_wait(sink, wait.first(stamped), (stamped, posting, wait), ranges);
@@ -229,13 +235,13 @@ impl ShardMachine {
         self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
     }
 
-    /// When a message may next be delivered.
+    /// Returns the next delivery time, if delivery is active.
     pub(super) fn due_for_delivery(&self) -> Option<TimeUs> {
         let delivers = self.config.allow_schedules && !self.config.sealed && !self.config.closed;
         self.next_delivery.filter(|_| delivers)
     }
 
-    /// Removes the messages whose time has come, and returns what is to be stored in this entry in their place.
+    /// Deletes the originals of due messages, and returns the copies that this entry must store.
     pub(super) fn take_due(
         &mut self,
         view: &dyn ShardView,
@@ -254,7 +260,7 @@ impl ShardMachine {
         let (mut first, mut next) = (Sequence::new(0), None);
         let (mut gone, mut postings) = (Vec::new(), Postings::new());
         let mut opened: Option<Opened> = None;
-        // What is put back counts from here on.
+        // Rescheduling below sets this again.
         self.next_delivery = None;
         while let Some((due, from, raw)) = view.due_from(self.shard, Awaited::Delivery, at, first)? {
             if due > now || work.spent() || delivery.bytes >= DELIVERED_BYTES {
@@ -297,7 +303,7 @@ impl ShardMachine {
                 again.extend(looked.again);
                 left = split(&here, looked.upto).1;
                 left.extend(rest);
-                // At least one was looked at: every entry gets on.
+                // Check the budget only after the first batch, so that every entry makes progress.
                 if work.spent() || delivery.bytes >= DELIVERED_BYTES {
                     break;
                 }
@@ -327,7 +333,7 @@ impl ShardMachine {
         })
     }
 
-    /// Adds the messages in these ranges of one batch to what is delivered, but for those that were replaced.
+    /// Adds the messages in `ranges` of one batch to `delivery`, except those that a later schedule has replaced.
     fn deliver(
         &self,
         view: &dyn ShardView,
@@ -378,7 +384,8 @@ impl ShardMachine {
         Ok(looked)
     }
 
-    /// Removes the messages that new ones of the same subjects replace. The entry's postings, counted from `base`, are not written yet.
+    /// Deletes named schedules that a new schedule with the same subject replaces. The entry's postings, which start at
+    /// `base`, are not written yet.
     pub(super) fn drop_replaced(
         &mut self,
         view: &dyn ShardView,
@@ -397,7 +404,7 @@ impl ShardMachine {
             new.get(place).is_some_and(|range| range.start <= *sequence)
         };
         let mut gone = Vec::new();
-        // The last message of each subject from before. If nothing else is left in its posting, with that.
+        // The previous last message of each subject, with its posting if no other message remains in that posting.
         let mut before = BTreeMap::new();
         for (subject, offsets, _) in subjects.sorted() {
             let of_subject = offsets.iter().map(|offset| base.get() + u64::from(*offset));
@@ -414,7 +421,7 @@ impl ShardMachine {
                 before.insert(last.sequence.get(), posting);
             }
         }
-        // Many may be in one batch, which is read once for all of them.
+        // Read each batch once, even if it holds many of these messages.
         let ranges: Vec<_> = before.keys().map(|sequence| one(*sequence)).collect();
         self.each_record(view, &ranges, &mut Work::whole(&self.config), |sequence, record| {
             let target = value_of(record.headers, TARGET);
@@ -430,7 +437,8 @@ impl ShardMachine {
         self.remove_done(view, sink, gone)
     }
 
-    /// Of messages that consumers are done with: those that do not wait. What waits is for none of them yet.
+    /// Removes scheduled messages from `ranges`. Consumers skip them, so they look finished although they have not been
+    /// delivered.
     pub(super) fn but_waiting(
         &self,
         view: &dyn ShardView,
@@ -454,27 +462,32 @@ impl ShardMachine {
         Ok(done)
     }
 
-    /// Whether messages may wait here for their time. They go on doing so when the stream does not allow it any more.
+    /// Returns whether the shard may contain scheduled messages. They remain even after the stream stops allowing
+    /// schedules.
     pub fn has_schedules(&self) -> bool {
         self.config.allow_schedules || self.next_delivery.is_some()
     }
 
-    /// The append time and the base of the postings of messages that wait until `due`, and how they wait.
+    /// Decodes the delivery record at `due` into the append time, the posting base and the schedule.
     fn schedule_of(&self, due: TimeUs, raw: &[u8]) -> Result<((TimeUs, Sequence), pb::Schedule), ViewError> {
-        let record = pb::WaitingRecord::decode(raw)
-            .map_err(|error| ViewError(format!("shard {}: what waits for {due}: {error}", self.shard)))?;
+        let record = pb::WaitingRecord::decode(raw).map_err(|error| {
+            ViewError(format!(
+                "shard {}: invalid schedule record at {due}: {error}",
+                self.shard
+            ))
+        })?;
         let of_entry = (TimeUs::new(record.stamped_us), Sequence::new(record.posting));
         Ok((of_entry, record.schedule.unwrap_or_default()))
     }
 
-    /// From here on this cluster writes the stream, and goes on where the other one has stopped. What that one has delivered may be
-    /// removed already, but for the last moment.
+    /// Takes over delivery when this cluster becomes the writer. The previous writer is assumed to have delivered
+    /// everything that was due more than [`DELIVERY_DELAY_MAX_US`] ago.
     pub(super) fn begin_deliveries(&mut self) {
         let before = self.clock.get().saturating_sub(DELIVERED_WITHIN_US);
         self.repeated_until = self.repeated_until.max(TimeUs::new(before));
     }
 
-    /// Notes that the other cluster has delivered these, and returns which messages it has removed for that.
+    /// Records the deliveries in mirrored batches, and returns the originals that the origin deleted for them.
     pub(super) fn follow_deliveries(&mut self, batches: &[pb::MirroredBatch]) -> Vec<Range<u64>> {
         let mut waited = Vec::new();
         for batch in batches {
@@ -490,7 +503,7 @@ impl ShardMachine {
     }
 }
 
-/// What a stored batch tells of messages that have waited.
+/// Encodes the originals of a delivered batch as a producer number, which is stored with the batch.
 pub(super) fn number_of_waited(item: &pb::PublishItem) -> Option<ProducerNumber> {
     item.waited.map(|waited| ProducerNumber {
         producer: waited.first,
@@ -499,7 +512,8 @@ pub(super) fn number_of_waited(item: &pb::PublishItem) -> Option<ProducerNumber>
     })
 }
 
-/// Whether an item takes the place of messages that are in the shard, or that have just gone: it is a marker then.
+/// Returns whether an item replaces existing messages: a one-time scheduled delivery, or a delete marker. Such an item
+/// is exempt from the size limits.
 pub(super) fn takes_place(item: &pb::PublishItem) -> bool {
     match item.waited {
         Some(waited) => waited.count > 0,

@@ -8,7 +8,7 @@ use crate::model::{Sequence, ShardId};
 /// subjects that begin with its tokens before the first wildcard.
 pub const WILDCARD_SUBJECTS_MAX: usize = 1_000;
 
-/// The subject as a filter, if it is a valid filter with a wildcard.
+/// Parses `subject` as a filter if it is valid and contains a wildcard.
 pub fn wildcard_filter(subject: &str) -> Option<Filter> {
     if !subject.contains(['*', '>']) {
         return None;
@@ -16,8 +16,8 @@ pub fn wildcard_filter(subject: &str) -> Option<Filter> {
     Filter::parse(subject).ok()
 }
 
-/// The matching subjects that may have a message from `floor` on. Each examined subject is deducted from `budget`; returns `None` if
-/// the budget is too small.
+/// Returns the matching subjects that may have a message at or above `floor`. Each examined subject is deducted from
+/// `budget`. Returns `None` if the budget runs out.
 pub fn matching_subjects(
     view: &dyn ShardView,
     (shard, floor): (ShardId, Sequence),

@@ -20,7 +20,7 @@ const FINGERPRINT_BYTES: usize = 16;
 pub(super) struct Fingerprint(u128);
 
 impl Fingerprint {
-    /// Takes the place of a purged id. No id has this fingerprint.
+    /// The tombstone of a purged id. No real id has this fingerprint.
     const PURGED: Self = Self(0x7f);
 
     pub fn of(id: &str) -> Self {
@@ -41,7 +41,7 @@ impl Fingerprint {
 #[error("its ids and their sequences do not match")]
 pub(super) struct InconsistentBlock;
 
-/// The sequences of the ids in a record, as ascending ranges.
+/// Returns the sequences of the ids in a record, as ascending ranges.
 pub(in crate::machine::shard) fn sequences_of(record: &pb::IdBlock) -> impl Iterator<Item = Range<u64>> {
     let singles = record.ids.iter().map(|id| id.sequence..id.sequence.saturating_add(1));
     singles.chain(decode_runs(&record.runs))
@@ -106,14 +106,14 @@ pub(super) struct Block {
     offsets: Box<[u32]>,
     /// The number of ids that are not purged.
     live: usize,
-    /// `None`: the block was written at feature level 3 or later.
+    /// `None` if the block was written at feature level 3 or later.
     texts: Option<Box<Texts>>,
     /// The hash of the record, so that a digest of the shard need not read millions of fingerprints.
     checksum: u64,
 }
 
 impl Block {
-    /// A block of ids with their sequences, which ascend from `at`.
+    /// Creates a block from ids and their sequences, which must ascend from `at`.
     pub fn new(
         at: Sequence,
         time: TimeUs,
@@ -139,7 +139,7 @@ impl Block {
         }
     }
 
-    /// The block of a stored record. `encoded` is the record as it is stored.
+    /// Loads a block from a decoded `record` and its stored bytes, `encoded`.
     pub fn load(
         at: Sequence,
         first_ordinal: u64,
@@ -202,7 +202,7 @@ impl Block {
         self.live_positions().next_back().map(|last| self.sequence(last))
     }
 
-    /// The sequence of an id, if the block has that id under this ordinal.
+    /// Returns the sequence of `id` if the block holds it at `ordinal`.
     pub fn sequence_of(&self, ordinal: u64, id: Fingerprint) -> Option<Sequence> {
         let position = usize::try_from(ordinal.checked_sub(self.first_ordinal)?).ok()?;
         (self.ids.get(position) == Some(&id)).then(|| self.sequence(position))
@@ -270,7 +270,7 @@ impl Block {
         }
     }
 
-    /// Memory in use.
+    /// Returns the memory used by the block, in bytes.
     pub fn bytes(&self) -> usize {
         let texts = self.texts.as_ref();
         let texts = texts.map_or(0, |texts| texts.text.len() + size_of_val(texts.ends.as_slice()));

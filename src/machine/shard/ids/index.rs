@@ -103,7 +103,7 @@ impl Index {
         }
     }
 
-    /// Heap memory in use.
+    /// Returns the heap memory used by the index, in bytes.
     pub fn bytes(&self) -> usize {
         self.tables.iter().map(|table| size_of_val(&*table.slots)).sum()
     }
