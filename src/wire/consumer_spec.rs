@@ -1,4 +1,4 @@
-//! The settings with which a user creates or changes a consumer: fills in defaults and checks them.
+//! Validates consumer specs, fills in their defaults, and compares them.
 
 use super::spec::{SpecError, check_metadata, check_name, check_range, namespace, shortened};
 use super::v1::start_position::At;
@@ -9,9 +9,9 @@ use crate::model::limits::{
     READ_FILTERS_MAX,
 };
 
-/// A shorter wait for acks would deliver messages again that are still on their way.
+/// Minimum ack wait. A shorter one would redeliver messages that are still in flight.
 const ACK_WAIT_MIN_US: u64 = 100_000;
-/// The clients of a consumer call every few seconds.
+/// Minimum inactivity timeout. Active clients contact the server every few seconds.
 const INACTIVE_MIN_US: u64 = 10_000_000;
 
 fn check_least(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
@@ -24,7 +24,7 @@ fn check_least(field: &str, value: u64, least: u64) -> Result<(), SpecError> {
     }
 }
 
-/// Paths that an update may name.
+/// The field paths that an update may change.
 pub const UPDATABLE: &[&str] = &[
     "description",
     "ack_wait_us",
@@ -38,10 +38,10 @@ pub const UPDATABLE: &[&str] = &[
     "replay",
 ];
 
-/// Settings that are fixed when a consumer is created.
+/// Fields that are immutable after a consumer is created.
 const FIXED: &[&str] = &["start", "last_per_subject", "filters", "ack", "sharing", "headers_only"];
 
-/// Fills in defaults, and checks everything. Idempotent.
+/// Validates a spec and fills in its defaults. This is idempotent.
 pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
     check_name(&spec.name)?;
     let too_long = spec.name.len() > LABEL_BYTES_MAX;
@@ -69,7 +69,7 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
         filters.clear();
     }
     if spec.last_per_subject && spec.start.is_some() {
-        let why = "the consumer begins with the last message of each subject, not somewhere else as well";
+        let why = "a start position cannot be combined with last_per_subject";
         return Err(SpecError::new("start", why.to_owned()));
     }
     if let Some(wait) = spec.ack_wait_us {
@@ -90,25 +90,26 @@ pub fn normalise(spec: &ConsumerSpec) -> Result<ConsumerSpec, SpecError> {
     let ack = match AckPolicy::try_from(spec.ack) {
         Ok(AckPolicy::Unspecified | AckPolicy::Explicit) => AckPolicy::Explicit,
         Ok(other) => other,
-        Err(_) => return Err(SpecError::new("ack", format!("{} is not known", spec.ack))),
+        Err(_) => return Err(SpecError::new("ack", format!("unknown value {}", spec.ack))),
     };
     let sharing = match ConsumerSharing::try_from(spec.sharing) {
         Ok(ConsumerSharing::Unspecified | ConsumerSharing::Shared) => ConsumerSharing::Shared,
         Ok(other) => other,
-        Err(_) => return Err(SpecError::new("sharing", format!("{} is not known", spec.sharing))),
+        Err(_) => return Err(SpecError::new("sharing", format!("unknown value {}", spec.sharing))),
     };
     let replay = match ReplayPolicy::try_from(spec.replay) {
         Ok(ReplayPolicy::Unspecified | ReplayPolicy::Instant) => ReplayPolicy::Instant,
         Ok(other) => other,
-        Err(_) => return Err(SpecError::new("replay", format!("{} is not known", spec.replay))),
+        Err(_) => return Err(SpecError::new("replay", format!("unknown value {}", spec.replay))),
     };
     if sharing == ConsumerSharing::Keyed && ack != AckPolicy::Explicit {
-        let why = "a keyed consumer needs an ack for each message: until then, the next one of its key waits";
+        let why = "a keyed consumer needs explicit acks, because the next message of a key waits for the previous ack";
         return Err(SpecError::new("ack", why.to_owned()));
     }
     let is_repeated = spec.max_deliver > 0 || !spec.backoff_us.is_empty() || spec.ack_wait_us.is_some();
     if ack == AckPolicy::None && is_repeated {
-        let why = "without acks, no message is delivered again: ack_wait_us, backoff_us and max_deliver have no effect";
+        let why =
+            "without acks, messages are never redelivered, so ack_wait_us, backoff_us and max_deliver have no effect";
         return Err(SpecError::new("ack", why.to_owned()));
     }
     Ok(ConsumerSpec {
@@ -132,7 +133,7 @@ fn start_text(start: Option<&StartPosition>) -> String {
     }
 }
 
-/// Each setting that a user can name, as text. What is absent, and the default in its place, are the same.
+/// Returns each user-visible setting as text. An absent setting is formatted as its default.
 fn fields(spec: &ConsumerSpec) -> Vec<(&'static str, String)> {
     let or_none = |value: Option<u64>| value.map_or("none".to_owned(), |value| value.to_string());
     let word = |name: &str, prefix: &str| name.trim_start_matches(prefix).to_lowercase();
@@ -175,7 +176,9 @@ fn fields(spec: &ConsumerSpec) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// The names of the settings in which normalised ones differ, and each with both values.
+/// Compares two normalised specs. Returns the names of the differing settings, and a description with both values.
+///
+/// Released command-line clients parse the description, so its format must not change.
 fn differing(
     current: &ConsumerSpec,
     requested: &ConsumerSpec,
@@ -191,8 +194,11 @@ fn differing(
     (names, texts.join("; "))
 }
 
-/// In which settings a consumer differs from what is asked for, with both values: "ack_wait_us (30000000 there, 5000000 asked); …".
-/// `None`: in none. Whoever creates a consumer need not know that an operator has paused it.
+/// Describes the settings in which a consumer differs from a request, for example "ack_wait_us (30000000 there,
+/// 5000000 asked)". Returns `None` if there is no difference.
+///
+/// A pause is ignored unless the request sets one, because a client that creates a consumer need not know that an
+/// operator has paused it.
 pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<String> {
     let is_asked = |name: &str| name != "paused_until_us" || requested.paused_until_us.is_some();
     let (names, text) = differing(current, requested, is_asked);
@@ -204,13 +210,13 @@ pub fn difference(current: &ConsumerSpec, requested: &ConsumerSpec) -> Option<St
     }
 }
 
-/// The current settings with the fields that the paths name taken from others; normalised and checked.
+/// Returns `current` with the fields in `paths` taken from `wanted`. The result is validated and normalised.
 pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String]) -> Result<ConsumerSpec, SpecError> {
     let mut spec = current.clone();
     if paths.is_empty() {
         return Err(SpecError::new(
             "paths",
-            format!("it names nothing; {} may be changed", UPDATABLE.join(", ")),
+            format!("no field is named; {} may be changed", UPDATABLE.join(", ")),
         ));
     }
     for path in paths {
@@ -248,13 +254,13 @@ pub fn apply_mask(current: &ConsumerSpec, wanted: &ConsumerSpec, paths: &[String
         });
     }
     let why = format!(
-        "this is fixed when a consumer is created: {text}; {} may be changed",
+        "immutable after the consumer is created: {text}; {} may be changed",
         UPDATABLE.join(", ")
     );
     Err(SpecError::new(&fixed.join(", "), why))
 }
 
-/// The delay of a nak that names none: the back-off step for this attempt, or 0 without a back-off.
+/// Returns the delay for a nak that specifies none: the backoff step for this attempt, or 0 without a backoff.
 pub fn retry_delay_us(spec: &super::v1::ConsumerSpec, attempt: u32) -> u64 {
     let step = spec.backoff_us.get(attempt.saturating_sub(1) as usize);
     step.or(spec.backoff_us.last()).copied().unwrap_or(0)
@@ -305,7 +311,7 @@ mod tests {
     #[test]
     fn settings_that_differ_are_named_with_both_values() {
         let current = normalise(&spec()).expect("valid");
-        // The defaults, said in words.
+        // The defaults, set explicitly.
         let same = ConsumerSpec {
             ack_wait_us: Some(30_000_000),
             max_ack_pending: 10_000,
@@ -330,11 +336,11 @@ mod tests {
             ..spec()
         };
         let other = normalise(&other).expect("valid");
-        let text =
-            "filters (all there, a,b asked); ack_wait_us (30000000 there, 5000000 asked); filters cannot be changed";
+        let text = "filters (all there, a,b asked); ack_wait_us (30000000 there, 5000000 asked); filters cannot \
+             be changed";
         assert_eq!(difference(&current, &other).as_deref(), Some(text));
 
-        // A fixed setting may be named, with the value that it has.
+        // An update may name an immutable setting if it keeps the value.
         let paths = ["filters".into(), "ack_wait_us".into()];
         assert_eq!(apply_mask(&other, &other, &paths), Ok(other.clone()));
         let fixed = apply_mask(&current, &other, &paths).expect_err("breaks a rule");

@@ -1,5 +1,6 @@
-//! Internal messages between nodes, in the log and in stored state; the public protocol is in the client. All received
-//! data is validated here before it reaches a layer above.
+//! Internal protobuf types for peer RPCs, the Raft log and stored state, and validation of stream and consumer specs.
+//!
+//! The public protocol is defined in the client crate and re-exported here.
 
 pub mod consumer_spec;
 pub mod settled;
@@ -7,7 +8,7 @@ pub mod spec;
 
 pub use mainstem_client::wire::*;
 
-/// The format of Mainstem's own log and state. Not an API.
+/// The format of Mainstem's log and state. This is not a public API.
 #[allow(clippy::all, clippy::pedantic, missing_docs)]
 pub mod internal {
     pub use v1::*;

@@ -1,4 +1,4 @@
-//! The spec with which a user creates or changes a stream: fills in defaults, validates and compares.
+//! Validates stream specs, fills in their defaults, and compares them.
 
 mod ids;
 mod lasting;
@@ -25,10 +25,10 @@ pub use ids::{for_level, ids_max, keeping_ids_max};
 pub use lasting::{changes_rules, lasting_fault, transform_text};
 pub use mainstem_client::wire::newer_settings;
 
-/// The namespace used for an empty one.
+/// The namespace used when a request specifies none.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
-/// Paths that an update may name.
+/// The field paths that an update may change.
 pub const UPDATABLE: &[&str] = &[
     "description",
     "subjects",
@@ -54,7 +54,7 @@ pub const UPDATABLE: &[&str] = &[
     "allow_schedules",
 ];
 
-/// Fields of the spec that are fixed when a stream is created.
+/// Fields that are immutable after a stream is created.
 const FIXED: &[&str] = &[
     "namespace",
     "name",
@@ -69,13 +69,16 @@ const FIXED: &[&str] = &[
     "transform",
 ];
 
-/// The invalid field of a spec, and the problem.
+/// A validation error for one field of a spec.
+///
+/// The command line parses these messages and those of [`difference`] to replace fields with flags, so their structure
+/// must stay compatible with released clients.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct SpecError {
     /// Path of the field, as in a field mask.
     pub field: String,
-    /// The value and what is allowed.
+    /// A description of the invalid value and of the allowed values.
     pub problem: String,
 }
 
@@ -88,7 +91,7 @@ impl SpecError {
     }
 }
 
-/// The namespace of a request: "default" if it is empty. Validated.
+/// Validates the namespace of a request. Returns [`DEFAULT_NAMESPACE`] if it is empty.
 pub fn namespace(text: &str) -> Result<String, SpecError> {
     if text.is_empty() {
         return Ok(DEFAULT_NAMESPACE.to_string());
@@ -129,8 +132,8 @@ pub(super) fn check_range<T: PartialOrd + Debug>(field: &str, value: T, least: T
     Ok(value)
 }
 
-/// Fills in the defaults documented in types.proto (except that of `duplicate_ids_max`), sorts unordered lists, and
-/// checks everything. Idempotent.
+/// Validates a spec, sorts its unordered lists, and fills in the defaults documented in `types.proto`, except that of
+/// `duplicate_ids_max`. This is idempotent.
 pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     let namespace = namespace(&spec.namespace)?;
     check_name(&spec.name)?;
@@ -153,13 +156,14 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         Err(_) => {
             return Err(SpecError::new(
                 "durability",
-                format!("{} is not known", spec.durability),
+                format!("unknown value {}", spec.durability),
             ));
         }
     };
     let by_key = matches!(partitioning.by, Some(By::Key(_)));
     if spec.max_per_subject > 0 && by_key {
-        let why = "a stream that is partitioned by key has a subject's messages in several shards";
+        let why =
+            "not supported on a stream partitioned by key, which spreads a subject's messages over several shards";
         return Err(SpecError::new("max_per_subject", why));
     }
     timed::check(spec, by_key)?;
@@ -183,7 +187,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
         retention: match RetentionPolicy::try_from(spec.retention) {
             Ok(RetentionPolicy::Unspecified | RetentionPolicy::Limits) => RetentionPolicy::Unspecified,
             Ok(other) => other,
-            Err(_) => return Err(SpecError::new("retention", format!("{} is not known", spec.retention))),
+            Err(_) => return Err(SpecError::new("retention", format!("unknown value {}", spec.retention))),
         }
         .into(),
         max_per_subject: check_range("max_per_subject", spec.max_per_subject, 0, PER_SUBJECT_MAX)?,
@@ -206,7 +210,7 @@ pub fn normalise(spec: &StreamSpec) -> Result<StreamSpec, SpecError> {
     Ok(spec)
 }
 
-/// A placement that allows every node equals none.
+/// Validates a placement. A placement that allows every node becomes `None`.
 fn normalise_placement(placement: Option<&Placement>) -> Result<Option<Placement>, SpecError> {
     let Some(Placement { zones, tags }) = placement.filter(|p| !p.zones.is_empty() || !p.tags.is_empty()) else {
         return Ok(None);
@@ -241,7 +245,7 @@ pub fn check_label(field: &str, text: &str) -> Result<(), SpecError> {
     if text.is_empty() || text.len() > LABEL_BYTES_MAX || !text.chars().all(allowed) {
         return Err(SpecError::new(
             field,
-            format!("{text:?} is no label; 1-{LABEL_BYTES_MAX} letters, digits, '_', '-' and '.' are allowed"),
+            format!("{text:?} is not a valid label; 1-{LABEL_BYTES_MAX} letters, digits, '_', '-' and '.' are allowed"),
         ));
     }
     Ok(())
@@ -257,7 +261,7 @@ fn normalise_partitioning(wire: Option<&Partitioning>) -> Result<Partitioning, S
 
 fn normalise_subjects(name: &str, subjects: &[String]) -> Result<Vec<String>, SpecError> {
     if subjects.is_empty() {
-        // A name may be as long as a subject, and then there is no room for `.>`.
+        // A name can be as long as the subject limit, in which case `.>` does not fit.
         let below = format!("{name}.>");
         let mut subjects = vec![name.to_string()];
         subjects.extend(Filter::parse(&below).is_ok().then_some(below));
@@ -300,7 +304,7 @@ fn normalise_limits(limits: &Limits) -> Result<Limits, SpecError> {
         Err(_) => {
             return Err(SpecError::new(
                 "limits.discard",
-                format!("{} is not known", limits.discard),
+                format!("unknown value {}", limits.discard),
             ));
         }
     };
@@ -333,7 +337,7 @@ pub(super) fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), 
     Ok(())
 }
 
-/// Each field of a normalised spec that a user can name, as text. Absent: no such limit, or empty.
+/// Returns each user-visible field of a normalised spec as text.
 fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
     let limits = spec.limits.unwrap_or_default();
     let number = |value: Option<u64>| value.map_or("none".to_string(), |value| value.to_string());
@@ -376,7 +380,7 @@ fn fields(spec: &StreamSpec) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Sources in the user's notation: "eu:orders orders.*=eu.*, us:orders".
+/// Formats sources in command-line notation, such as "eu:orders orders.*=eu.*, us:orders".
 fn sources_text(sources: &[StreamSource]) -> String {
     sources.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
@@ -399,14 +403,14 @@ fn normalise_sources(name: &str, sources: &[StreamSource]) -> Result<Vec<StreamS
         }
         let key = (&source.cluster, &source.stream, &source.filter);
         if seen.contains(&key) {
-            return Err(wrong(source, "it is there twice".into()));
+            return Err(wrong(source, "the source is listed twice".into()));
         }
         seen.push(key);
     }
     Ok(sources.to_vec())
 }
 
-/// A placement in the user's notation: "zone=a,b tag:disk=ssd", or "any".
+/// Formats a placement in command-line notation, such as "zone=a,b tag:disk=ssd", or "any".
 pub fn placement_text(placement: Option<&Placement>) -> String {
     let Some(Placement { zones, tags }) = placement else {
         return "any".into();
@@ -428,7 +432,7 @@ fn partitioning_text(spec: &StreamSpec) -> String {
     }
 }
 
-/// A value shortened for an error message.
+/// Truncates a value for an error message.
 pub(super) fn shortened(text: &str) -> String {
     const CHARACTERS: usize = 200;
     match text.char_indices().nth(CHARACTERS) {
@@ -447,7 +451,8 @@ fn differing(a: &StreamSpec, b: &StreamSpec, among: impl Fn(&str) -> bool) -> Op
     (!differences.is_empty()).then(|| differences.join("; "))
 }
 
-/// In which fields two normalised specs differ: "shards (1 there, 4 asked); …". `None` if they are the same.
+/// Describes the fields in which two normalised specs differ, for example "shards (1 there, 4 asked)". Returns
+/// `None` if they are equivalent.
 pub fn difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String> {
     if current == requested {
         return None;
@@ -455,12 +460,13 @@ pub fn difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String
     differing(current, requested, |_| true)
 }
 
-/// As [`difference`], of the fields that an update must not change.
+/// Like [`difference`], but compares only the immutable fields.
 pub fn fixed_difference(current: &StreamSpec, requested: &StreamSpec) -> Option<String> {
     differing(current, requested, |name| FIXED.contains(&name))
 }
 
-/// The current (normalised) spec with the fields that the paths name taken from another; normalised and checked.
+/// Returns the normalised spec `current` with the fields in `paths` taken from `wanted`. The result is validated and
+/// normalised.
 pub fn apply_mask<S: AsRef<str>>(
     current: &StreamSpec,
     wanted: &StreamSpec,
@@ -469,7 +475,8 @@ pub fn apply_mask<S: AsRef<str>>(
     let mut spec = current.clone();
     let wanted_limits = wanted.limits.unwrap_or_default();
     let mut named = false;
-    // Clients that do not know this field replace the others.
+    // Older clients do not know `discard_new_per_subject`, so changing the discard policy clears it unless the update
+    // also names it.
     let mut keeps_discard = false;
     for path in paths {
         named = true;
@@ -508,7 +515,7 @@ pub fn apply_mask<S: AsRef<str>>(
             "allow_schedules" => spec.allow_schedules = wanted.allow_schedules,
             other => {
                 let why = match FIXED.contains(&other.split('.').next().unwrap_or(other)) {
-                    true => "it is fixed when a stream is created",
+                    true => "it is immutable after the stream is created",
                     false => "there is no such field",
                 };
                 return Err(SpecError::new(
@@ -521,13 +528,13 @@ pub fn apply_mask<S: AsRef<str>>(
     if !named {
         return Err(SpecError::new(
             "update_mask",
-            format!("it names nothing; {} may be changed", UPDATABLE.join(", ")),
+            format!("no field is named; {} may be changed", UPDATABLE.join(", ")),
         ));
     }
     normalise(&spec)
 }
 
-/// The part of a stream's (normalised) spec that a shard needs.
+/// Returns the subset of a normalised stream spec that a shard needs.
 pub fn shard_config(spec: &StreamSpec, stream_id: &str, epoch: u64, shard_index: u32) -> pb::ShardConfig {
     let partitioning = spec.partitioning.as_ref().map(partition::Partitioning::try_from);
     pb::ShardConfig {

@@ -1,4 +1,4 @@
-//! Settings that exist since cluster version 2, and those that hold for good once they are set.
+//! Constraints between stream settings, and settings that cannot be reverted once they are set.
 
 use super::SpecError;
 use crate::model::Filter;
@@ -6,51 +6,59 @@ use crate::model::transform::Transform;
 use crate::wire::v1::partitioning::By;
 use crate::wire::v1::{DiscardPolicy, RetentionPolicy, StreamSpec, SubjectTransform};
 
-/// Checks settings that exclude or need each other.
+/// Checks the settings that require or exclude each other.
 pub(super) fn check_together(spec: &StreamSpec) -> Result<(), SpecError> {
     let discard = spec.limits.unwrap_or_default().discard();
     if spec.discard_new_per_subject && (spec.max_per_subject == 0 || discard != DiscardPolicy::New) {
         return Err(SpecError::new(
             "discard_new_per_subject",
-            "it needs max_per_subject, and that the stream discards new messages (limits.discard)",
+            "it requires max_per_subject, and limits.discard must be set to discard new messages",
         ));
     }
     if spec.discard_new_per_subject && spec.delete_marker_ttl_us.is_some() {
-        let why = "a marker would keep a subject full that has no message any more (discard_new_per_subject)";
+        let why = "cannot be combined with discard_new_per_subject: a delete marker would keep an empty subject full";
         return Err(SpecError::new("delete_marker_ttl_us", why));
     }
     check_transform(spec)?;
     let is_limited = matches!(spec.retention(), RetentionPolicy::Unspecified | RetentionPolicy::Limits);
     if spec.sealed && !is_limited {
-        let why = "the stream's consumers remove messages (retention), so it cannot be sealed: use a stream that keeps them by limits";
+        let why = "a stream whose consumers delete messages (retention) cannot be sealed: use limits retention";
         return Err(SpecError::new("sealed", why));
     }
     let is_by_key = matches!(spec.partitioning.as_ref().and_then(|p| p.by.as_ref()), Some(By::Key(_)));
     let conflicts = [
-        (!is_limited, "consumers would remove the totals (retention)"),
-        (!spec.sources.is_empty(), "messages of sources add nothing"),
+        (
+            !is_limited,
+            "cannot be combined with this retention policy: consumers would delete the totals",
+        ),
+        (
+            !spec.sources.is_empty(),
+            "cannot be combined with sources: sourced messages do not add to counters",
+        ),
         (
             is_by_key,
-            "a stream that is partitioned by key has a subject's messages in several shards",
+            "not supported on a stream partitioned by key, which spreads a subject's messages over several shards",
         ),
-        (spec.discard_new_per_subject, "discard_new_per_subject would stop them"),
+        (
+            spec.discard_new_per_subject,
+            "cannot be combined with discard_new_per_subject, which would stop the counters",
+        ),
         (
             spec.delete_marker_ttl_us.is_some(),
-            "a marker would take the place of a total (delete_marker_ttl_us)",
+            "cannot be combined with delete_marker_ttl_us: a delete marker would replace a total",
         ),
     ];
     if let Some((_, why)) = conflicts.into_iter().find(|(is_there, _)| spec.counters && *is_there) {
         return Err(SpecError::new("counters", why));
     }
     if spec.sealed && !spec.sources.is_empty() {
-        let why =
-            "a sealed stream has no sources: they are taken away before it is sealed, and none can be added later";
+        let why = "a sealed stream cannot have sources: remove them before sealing the stream";
         return Err(SpecError::new("sealed", why));
     }
     Ok(())
 }
 
-/// What a transform matches must come from the stream, and what it makes must belong there.
+/// Checks that a transform's filter overlaps the stream's subjects, and that its output belongs to the stream.
 fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     let Some(transform) = &spec.transform else {
         return Ok(());
@@ -70,13 +78,14 @@ fn check_transform(spec: &StreamSpec) -> Result<(), SpecError> {
     match subjects.iter().any(|subject| subject.covers(&made)) {
         true => Ok(()),
         false => refused(format!(
-            "{:?} does not belong to the stream: add it to its subjects, or choose one of these",
+            "{:?} is not a subject of the stream: add it to the stream's subjects, or choose one of them",
             transform.subject
         )),
     }
 }
 
-/// Why a stream cannot be changed so; both specs are normalised.
+/// Returns an error if the update from `old` to `new` reverts a permanent setting, or changes the limits of a sealed
+/// stream. Both specs must be normalised.
 pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
     let once_set = [
         (
@@ -87,16 +96,16 @@ pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
         (
             old.deny_delete && !new.deny_delete,
             "deny_delete",
-            "messages go by the limits, or with the whole stream",
+            "messages are deleted only by the stream's limits, or together with the stream",
         ),
         (
             old.deny_purge && !new.deny_purge,
             "deny_purge",
-            "messages go by the limits, or with the whole stream",
+            "messages are deleted only by the stream's limits, or together with the stream",
         ),
     ];
     if let Some((_, field, instead)) = once_set.into_iter().find(|(is_taken_back, _, _)| *is_taken_back) {
-        return Some(SpecError::new(field, format!("it is set for good: {instead}")));
+        return Some(SpecError::new(field, format!("it cannot be unset: {instead}")));
     }
     let of_messages = [
         ("limits", old.limits != new.limits),
@@ -113,12 +122,13 @@ pub fn lasting_fault(old: &StreamSpec, new: &StreamSpec) -> Option<SpecError> {
     let (field, _) = of_messages
         .into_iter()
         .find(|(_, is_changed)| old.sealed && *is_changed)?;
-    let why = "the stream is sealed, so this has no effect any more; description, subjects, metadata, replicas and placement can be changed";
+    let why = "the stream is sealed, so this setting has no effect; description, subjects, metadata, replicas and \
+        placement can be changed";
     Some(SpecError::new(field, why))
 }
 
-/// Whether a shard that has not heard of the new settings may still take or remove what they forbid, or refuse what they
-/// allow.
+/// Returns whether a shard that has not applied the `new` settings could allow an operation that they forbid, or reject
+/// one that they allow.
 pub fn changes_rules(old: &StreamSpec, new: &StreamSpec) -> bool {
     let rules = |spec: &StreamSpec| {
         (
@@ -131,7 +141,7 @@ pub fn changes_rules(old: &StreamSpec, new: &StreamSpec) -> bool {
     rules(old) != rules(new)
 }
 
-/// A transform that changes nothing equals none.
+/// Validates a transform. A transform that changes nothing becomes `None`.
 pub(super) fn normalise_transform(transform: Option<&SubjectTransform>) -> Result<Option<SubjectTransform>, SpecError> {
     let Some(transform) = transform.filter(|transform| !transform.subject.is_empty()) else {
         return Ok(None);
@@ -140,7 +150,7 @@ pub(super) fn normalise_transform(transform: Option<&SubjectTransform>) -> Resul
     Ok(Some(transform.clone()))
 }
 
-/// A transform in the user's notation: "orders.*=eu.orders.*", or "none".
+/// Formats a transform in command-line notation, such as "orders.*=eu.orders.*", or "none".
 pub fn transform_text(transform: Option<&SubjectTransform>) -> String {
     match transform {
         None => "none".into(),
@@ -250,7 +260,7 @@ mod tests {
         }
     }
 
-    /// Clients of before this setting name only the ones that they know.
+    /// Clients that predate `discard_new_per_subject` name only the fields that they know.
     #[test]
     fn another_discard_policy_ends_the_one_by_subject() {
         let current = normalise(&spec(discarding)).expect("valid");

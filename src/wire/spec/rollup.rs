@@ -1,4 +1,4 @@
-//! Rules for streams in which a message may replace earlier ones.
+//! Validates `allow_rollup` against a stream's other settings.
 
 use super::SpecError;
 use crate::wire::v1::StreamSpec;
@@ -7,23 +7,26 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
     let conflicts = [
         (
             by_key,
-            "a stream that is partitioned by key has a subject's messages in several shards, and a message replaces only those of its own",
+            "not supported on a stream partitioned by key: a subject's messages are spread over several shards, and \
+             a rollup replaces only those in its own shard",
         ),
         (
             spec.deny_purge,
-            "deny_purge protects messages from removal on request: set only one of the two",
+            "cannot be combined with deny_purge, which protects messages from deletion on request",
         ),
         (
             spec.discard_new_per_subject,
-            "the first messages of a subject are to stay (discard_new_per_subject), and others would replace them",
+            "cannot be combined with discard_new_per_subject: a rollup would replace the messages that it preserves",
         ),
         (
             spec.counters,
-            "a message that replaces all others would end their counters: to keep only the totals, use max_per_subject",
+            "cannot be combined with counters: a rollup of all messages would reset them. To keep only the totals, \
+             use max_per_subject",
         ),
         (
             !spec.sources.is_empty(),
-            "a message of one source would remove those of the others: use max_per_subject, or a stream without sources",
+            "cannot be combined with sources: a rollup from one source would delete the messages of the others. Use \
+             max_per_subject, or a stream without sources",
         ),
     ];
     match conflicts
@@ -76,7 +79,7 @@ mod tests {
             spec.allow_rollup = false;
             normalise(&spec).expect("valid without it");
         }
-        // One edit can change over from the one to the other.
+        // A single update can switch from `allow_rollup` to `deny_purge`.
         let wanted = StreamSpec {
             deny_purge: true,
             ..StreamSpec::default()

@@ -30,7 +30,7 @@ fn defaults_are_as_documented() {
     assert_eq!(normal.limits.expect("filled in").discard(), DiscardPolicy::Old);
     assert_eq!(partitioning_text(&normal), "by subject");
     assert_eq!(normalise(&normal), Ok(normal.clone()));
-    // The order and repetition of subjects have no meaning.
+    // The order and repetition of subjects do not matter.
     let twice = normalise(&spec(|s| {
         s.subjects = vec!["orders.>".into(), "orders".into(), "orders".into()]
     }));
@@ -125,7 +125,7 @@ fn refusals_name_the_field() {
     for (field, spec) in cases {
         assert_eq!(normalise(&spec).expect_err(field).field, field);
     }
-    // A name of the maximum length leaves no room for `NAME.>`.
+    // With a name of the maximum length, `NAME.>` would be too long.
     let long = normalise(&spec(|s| s.name = "x".repeat(255))).expect("valid");
     assert_eq!(long.subjects.len(), 1);
 }
@@ -158,7 +158,7 @@ fn differences_are_named() {
     assert!(shard_config(&a, "", 1, 0).subject_in_one_shard);
 }
 
-/// Every field that can differ is named: compares specs that differ only in that field.
+/// Compares specs that differ in only one field.
 #[test]
 fn every_difference_is_named() {
     let a = normalise(&spec(|_| ())).expect("valid");
@@ -227,7 +227,7 @@ fn masks() {
         apply_mask(&current, &wanted, ["shards"])
             .expect_err("fixed")
             .problem
-            .starts_with("it is fixed")
+            .starts_with("it is immutable")
     );
     assert!(
         apply_mask(&current, &wanted, ["colour"])

@@ -1,15 +1,18 @@
-//! Rules for the settings of a stream that concern messages with a time of their own.
+//! Validates the stream settings for schedules and delete markers.
 
 use super::{SpecError, check_range};
 use crate::model::instruction::MARKER_BYTES;
 use crate::wire::v1::{RetentionPolicy, StreamSpec};
 
-/// A message whose time has come is stored whatever the limits say.
+/// Checks `allow_schedules`. A due message must always be stored, regardless of limits.
 fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
     let why = match spec.allow_schedules {
-        true if spec.counters => "a message that waits has no total, and would end its counter (counters)",
+        true if spec.counters => {
+            "cannot be combined with counters: a scheduled message has no total and would reset its counter"
+        }
         true if spec.discard_new_per_subject => {
-            "a message whose time has come cannot be refused because its subject is full (discard_new_per_subject)"
+            "cannot be combined with discard_new_per_subject: a due message cannot be rejected because its subject \
+             is full"
         }
         true | false => return Ok(()),
     };
@@ -17,7 +20,7 @@ fn check_schedules(spec: &StreamSpec) -> Result<(), SpecError> {
 }
 
 const FIELD: &str = "delete_marker_ttl_us";
-/// Markers come and go by entries of their own.
+/// Minimum TTL of a delete marker. Storing and expiring markers costs extra log entries.
 const MARKER_TTL_MIN_US: u64 = 1_000_000;
 
 pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
@@ -29,23 +32,25 @@ pub(super) fn check(spec: &StreamSpec, by_key: bool) -> Result<(), SpecError> {
     let refused = |why: &str| Err(SpecError::new(FIELD, why));
     if !spec.allow_ttl {
         return refused(
-            "a marker has a time to live, which the stream does not allow: set allow_ttl as well, or take the markers away",
+            "delete markers have a TTL, which the stream does not allow: also set allow_ttl, or disable delete \
+             markers",
         );
     }
     if by_key {
         return refused(
-            "a stream that is partitioned by key has a subject's messages in several shards, so none knows the last one",
+            "not supported on a stream partitioned by key: a subject's messages are spread over several shards, so \
+             no shard knows which is the last",
         );
     }
     let retention = spec.retention();
     if !matches!(retention, RetentionPolicy::Unspecified | RetentionPolicy::Limits) {
         return refused(
-            "consumers of a work queue, or of a stream that keeps messages for them, would take markers for messages",
+            "not supported with work queue or interest retention: consumers would mistake delete markers for messages",
         );
     }
     let limits = spec.limits.unwrap_or_default();
     if limits.max_message_bytes.is_some_and(|max| max < MARKER_BYTES) {
-        return refused("a marker has up to 512 bytes: raise limits.max_message_bytes");
+        return refused("a delete marker can be up to 512 bytes: raise limits.max_message_bytes");
     }
     Ok(())
 }
