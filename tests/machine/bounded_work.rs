@@ -39,7 +39,7 @@ fn put(replica: &mut Replica, keys: Range<usize>) {
     replica.publish_items(1, vec![item(keys, None)]);
 }
 
-/// Expires until nothing is left, with a restart before each entry. Returns how many messages each entry appended.
+/// Applies expiries until none is due, with a restart before each entry. Returns how many messages each entry appended.
 fn appended_by_expiry(replica: &mut Replica, now: u64) -> Vec<usize> {
     let mut appended = Vec::new();
     loop {
@@ -145,7 +145,7 @@ fn a_purge_by_subject_reads_a_limited_number_of_records() {
     let mut purged = Vec::new();
     while let Some(purge) = next {
         let GroupOutcome::Purged(Ok(outcome)) = replica.apply(Op::Purge(purge)) else {
-            panic!("the purge is refused")
+            panic!("the purge was rejected")
         };
         purged.push(outcome.messages);
         next = outcome.next;

@@ -1,5 +1,4 @@
-//! The catalog of a cluster of several nodes: who may join, leave and come back, one change of a group at a time, a shard
-//! from group to group.
+//! Cluster membership in the catalog: joining, draining and removing nodes, replica changes, and shard moves.
 
 use mainstem::machine::{MetaOutcome, MetaRefusal};
 use mainstem::model::GroupId;
@@ -15,7 +14,7 @@ fn drain(node_id: u64, leaders_only: bool) -> Op {
 fn a_node_comes_and_comes_back() {
     let mut catalog = Catalog::new(3);
     let ids: Vec<u64> = (1..=3).map(|id| catalog.node(id).meta_replica_id).collect();
-    assert_eq!(ids[0], 1, "the founder's replica");
+    assert_eq!(ids[0], 1, "the founding replica");
     let meta = catalog.machine.cluster().unwrap().meta.clone().unwrap();
     assert_eq!((meta.voters, meta.learners), (vec![ids[0]], ids[1..].to_vec()));
     // A restart.
@@ -32,7 +31,7 @@ fn a_node_comes_and_comes_back() {
         (record.meta_replica_id, record.client_address.as_str()),
         (ids[1], "10.0.0.9:1")
     );
-    // Refused, each with what is wrong.
+    // Each invalid join is rejected with its own cause.
     assert_eq!(
         catalog.refused(Op::JoinNode(node(2))),
         MetaRefusal::StaleIncarnation { node_id: 2, known: 2 }
@@ -69,7 +68,7 @@ fn a_node_comes_and_comes_back() {
         catalog.refused(Op::JoinNode(zone)),
         MetaRefusal::BadNode { .. }
     ));
-    // A version that tells nothing of itself changes nothing that is known.
+    // A registration from an old version, which omits the newer fields, keeps their stored values.
     catalog.done(Op::RegisterNode(pb::RegisterNode {
         node_id: 2,
         name: "node-2".into(),
@@ -92,7 +91,7 @@ fn a_node_goes_for_good() {
     };
     let held = catalog.refused(Op::RemoveNode(remove(holder)));
     assert!(matches!(held, MetaRefusal::NodeHoldsReplicas { .. }), "{held}");
-    // By force, so long as the groups have a quorum without it.
+    // A forced removal succeeds as long as the groups keep a quorum without the node.
     let others: Vec<u64> = catalog.group(group).replicas[1..].iter().map(|r| r.node_id).collect();
     let forced = |unreachable: &[u64], accept_loss| {
         Op::RemoveNode(pb::RemoveNode {
@@ -114,7 +113,7 @@ fn a_node_goes_for_good() {
     }));
     let broken = catalog.refused(forced(&others[..1], false));
     assert!(matches!(broken, MetaRefusal::WouldBreakQuorum { .. }), "{broken}");
-    // All nodes answer, and too few replicas have everything.
+    // All nodes are reachable, but too few replicas are up to date.
     let weak = catalog.refused(Op::RemoveNode(pb::RemoveNode {
         node_id: holder,
         force: true,
@@ -133,7 +132,7 @@ fn a_node_goes_for_good() {
         catalog.refused(Op::JoinNode(back)),
         MetaRefusal::NodeRemoved { .. }
     ));
-    // Its name is free again, its id is not.
+    // The node's name can be reused, but its id cannot.
     catalog.done(Op::JoinNode(pb::JoinNode {
         name: format!("node-{holder}"),
         ..node(9)
@@ -142,7 +141,7 @@ fn a_node_goes_for_good() {
         catalog.refused(drain(holder, false)),
         MetaRefusal::NodeRemoved { .. }
     ));
-    // Once more is no error.
+    // Removal is idempotent.
     catalog.done(Op::RemoveNode(remove(holder)));
 }
 
@@ -170,7 +169,7 @@ fn the_meta_group_keeps_its_quorum() {
         catalog.refused(set(now, &[99])),
         MetaRefusal::BadChange { .. }
     ));
-    // Two of three are down: none of the others may go.
+    // With node 3 unreachable, removing node 2 would leave one voter of three.
     let remove = |node_id, unreachable: &[u64]| {
         Op::RemoveNode(pb::RemoveNode {
             node_id,
@@ -184,12 +183,12 @@ fn the_meta_group_keeps_its_quorum() {
     assert_eq!(
         refusal,
         MetaRefusal::WouldBreakQuorum {
-            what: "the meta group".into(),
+            what: "the catalog".into(),
             live: 1,
             needed: 2
         }
     );
-    // A damaged replica gets a successor with another id, which learns first.
+    // A damaged replica is replaced by a learner with a new id.
     let renewed = catalog.done(Op::ReplaceMetaReplica(pb::ReplaceMetaReplica {
         node_id: 3,
         replica_id: all[2],
@@ -205,7 +204,7 @@ fn the_meta_group_keeps_its_quorum() {
         (all[..2].to_vec(), vec![node.meta_replica_id])
     );
     catalog.done(remove(3, &[3]));
-    // Of two voters none may go before its vote has: the other could not take it.
+    // With two voters, one must be demoted before its node is removed, because the other alone has no quorum.
     let refusal = catalog.refused(remove(2, &[]));
     assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
     let now = epoch(&catalog);
@@ -295,7 +294,7 @@ fn one_change_at_a_time_and_no_late_report() {
         .find(|node| before.replicas.iter().all(|r| r.node_id != *node))
         .unwrap();
     let old = before.replicas[0];
-    // Refused: a holder, an unknown one, from another epoch.
+    // Rejected: a node that already holds a replica, an unknown node, and a different epoch.
     assert!(matches!(
         catalog.refused(change(&before, &[old.node_id], &[])),
         MetaRefusal::BadChange { .. }
@@ -346,7 +345,7 @@ fn one_change_at_a_time_and_no_late_report() {
     ));
     catalog.done(caught_up(planned.epoch));
     assert!(catalog.group(id).change.unwrap().ready);
-    // From here on only the leader can tell that it did not happen.
+    // From here on, only the leader can confirm that the change did not happen.
     let abort = |epoch, membership| {
         Op::AbortChange(pb::AbortChange {
             group_id: id,
@@ -387,7 +386,7 @@ fn one_change_at_a_time_and_no_late_report() {
         catalog.refused(committed(planned.epoch, &after, 10)),
         MetaRefusal::StaleEpoch { .. }
     ));
-    // The former replica's data is in the way of a new one.
+    // The former replica's data blocks a new replica on the same node.
     assert!(matches!(
         catalog.refused(change(&done, &[old.node_id], &[])),
         MetaRefusal::InFlight { .. }
@@ -401,7 +400,7 @@ fn one_change_at_a_time_and_no_late_report() {
     assert!(matches!(catalog.refused(gone(after[0])), MetaRefusal::BadChange { .. }));
     catalog.done(gone(old.replica_id));
     catalog.done(gone(old.replica_id));
-    // Given up in time: the learner goes, and its id is not given again.
+    // An early abort removes the learner, and its id is not reused.
     catalog.done(change(&done, &[old.node_id], &[]));
     let planned = catalog.group(id);
     let second = planned.replicas.last().unwrap().replica_id;
@@ -413,7 +412,7 @@ fn one_change_at_a_time_and_no_late_report() {
     let now = catalog.group(id);
     catalog.done(change(&now, &[old.node_id], &[]));
     assert!(catalog.group(id).replicas.last().unwrap().replica_id > second);
-    // While it is ready, with the membership that shows that it cannot happen any more.
+    // A ready change can be aborted with a membership that rules it out.
     let now = catalog.group(id);
     let third = now.replicas.last().unwrap().replica_id;
     catalog.done(Op::ReplicaCaughtUp(pb::ReplicaCaughtUp {
@@ -451,7 +450,7 @@ fn a_shard_goes_from_group_to_group_in_steps() {
     };
     assert_eq!(nodes(&catalog.group(from)), nodes(&catalog.group(to)));
     catalog.form(to);
-    // No member of either may change now.
+    // Neither group's membership may change now.
     for id in [from, to] {
         let group = catalog.group(id);
         let first = group.replicas[0].replica_id;
@@ -499,7 +498,7 @@ fn a_shard_goes_from_group_to_group_in_steps() {
     catalog.done(adopted(move_id));
     assert_eq!((place(&catalog).group_id, catalog.group(to).log_floor), (to, 4));
     assert_eq!((catalog.group(from).shards, catalog.group(to).shards), (0, 1));
-    // Another leader has adopted it once more, which is in the log: no replica begins with that either.
+    // Another leader repeats the adoption. The log floor must cover that entry too, so that no new replica replays it.
     catalog.done(Op::ShardAdopted(pb::ShardAdopted {
         shard_id,
         stream_id: stream_id.clone(),
@@ -509,7 +508,7 @@ fn a_shard_goes_from_group_to_group_in_steps() {
     catalog.done(adopted(move_id));
     assert_eq!(catalog.group(to).log_floor, 9);
     assert_eq!(place(&catalog).moving.unwrap().step(), MoveStep::Adopted);
-    // A stream is not forgotten while a shard of it is on its way.
+    // A stream cannot be forgotten while one of its shards is moving.
     catalog.done(Op::RemoveStream(pb::RemoveStream {
         namespace: "default".into(),
         name: "s".into(),
@@ -545,7 +544,7 @@ fn a_repeated_request_of_an_operator_gets_its_first_answer() {
     }
 }
 
-/// What a node is drained of can be changed, and outlives its restart, but not its end.
+/// The drain mode can be changed. It survives a restart of the node, but not its removal.
 #[test]
 fn a_node_is_drained_of_leaders_only_until_it_is_undrained() {
     let mut catalog = Catalog::new(3);
@@ -557,7 +556,11 @@ fn a_node_is_drained_of_leaders_only_until_it_is_undrained() {
     assert_eq!(now(&catalog), (NodeState::Draining, true));
     let revision = catalog.machine.revision();
     catalog.done(drain(3, true));
-    assert_eq!(catalog.machine.revision(), revision, "once more is no change");
+    assert_eq!(
+        catalog.machine.revision(),
+        revision,
+        "repeating the command changes nothing"
+    );
     let restart = pb::JoinNode {
         incarnation: 2,
         ..node(3)

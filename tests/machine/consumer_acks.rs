@@ -1,4 +1,4 @@
-//! Acks that stand for several messages. The session says which these are: for the shard, each is for its own messages.
+//! Cumulative acks. The session expands them, so the shard settles only the messages that an ack lists.
 
 use mainstem::wire::internal::v1::{self as pb, SettledKind};
 use mainstem::wire::v1::{AckPolicy, ConsumerSpec, RetentionPolicy};
@@ -33,6 +33,6 @@ fn an_ack_of_all_settles_its_own_message_however_late() {
     assert_eq!(
         (status.dead, status.acknowledged),
         (2, 1),
-        "it says nothing of other dead letters"
+        "the other dead letters are unaffected"
     );
 }

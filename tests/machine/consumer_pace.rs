@@ -1,4 +1,4 @@
-//! What a shard's leader decides when it puts claims into the log, and learns from their outcome.
+//! Rate-limited claims and ack latency reporting.
 
 use mainstem::machine::GroupOutcome;
 use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
@@ -45,7 +45,7 @@ fn new_messages_are_claimed_as_far_as_the_pace_allows() {
     };
     assert_eq!(take(1, MS, 4), [(1, 3, 1)]);
     assert_eq!(take(2, MS, 4), []);
-    assert_eq!(take(3, 200 * MS, 2), [(1, 3, 2)], "they come again in time");
+    assert_eq!(take(3, 200 * MS, 2), [(1, 3, 2)], "redeliveries ignore the limit");
     assert_eq!(take(4, 200 * MS, 99), [(4, 7, 1)]);
 }
 
@@ -85,15 +85,15 @@ fn the_time_until_an_ack_is_reported() {
         assert_eq!(
             consume(6 * MS, done(1, 5), 0),
             expected(&[0, 0, 0, 3]),
-            "each counts once"
+            "each message counts once"
         );
-        // The others come again, and then there is more time.
+        // The remaining messages are redelivered with a longer ack wait.
         assert!(consume(201 * MS, vec![], 3).is_empty());
         assert_eq!(
             consume(701 * MS, done(6, 3), 0),
             expected(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 3])
         );
-        // Too late: they took at least as long as they might.
+        // A late ack counts as the full ack wait.
         assert_eq!(consume(701 * MS, done(9, 2), 0), expected(&[0, 0, 0, 0, 0, 0, 0, 2]));
     }
 }

@@ -1,4 +1,4 @@
-//! Consumers of a shard against a plain model: what each message's state is, one by one.
+//! Checks a shard's consumers against a model that tracks the state of each message.
 
 mod fairness;
 
@@ -16,7 +16,7 @@ use crate::support::replica::Replica;
 
 pub const WAIT: u64 = 100;
 
-/// What the model knows of a message that was claimed.
+/// The modelled state of a claimed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MessageState {
     Held { session: u64, due: u64, attempt: u32 },
@@ -41,7 +41,7 @@ pub fn settled(kind: SettledKind, range: (u64, u64)) -> pb::Settled {
     }
 }
 
-/// One consumer, as it should be.
+/// The reference model of one consumer.
 struct Model {
     id: u64,
     max_deliver: u32,
@@ -70,7 +70,7 @@ impl Model {
         }
     }
 
-    /// Messages that are with clients, or wait for one.
+    /// Returns the messages that are held by a client or waiting for one.
     fn pending(&self) -> impl Iterator<Item = u64> {
         let is_pending = |state| matches!(state, MessageState::Held { .. } | MessageState::Waiting { .. });
         self.states
@@ -79,7 +79,7 @@ impl Model {
             .map(|(sequence, _)| *sequence)
     }
 
-    /// Whether messages may be delivered that never were.
+    /// Returns whether more messages may be delivered for the first time.
     fn has_room(&self) -> bool {
         let was_delivered = |state: &&MessageState| {
             matches!(
@@ -107,7 +107,7 @@ impl Model {
         }
     }
 
-    /// Checks that a claim got what it may get, and notes it.
+    /// Checks that a claim received only eligible messages, and records them.
     fn claimed(&mut self, claims: &[Claimed], session: u64, max: u64, tail: u64, now: u64) {
         let mut count = 0;
         let had_room = self.has_room();
@@ -116,17 +116,17 @@ impl Model {
                 count += 1;
                 let attempt = match self.states.get(&sequence) {
                     None => {
-                        assert_eq!(sequence, self.next, "new messages come in order");
+                        assert_eq!(sequence, self.next, "new messages are claimed in order");
                         self.next += 1;
                         1
                     }
                     Some(MessageState::Waiting { from, attempt }) => {
-                        assert!(*from <= now, "it was to wait");
+                        assert!(*from <= now, "the message was claimed before its delay ended");
                         attempt + 1
                     }
                     other => panic!("{sequence} was claimed, which is {other:?}"),
                 };
-                assert_eq!(run.attempt, attempt, "attempts count once");
+                assert_eq!(run.attempt, attempt, "each delivery counts as one attempt");
                 let due = now + WAIT;
                 self.states
                     .insert(sequence, MessageState::Held { session, due, attempt });
@@ -136,11 +136,14 @@ impl Model {
         let has_room = had_room && self.has_room();
         let is_waiting = |state: &MessageState| matches!(state, MessageState::Waiting { from, attempt } if *from <= now && (*attempt > 0 || has_room));
         let is_more = self.states.values().any(is_waiting) || (self.next < tail && has_room);
-        assert!(count == max || !is_more, "a client that takes {max} got {count}");
+        assert!(
+            count == max || !is_more,
+            "a claim for {max} messages received only {count}"
+        );
     }
 }
 
-/// `restarts`: after every step. Returns all that was written.
+/// Runs a random history and returns all writes. If `restarts` is true, the replica restarts after every step.
 fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut replica = Replica::keeping(retention);
@@ -168,7 +171,7 @@ fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
         now += random.random_range(0..WAIT / 2);
         match random.random_range(0..30) {
             0..6 => replica.publish(random.random_range(1..20), now),
-            // Of messages that clients have, too: they must not count as pending for ever.
+            // The purge can include held messages, which must then stop counting as pending.
             6 => {
                 purged = random.random_range(purged..=replica.shard().tail().get());
                 replica.apply(Op::Purge(pb::Purge {
@@ -221,7 +224,7 @@ fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
                 };
                 let claims = replica.consume(consume.clone());
                 model.claimed(&claims[0], session, max, tail, now);
-                // An answer that was lost is asked for again.
+                // Retry the claim, as after a lost response.
                 let again = pb::Consume {
                     settled: Vec::new(),
                     ..consume
@@ -247,7 +250,7 @@ fn play(seed: u64, retention: RetentionPolicy, restarts: bool) -> Vec<String> {
     replica.store.0.take().writes
 }
 
-/// Messages leave exactly when they may.
+/// Checks that messages are deleted exactly when the retention policy allows.
 fn check_retained(replica: &Replica, models: &[Model], (retention, purged): (RetentionPolicy, u64), seed: u64) {
     let tail = replica.shard().tail().get();
     let is_done = |sequence: &u64| match retention {
@@ -274,7 +277,7 @@ fn consumers_keep_to_the_model() {
             let is_same = play(seed, retention, false) == play(seed, retention, true);
             assert!(
                 is_same,
-                "seed {seed}, {retention:?}: a replica that restarts writes other bytes"
+                "seed {seed}, {retention:?}: a restarting replica wrote different bytes"
             );
         }
     }
@@ -324,7 +327,11 @@ fn a_session_that_ends_returns_everything() {
         .iter()
         .map(|run| (run.first.get(), run.count, run.attempt))
         .collect();
-    assert_eq!(runs, [(1, 3, 2), (4, 7, 1)], "what was not looked at does not count");
+    assert_eq!(
+        runs,
+        [(1, 3, 2), (4, 7, 1)],
+        "unused deliveries do not count as attempts"
+    );
 }
 
 #[test]
@@ -346,7 +353,11 @@ fn one_session_has_an_exclusive_consumer() {
     };
     assert_eq!(first(&consume(claim(7, 1, 2))), Some((1, 2, 1)));
     assert_eq!(first(&consume(claim(8, 1, 2))), None);
-    assert_eq!(first(&consume(claim(0, 0, 2))), None, "single calls never have it");
+    assert_eq!(
+        first(&consume(claim(0, 0, 2))),
+        None,
+        "a call without a session cannot hold the consumer"
+    );
     let takes_over = pb::Claim {
         takes_over: true,
         ..claim(8, 2, 3)
@@ -354,7 +365,7 @@ fn one_session_has_an_exclusive_consumer() {
     assert_eq!(
         first(&consume(takes_over)),
         Some((1, 2, 2)),
-        "what the former one had comes first"
+        "the former holder's messages are delivered first"
     );
     assert_eq!(first(&consume(claim(7, 2, 2))), None);
 }
@@ -374,7 +385,7 @@ fn a_clock_that_was_ahead_holds_nothing_up() {
         })
     };
     assert_eq!(first(&consume(hour + 1_000, 1)), Some((1, 2, 1)));
-    assert_eq!(first(&consume(1_000, 2)), None, "the wait has begun again");
+    assert_eq!(first(&consume(1_000, 2)), None, "the ack wait has restarted");
     assert_eq!(first(&consume(1_000 + WAIT, 3)), Some((1, 2, 2)));
 }
 
@@ -392,7 +403,7 @@ fn the_first_shard_decides_which_consumers_there_are() {
     assert!(!refused(replica.set(2, 1, 1, filtered("b", "y"))));
     assert!(
         refused(replica.set(2, 3, 1, filtered("b", "y"))),
-        "another change came first"
+        "the revision does not follow the current one"
     );
     assert!(!refused(replica.set(2, 2, 1, filtered("b", "y"))));
     let remove = Op::RemoveConsumer(pb::RemoveConsumer {
@@ -409,7 +420,8 @@ fn the_first_shard_decides_which_consumers_there_are() {
     assert_eq!(replica.shard().floor(), Sequence::FIRST);
 }
 
-/// Whoever comes late, dies, or returns messages: those of a key are with one session at a time, and come in order.
+/// Despite timeouts, lost clients and naks, the messages of a key are held by one session at a time and delivered in
+/// order.
 #[test]
 fn keys_are_with_one_session_at_a_time() {
     for seed in 0..30 {
@@ -421,14 +433,14 @@ fn keys_are_with_one_session_at_a_time() {
             ..spec("c")
         };
         replica.set(1, 1, 1, keyed);
-        // Of each message: its key, and the session that has it.
+        // The key of each message, and the session that holds it.
         let (mut keys, mut held) = (BTreeMap::new(), BTreeMap::new());
         let mut done = std::collections::BTreeSet::new();
         let (mut tail, mut next, mut now, mut number) = (1u64, 1u64, 1_000u64, 0);
         let mut step = 0;
         while step < 80 || done.len() < keys.len() {
             step += 1;
-            assert!(step < 20_000, "seed {seed}: something is never delivered");
+            assert!(step < 20_000, "seed {seed}: a message is never delivered");
             if step < 80 {
                 let count = random.random_range(0..6u64);
                 if count > 0 {
@@ -438,7 +450,7 @@ fn keys_are_with_one_session_at_a_time() {
                 tail += count;
             }
             now += random.random_range(1..30);
-            // What was not acknowledged in time goes to others.
+            // Messages that were not acknowledged in time can be redelivered to other sessions.
             held.retain(|_, (_, due)| *due > now);
             let mut settled = Vec::new();
             for _ in 0..random.random_range(0..4) {
@@ -503,9 +515,9 @@ fn keys_are_with_one_session_at_a_time() {
             let others: std::collections::BTreeSet<u32> = others.map(|(sequence, _)| keys[sequence]).collect();
             assert!(
                 last.keys().all(|key| !others.contains(key)),
-                "seed {seed}: a key is with two"
+                "seed {seed}: two sessions hold the same key"
             );
-            // A leader that did not get the answer asks again.
+            // Retry the claim, as after a lost response.
             let again = pb::Consume {
                 settled: vec![],
                 keys: None,
@@ -534,7 +546,7 @@ fn a_late_order_brings_no_consumer_back() {
     assert_eq!(replica.shard().consumers().count(), 1);
 }
 
-/// The last messages of some subjects are from before the consumer's beginning.
+/// With `last_per_subject`, the last messages of some subjects precede the consumer's start position.
 #[test]
 fn earlier_messages_come_first() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -566,6 +578,6 @@ fn earlier_messages_come_first() {
         runs.collect::<Vec<_>>()
     };
     assert_eq!(take(1, vec![]), [(2, 1, 1), (5, 2, 1)]);
-    assert_eq!(take(2, vec![]), [], "as many are pending as may be");
+    assert_eq!(take(2, vec![]), [], "max_ack_pending is reached");
     assert_eq!(take(3, vec![settled(SettledKind::Done, (1, 6))]), [(9, 2, 1)]);
 }

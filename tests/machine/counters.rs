@@ -1,4 +1,4 @@
-//! Counters against a plain model.
+//! Checks counter streams against a model.
 
 use std::collections::BTreeMap;
 
@@ -97,7 +97,7 @@ fn play(seed: u64) {
             ..pb::Publish::default()
         };
         let GroupOutcome::Published(outcomes) = replica.apply(Op::Publish(publish)) else {
-            panic!("it was published");
+            panic!("expected a publish outcome");
         };
         let found: Vec<_> = outcomes.iter().map(totals).collect();
         assert_eq!(found, expected, "seed {seed}");
@@ -105,10 +105,10 @@ fn play(seed: u64) {
             replica.restart();
         }
     }
-    // What is stored has the totals.
+    // The stored payloads hold the totals.
     let mut stored = BTreeMap::new();
     for batch in replica.store.0.borrow().batches.values() {
-        let view = BatchView::parse(batch.batch.clone()).expect("its checksums are right");
+        let view = BatchView::parse(batch.batch.clone()).expect("valid checksums");
         for record in view.records().map(Result::unwrap) {
             if batch.sequence_of(record.position).is_some() && record.subject != "-" {
                 assert!(record.headers.get("Mainstem-Increment").is_some());
@@ -143,7 +143,7 @@ fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
     assert_eq!(
         totals(&outcomes[2]),
         [2, i64::MAX - 1],
-        "nothing of the refused one was counted"
+        "the rejected batch changed no total"
     );
     let purge = pb::Purge {
         filter: "b".into(),
@@ -151,7 +151,7 @@ fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
     };
     copy.apply(|m, v, s| m.apply_purge(v, s, 2, &purge).unwrap().unwrap());
     assert_eq!(totals(&copy.publish(2, vec![add(7)])[0]), [3, 7]);
-    // Without its increments an item cannot be counted.
+    // An item without increments is malformed.
     let bare = pb::PublishItem {
         increments: vec![],
         ..add(7)
@@ -159,7 +159,7 @@ fn a_counter_does_not_wrap_around_and_ends_with_its_messages() {
     assert_eq!(copy.publish(3, vec![bare])[0], ItemOutcome::Refused(Refusal::BadBatch));
 }
 
-/// The stored batch differs from the one that was sent: a promoted mirror must know that one all the same.
+/// The stored batch differs from the batch that was sent, but a promoted mirror must still recognise a retry.
 #[test]
 fn a_mirror_goes_on_counting() {
     let mut origin = Copy::new(config(0));

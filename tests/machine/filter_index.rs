@@ -1,4 +1,4 @@
-//! The filter index against comparing each filter, and the work of an interest stream's entries.
+//! Checks the filter index against a linear search, and how filtered consumers skip unmatched ranges.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! What streams do not allow: changes of sealed ones, the removal of messages, more messages of a subject than they keep.
+//! Stream restrictions: sealing, `deny_delete`, `deny_purge`, `discard_new_per_subject`, the first sequence, and atomic
+//! batches.
 
 use mainstem::machine::{GroupOutcome, ItemOutcome, PurgeRefusal, Refusal, UpdateOutcome};
 use mainstem::model::batch::Codec;
@@ -62,7 +63,7 @@ fn update(replica: &mut Replica, revision: u64, change: impl FnOnce(&mut pb::Sha
     assert_eq!(outcome, GroupOutcome::Updated(UpdateOutcome::Applied));
 }
 
-/// Level 1 does not know single messages.
+/// Level 1 does not support deleting a single message.
 #[test]
 fn the_removal_of_one_message_removes_no_other_at_any_level() {
     for (level, left) in [(1, 5), (2, 4)] {
@@ -106,12 +107,16 @@ fn a_sealed_shard_stays_as_it_is() {
         };
         assert!((before.first, before.last) == (again.first, again.last) && again.whole_duplicate);
         assert!(matches!(&answers[3], ItemOutcome::AllDuplicates(known) if known.duplicates[0].original.is_some()));
-        assert_eq!(answers[4], sealed, "a part of it would be new");
+        assert_eq!(answers[4], sealed, "the batch contains a new message");
         replica.restart();
     }
     assert_eq!(purge(&mut replica, pb::Purge::default()), Err(PurgeRefusal::Sealed));
     assert_eq!(purge(&mut replica, only(1)), Err(PurgeRefusal::Sealed));
-    assert_eq!(replica.shard().due().messages, None, "nobody tries to expire them");
+    assert_eq!(
+        replica.shard().due().messages,
+        None,
+        "a sealed stream has no expiry deadline"
+    );
     replica.apply(Op::Expire(pb::Expire {
         shard_id: SHARD.get(),
         time_us: 1 << 50,
@@ -135,7 +140,7 @@ fn removal_is_denied_by_kind() {
     };
     assert_eq!(purge(&mut replica, all.clone()), Err(PurgeRefusal::PurgeDenied));
     assert_eq!(purge(&mut replica, only(2)), Ok(1));
-    assert_eq!(purge(&mut replica, only(2)), Ok(0), "it was gone");
+    assert_eq!(purge(&mut replica, only(2)), Ok(0), "the message was already deleted");
     update(&mut replica, 1, |config| {
         (config.deny_purge, config.deny_delete) = (false, true);
     });
@@ -143,7 +148,7 @@ fn removal_is_denied_by_kind() {
     assert_eq!(purge(&mut replica, all), Ok(4));
 }
 
-/// Subjects that take no more than they may, against a plain model; single messages go at random.
+/// Checks `discard_new_per_subject` against a model, while single messages are deleted at random.
 fn play(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let max = rng.random_range(1..4);
@@ -266,9 +271,13 @@ fn a_shard_begins_at_its_first_sequence() {
     assert_eq!(purge(&mut replica, pb::Purge::default()), Ok(2));
     assert_eq!(replica.shard().floor(), Sequence::new(5_002));
     update(&mut replica, 1, |config| config.duplicate_window_us = 5);
-    assert_eq!(replica.shard().tail(), Sequence::new(5_002), "it does not begin again");
+    assert_eq!(
+        replica.shard().tail(),
+        Sequence::new(5_002),
+        "an update does not reset the sequence"
+    );
 
-    // A mirror of a stream without messages that is promoted begins there, too.
+    // A promoted mirror of an empty stream also starts at the first sequence.
     let mut mirror = Replica::new(pb::ShardConfig {
         first_sequence: 5_000,
         follows: true,
@@ -306,10 +315,10 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
     let items = vec![
         single,
         atomic(["1", "2", "3"], &[("a", 0), ("b", 0), ("c", 1)]),
-        // What was expected changes within one entry.
+        // Expectations see the earlier items of the same entry.
         atomic(["4", "5", "6"], &[("a", 4), ("b", 2), ("c", 1)]),
         atomic(["4", "5", "6"], &[("a", 4), ("b", 3), ("c", 1)]),
-        // Sent again.
+        // A retry.
         atomic(["1", "2", "3"], &[("a", 0), ("b", 0)]),
         atomic(["7", "2", "8"], &[]),
         atomic(["7", "8", "7"], &[]),
@@ -330,7 +339,7 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
     assert_eq!(outcomes[5..], parts);
     assert_eq!(replica.shard().tail(), Sequence::new(8));
 
-    // A refusal is remembered as it was.
+    // The rejection is stored and repeated after a restart.
     let number = |sequence| pb::PublishItem {
         producer: Some(pb::ProducerStamp {
             producer_id: 1,

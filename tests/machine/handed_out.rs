@@ -1,4 +1,4 @@
-//! Who has a consumer's messages, when orders come twice or late.
+//! Which session holds a consumer's messages when commands are duplicated or arrive late.
 
 use mainstem::machine::{Claimed, GroupOutcome};
 use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
@@ -17,7 +17,7 @@ fn consumer(sharing: ConsumerSharing) -> ConsumerSpec {
     }
 }
 
-/// First sequence, count and attempt of each run.
+/// Returns the first sequence, count and attempt of each run.
 fn runs(claims: &[Vec<Claimed>]) -> Vec<(u64, u64, u32)> {
     let run = |claimed: &Claimed| (claimed.first.get(), claimed.count, claimed.attempt);
     claims.iter().flatten().map(run).collect()
@@ -43,7 +43,7 @@ fn claim(session: u64, number: u64, generation: u64) -> pb::Claim {
     }
 }
 
-/// The first shard has begun again, and its session has claimed here before this shard hears of that.
+/// The first shard was reset, and its session claims here before this shard applies the reset.
 #[test]
 fn the_session_of_an_exclusive_consumer_goes_on_after_a_reset() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -65,23 +65,23 @@ fn the_session_of_an_exclusive_consumer_goes_on_after_a_reset() {
     assert_eq!(
         runs(&replica.consume(consume(vec![], claim(6, 9, 4)))),
         [],
-        "an earlier one"
+        "an older generation is rejected"
     );
     assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 2, 5)))), [(1, 3, 1)]);
     assert_eq!(
         runs(&replica.consume(consume(vec![], claim(7, 3, 5)))),
         [],
-        "it has them"
+        "the session already holds the messages"
     );
     assert_eq!(runs(&replica.consume(consume(vec![], claim(8, 1, 6)))), [(1, 3, 2)]);
     assert_eq!(
         runs(&replica.consume(consume(vec![], claim(7, 4, 5)))),
         [],
-        "a later one has it"
+        "a newer generation holds the consumer"
     );
 }
 
-/// A shard that has missed a reset begins again with whatever change it hears of next.
+/// A shard that missed a reset applies it with the next update that it receives.
 #[test]
 fn a_reset_reaches_a_shard_with_a_later_change() {
     let mut replica = Replica::new(pb::ShardConfig {
@@ -107,12 +107,12 @@ fn a_reset_reaches_a_shard_with_a_later_change() {
     let take = |replica: &mut Replica, number: u64| runs(&replica.consume(consume(vec![], claim(7, number, 0))));
     assert_eq!(take(&mut replica, 1), [(1, 3, 1)]);
     replica.apply(set(3, 2));
-    assert_eq!(take(&mut replica, 2), [(1, 3, 1)], "everything comes again");
+    assert_eq!(take(&mut replica, 2), [(1, 3, 1)], "all messages are redelivered");
     replica.apply(set(2, 2));
-    assert_eq!(take(&mut replica, 3), [], "the reset itself is late, and was done");
+    assert_eq!(take(&mut replica, 3), [], "the late reset command is ignored");
 }
 
-/// It hears of that in the first shard only, and goes on to claim here.
+/// The session learns of the loss only from the first shard, and keeps claiming here.
 #[test]
 fn a_session_that_lost_an_exclusive_consumer_does_not_get_it_back() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -125,7 +125,7 @@ fn a_session_that_lost_an_exclusive_consumer_does_not_get_it_back() {
         ..pb::Settled::default()
     };
     assert_eq!(runs(&replica.consume(consume(vec![ended()], claim(7, 2, 5)))), []);
-    // In the first shard, who is next counts on from there.
+    // The first shard gives the next holder a higher generation.
     assert_eq!(
         runs(&replica.consume(consume(vec![ended()], claim(8, 1, 6)))),
         [(1, 3, 2)]
@@ -134,7 +134,7 @@ fn a_session_that_lost_an_exclusive_consumer_does_not_get_it_back() {
     assert_eq!(runs(&replica.consume(consume(vec![], claim(7, 3, 5)))), []);
 }
 
-/// A client whose connection broke says again what was not confirmed.
+/// After a reconnect, a client resends its unconfirmed naks.
 #[test]
 fn a_message_that_is_returned_twice_stays_with_the_next_client() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -163,9 +163,9 @@ fn a_message_that_is_returned_twice_stays_with_the_next_client() {
         let next = replica.consume(consume(vec![returned()], claim(holder + 1, 1, 0)));
         assert_eq!(runs(&next), [(1, 3, 2)]);
         let third = replica.consume(consume(vec![returned()], claim(20, holder, 0)));
-        assert_eq!(runs(&third), [], "{kind:?}: the next client has them");
+        assert_eq!(runs(&third), [], "{kind:?}: the next client still holds the messages");
     }
-    // The same session has it again.
+    // The messages are redelivered to the same session.
     let returned = |attempt| pb::Settled {
         kind: SettledKind::Returned.into(),
         ranges: vec![1, 3],
@@ -180,7 +180,7 @@ fn a_message_that_is_returned_twice_stays_with_the_next_client() {
     assert_eq!(runs(&replica.consume(consume(vec![returned(2)], claim(20, 30, 0)))), []);
 }
 
-/// It works in order, and has many messages at hand.
+/// The client prefetches many messages but processes them in order.
 #[test]
 fn what_the_client_of_an_exclusive_consumer_has_not_reached_does_not_die() {
     for is_late in [false, true] {
@@ -232,7 +232,11 @@ fn a_replayed_dead_letter_does_not_wait_for_the_message_that_waits_for_it() {
         settled(SettledKind::Revived, (1, 1)),
     ];
     let both = replica.consume(consume(back, claim(7, 3, 0)));
-    assert_eq!(runs(&both), [(1, 1, 1), (2, 1, 2)], "the third still waits for room");
+    assert_eq!(
+        runs(&both),
+        [(1, 1, 1), (2, 1, 2)],
+        "the third message is still over max_ack_pending"
+    );
 }
 
 fn set(id: u64, reset_revision: u64, replaces: u64) -> Op {
@@ -259,7 +263,10 @@ fn a_late_order_for_a_removed_consumer_leaves_the_one_that_has_its_name() {
     });
     let mut is_taken = |order| matches!(replica.apply(order), GroupOutcome::ConsumerSet(Ok(())));
     assert!(is_taken(set(2, 0, 0)));
-    assert!(!is_taken(set(1, 0, 0)), "only the first shard knows which one is left");
+    assert!(
+        !is_taken(set(1, 0, 0)),
+        "only the first shard knows which consumer remains"
+    );
     assert!(is_taken(set(3, 0, 2)));
     assert!(!is_taken(set(2, 0, 3)), "it was removed");
     assert_eq!(replica.shard().consumers().map(|(id, _)| id).collect::<Vec<_>>(), [3]);
@@ -280,7 +287,8 @@ fn an_ack_from_before_a_reset_leaves_its_message_in_the_replay() {
     assert_eq!(runs(&replica.consume(consume(said, claim(8, 1, 0)))), [(1, 2, 1)]);
 }
 
-/// The consumer's time stands still under a leader whose clock is a little behind.
+/// The consumer's time stalls under a leader whose clock is slightly behind, so consecutive claims can have the same
+/// timestamp.
 #[test]
 fn a_repeated_claim_by_key_returns_nothing_of_the_claim_before() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -367,7 +375,7 @@ fn what_was_given_back_unseen_comes_before_what_was_lost_behind_it() {
     );
 }
 
-/// The answer to the first one was lost, and a session has claimed the messages meanwhile.
+/// The response to the first attempt was lost, and a session has claimed the messages since.
 #[test]
 fn what_a_single_call_returns_twice_stays_with_a_session() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);

@@ -1,4 +1,4 @@
-//! What decides and does nothing else: the machines of shards and of the catalog, and the planner.
+//! Tests of the deterministic components: the shard and catalog state machines, and the placement planner.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
 mod bounded_work;

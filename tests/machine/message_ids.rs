@@ -1,4 +1,4 @@
-//! The de-duplication window: its memory, and its contents across feature levels, restarts and purges.
+//! The deduplication window: its memory use, and its contents across feature levels, restarts and purges.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

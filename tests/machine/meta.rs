@@ -1,5 +1,5 @@
-//! The catalog's machine over random histories: what must always hold, the same answers and the same bytes from one that
-//! is loaded again before every command, and how long a create takes among ten thousand streams.
+//! Runs the catalog over random histories. Checks its invariants, and that a machine reloaded before every command
+//! produces the same outcomes and writes. Also bounds the cost of creating a stream among ten thousand.
 
 use std::collections::BTreeMap;
 
@@ -23,10 +23,10 @@ fn load(store: &Store) -> MetaMachine {
         .meta
         .iter()
         .map(|((kind, key), record)| (*kind, key.as_slice(), record.as_slice()));
-    MetaMachine::load(records).expect("what was written can be loaded")
+    MetaMachine::load(records).expect("the stored records should load")
 }
 
-/// One that runs on, and one that is loaded again before every command.
+/// Two machines that apply the same commands. One keeps running, and the other is reloaded before every command.
 struct Pair {
     machine: MetaMachine,
     store: Store,
@@ -74,7 +74,7 @@ impl Pair {
         outcome
     }
 
-    /// What must always hold.
+    /// Checks the catalog's invariants.
     fn check(&self) {
         let machine = &self.machine;
         let mut live: Vec<(String, Vec<Filter>)> = vec![];
@@ -113,7 +113,11 @@ impl Pair {
             assert!(group.pooled || group.shards > 0);
             let mut nodes: Vec<u64> = group.replicas.iter().map(|replica| replica.node_id).collect();
             nodes.dedup();
-            assert_eq!(nodes.len(), group.replicas.len(), "one replica of a group on a node");
+            assert_eq!(
+                nodes.len(),
+                group.replicas.len(),
+                "a node holds at most one replica of a group"
+            );
             replica_ids.extend(group.replicas.iter().map(|replica| replica.replica_id));
         }
         assert!(in_group.is_empty(), "every group that holds a shard is known");
@@ -228,7 +232,7 @@ proptest! {
     })]
 
     #[test]
-    fn holds_over_any_history(init_first in any::<bool>(), steps in prop::collection::vec(step(), 1..80)) {
+    fn invariants_hold_over_any_history(init_first in any::<bool>(), steps in prop::collection::vec(step(), 1..80)) {
         let mut pair = Pair::new();
         let first = if init_first { [init(), node(1)] } else { [node(1), init()] };
         for op in first {
@@ -287,7 +291,7 @@ proptest! {
                     let known = StreamId::parse(&hex(id)).and_then(|id| pair.machine.stream(id).cloned());
                     let forget = pb::ForgetStream { stream_id: hex(id), dropped, ..pb::ForgetStream::default() };
                     if let MetaOutcome::StreamForgotten(_) = pair.apply("", Op::ForgetStream(forget)) {
-                        prop_assert!(dropped && known.is_some_and(|stream| stream.doomed), "only in two steps");
+                        prop_assert!(dropped && known.is_some_and(|stream| stream.doomed), "a stream must be doomed before it is forgotten");
                     }
                 }
                 Step::Wait(us) => pair.time_us += us,
@@ -307,7 +311,7 @@ fn ready() -> Pair {
 fn a_repeated_request_gets_its_first_answer() {
     let mut pair = ready();
     let first = pair.apply("r", create(1, spec("a", &["a"])));
-    // Another attempt brings another id for the stream.
+    // A retry proposes a different stream id.
     assert_eq!(pair.apply("r", create(2, spec("a", &["a"]))), first);
     let reused = pair.apply("r", create(3, spec("b", &["b"])));
     assert!(matches!(
@@ -328,9 +332,9 @@ fn a_repeated_request_gets_its_first_answer() {
     assert_eq!(
         pair.apply("remove", remove()),
         removed,
-        "though there is no such stream any more"
+        "the response is repeated although the stream is removed"
     );
-    // A proposer finds the same in the stored record, and only for the same request.
+    // A proposer gets the same response from the stored record, but only for the same request.
     let record = pair.store.0.borrow().meta[&(MetaKind::Request, b"remove".to_vec())].clone();
     assert_eq!(remembered(&record, &remove(), pair.time_us).unwrap(), Some(removed));
     let other = create(1, spec("a", &["a"]));
@@ -338,7 +342,7 @@ fn a_repeated_request_gets_its_first_answer() {
         remembered(&record, &other, pair.time_us).unwrap(),
         Some(MetaOutcome::Refused(MetaRefusal::RequestIdReused { .. }))
     ));
-    // What was refused may be tried again.
+    // A command with a new request id is executed normally.
     let refused = pair.apply("again", create(4, spec("x", &["b.>", "x"])));
     assert!(matches!(refused, MetaOutcome::StreamCreated(_)));
     let overlap = pair.apply("later", create(5, spec("y", &["x"])));
@@ -351,7 +355,7 @@ fn a_repeated_request_gets_its_first_answer() {
     let after = pair.apply("r", create(6, spec("a", &["a"])));
     assert!(
         matches!(after, MetaOutcome::StreamCreated(_)),
-        "forgotten after ten minutes"
+        "the request id expires after ten minutes"
     );
 }
 
@@ -387,7 +391,11 @@ fn shards_go_where_there_are_fewest() {
         ..pb::ForgetStream::default()
     };
     pair.apply("", Op::ForgetStream(forget));
-    assert_eq!(pair.machine.groups().count(), 3, "groups of its own go with the stream");
+    assert_eq!(
+        pair.machine.groups().count(),
+        3,
+        "dedicated groups are removed with their stream"
+    );
 }
 
 #[test]
@@ -401,7 +409,7 @@ fn an_unknown_command_stops() {
     assert!(MetaMachine::new().apply(&mut Store::new(false), &command).is_err());
 }
 
-/// Not a figure, a bound: a create among ten thousand streams must not compare with each of them.
+/// Creating a stream must not compare it with every existing stream. The time limit is a loose bound, not a benchmark.
 #[test]
 fn ten_thousand_streams() {
     let mut machine = MetaMachine::new();
@@ -421,7 +429,7 @@ fn ten_thousand_streams() {
     apply(node(1));
     let begun = cpu_time();
     for i in 0..10_000u128 {
-        // All under one first token, which is the worst for an index by first token.
+        // All subjects share their first token, which is the worst case for an index on the first token.
         let name = format!("s{i}");
         let spec = spec(&name, &[&format!("orders.{i}.>"), &format!("other.*.{i}")]);
         assert!(matches!(apply(create(i + 1, spec)), MetaOutcome::StreamCreated(_)));
@@ -436,7 +444,7 @@ fn ten_thousand_streams() {
     assert_eq!((stream.as_str(), theirs.as_str()), ("s777", "orders.777.>"));
 }
 
-/// As a cluster of one node wrote them before there could be several: `kind key record`, in hex.
+/// Catalog records written by a single-node release, as `kind key record` in hex.
 const FORMER: &str = include_str!("support/former_catalog.hex");
 
 #[test]
@@ -479,7 +487,7 @@ fn what_one_node_wrote_is_still_read() {
     assert_eq!((shape.groups[&group].wanted, shape.groups[&group].formed), (1, false));
     assert!(shape.moves.is_empty() && shape.splits.is_empty());
     assert_eq!(shape.settings, Default::default());
-    // Its next start makes it the first node of a cluster, with the replica that it has had all along.
+    // On its next start the node becomes the first node of a cluster, and keeps its catalog replica.
     let mut apply = |op| {
         let command = pb::MetaCommand {
             window_us: 0,

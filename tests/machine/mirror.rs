@@ -1,5 +1,5 @@
-//! A mirrored shard has the same messages at the same places as its origin, whatever happens there, and goes on as the
-//! origin would when it is promoted.
+//! A mirrored shard has the same messages at the same sequences as its origin, and behaves like the origin once it is
+//! promoted.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,7 @@ enum Step {
         advance: u64,
         ids: Vec<Option<u8>>,
         producer: Option<u64>,
-        /// Its messages replace all earlier ones, or those of their subjects.
+        /// Makes the messages rollups of the whole shard (`true`) or of their subjects (`false`).
         rollup: Option<bool>,
     },
     Purge {
@@ -54,9 +54,9 @@ enum Step {
     Follow {
         batches: usize,
     },
-    /// The mirror hears of deletions.
+    /// The mirror receives the origin's deletions.
     Deleted,
-    /// The mirror asks again.
+    /// The mirror reconnects.
     Reconnect,
 }
 
@@ -77,10 +77,10 @@ struct Pair {
     origin: Copy,
     mirror: Copy,
     time: u64,
-    /// By producer: its last number.
+    /// The last sequence of each producer.
     numbers: [u64; 4],
     purges_sent: PurgesSent,
-    /// The messages that the mirror has got, deleted or not.
+    /// The sequences that the mirror has received, including deleted messages.
     sent: BTreeSet<u64>,
 }
 
@@ -150,7 +150,7 @@ impl Pair {
         if deleted {
             part.deleted = self.origin.deleted();
         }
-        // Only what comes with the last batches may say that nothing is left.
+        // Only a transfer with no batches may report that the origin is empty.
         part.is_empty &= part.batches.is_empty();
         self.origin.add_ids(&mut part, &mut self.purges_sent);
         for batch in &part.batches {
@@ -162,10 +162,10 @@ impl Pair {
                 return;
             }
         }
-        panic!("it makes no progress: {part:?}");
+        panic!("the mirror makes no progress: {part:?}");
     }
 
-    /// Each copy knows the same messages by their ids, as far as the mirror ever had them.
+    /// Checks that both copies detect the same duplicates, among the messages that the mirror has received.
     fn compare_ids(&mut self) {
         let places = self.origin.ids();
         for id in (0..30).map(|id| format!("id-{id}")) {
@@ -179,7 +179,7 @@ impl Pair {
     }
 
     fn catch_up(&mut self) {
-        // The origin may have begun to remove what is over its limits.
+        // The origin may be in the middle of enforcing its limits.
         self.step(&Step::Expire { advance: 0 });
         self.follow(usize::MAX, false);
         self.follow(0, true);
@@ -197,7 +197,7 @@ impl Pair {
     }
 }
 
-/// Whether a message with this id is a duplicate. If not, it is stored.
+/// Publishes a message with this id and returns whether it was a duplicate.
 fn is_known(copy: &mut Copy, time: u64, id: &str) -> bool {
     let before = copy.machine.tail();
     match copy.publish(time, vec![item(&[Some(id.to_owned())], None)]).as_slice() {
@@ -238,13 +238,13 @@ proptest! {
         steps.iter().for_each(|step| pair.step(step));
         pair.catch_up();
 
-        // It goes on as the origin would.
+        // After promotion, the mirror behaves like the origin.
         let mut next = config(false, max_messages);
         next.epoch_mark = 77;
         pair.mirror.update(9, next);
         prop_assert_eq!(pair.mirror.machine.epochs().newest(), 77);
         for producer in 1..4 {
-            // One whose messages were all removed before they were mirrored is not known here.
+            // A producer is unknown here if all its messages were deleted before they were mirrored.
             let Some((_, last)) = pair.mirror.machine.producer(producer) else { continue };
             let number = last + 1;
             let item = || item(&[None], Some((producer, number)));
@@ -254,14 +254,14 @@ proptest! {
             };
             let tail = pair.mirror.machine.tail();
             prop_assert_eq!(stored(pair.mirror.publish(pair.time, vec![item()])), (tail, false));
-            prop_assert_eq!(stored(pair.mirror.publish(pair.time, vec![item()])), (tail, true), "sent again");
+            prop_assert_eq!(stored(pair.mirror.publish(pair.time, vec![item()])), (tail, true), "a retry is a duplicate");
         }
         pair.compare_ids();
     }
 }
 
-/// The producers of a batch that was mirrored are known, and of one that was not are not: a batch that is sent again after a
-/// promotion is stored exactly if it is not here.
+/// A mirror knows only the producer sequences of batches that it has stored. After a promotion, a retried batch is
+/// therefore stored if and only if it is missing.
 #[test]
 fn producers_never_run_ahead_of_the_messages() {
     let mut origin = Copy::new(config(false, None));
@@ -289,7 +289,7 @@ fn producers_never_run_ahead_of_the_messages() {
     assert_eq!(mirror.machine.messages(), 200);
 }
 
-/// The origin has forgotten the producer, whose numbers have begun again.
+/// The origin has expired the producer, whose sequence has restarted.
 #[test]
 fn a_promoted_mirror_repeats_no_answer_whose_time_is_over() {
     let mut origin = Copy::new(config(false, None));
@@ -317,7 +317,7 @@ fn a_former_writer_whose_clock_was_fast_remembers_ids_as_a_mirror() {
     assert!(is_known(&mut former, 1_001, "x"));
 }
 
-/// A rescue has forgotten that eu handed the stream over.
+/// A rescue has lost the record that `eu` failed the stream over to `us`.
 #[test]
 fn a_former_writer_never_writes_in_the_epoch_of_its_successor() {
     let one = || vec![item(&[None], None)];
@@ -358,7 +358,7 @@ fn a_mirror_that_gets_no_batch_goes_on_as_a_restarted_one() {
     assert_eq!(mirror.machine.digest(), restarted.machine.digest());
 }
 
-/// The times of its messages stand still, and the origin goes on forgetting ids.
+/// The origin's append times stall, but the origin keeps expiring ids.
 #[test]
 fn a_mirror_of_a_shard_whose_clock_was_fast_remembers_no_more_ids_than_any_origin() {
     let mut origin = Copy::unchecked(pb::ShardConfig {
@@ -400,18 +400,19 @@ fn only_what_fits_is_mirrored() {
     assert!(matches!(mirror.mirror(&all), MirrorOutcome::Stored { .. }));
     assert!(
         matches!(mirror.mirror(&all), MirrorOutcome::Stored { .. }),
-        "a second time"
+        "mirroring is idempotent"
     );
     assert_eq!(mirror.machine.tail(), origin.machine.tail());
 
-    // Its own messages are refused, and change nothing that it remembers of producers.
+    // Local publishes are rejected and do not change the producer state.
     let digest = mirror.machine.digest();
     let outcomes = mirror.publish(90, vec![item(&[None], Some((1, 1)))]);
     assert!(matches!(outcomes.as_slice(), [ItemOutcome::Refused(_)]));
     assert_eq!(mirror.machine.digest(), digest);
     assert_eq!(mirror.machine.next_expiry(), None);
 
-    // Promoted, it has a history of its own: what the former origin goes on with is refused, also once it follows again.
+    // After a promotion the histories diverge. New data from the former origin is rejected, even once this copy mirrors
+    // again.
     let mut promoted = config(false, None);
     promoted.epoch_mark = 8;
     mirror.update(2, promoted);
@@ -429,7 +430,7 @@ fn only_what_fits_is_mirrored() {
     assert_eq!(mirror.machine.last_time(), Some(TimeUs::new(91)));
 }
 
-/// The consumers of the cluster that wrote it until now may still need them.
+/// Consumers in the previous writer cluster may still need the messages.
 #[test]
 fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
     let mut replica = Replica::keeping(RetentionPolicy::Limits);
@@ -450,7 +451,8 @@ fn a_mirror_without_consumers_keeps_its_messages_when_it_is_promoted() {
     }
 }
 
-/// An origin with two mirrors: one that has everything before something is removed, and one that gets it only afterwards.
+/// Returns two promoted mirrors of an origin on which `remove` deletes messages. The first mirror syncs before and
+/// after the deletion, and the second only after it.
 fn removed(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy)) -> [Copy; 2] {
     let mut origin = Copy::new(config(false));
     let mut mirrors = [Copy::new(config(true)), Copy::new(config(true))];
@@ -479,7 +481,7 @@ fn removed(config: impl Fn(bool) -> pb::ShardConfig, remove: impl Fn(&mut Copy))
     mirrors
 }
 
-/// Whoever has no answer yet sends a message again, maybe to the cluster that writes the stream by now.
+/// A producer without a response retries, possibly against the new writer cluster.
 #[test]
 fn a_job_that_is_done_is_not_stored_again_after_a_promotion() {
     let queue = |follows| pb::ShardConfig {
@@ -543,7 +545,7 @@ fn an_old_value_does_not_replace_a_newer_one_after_a_promotion() {
     let mirrors = removed(newest, |origin| {
         let newer = ["five", "six"].map(|id| Some(id.to_owned()));
         origin.publish(20, vec![item(&newer, None)]);
-        assert_eq!(origin.machine.messages(), 3, "of three subjects");
+        assert_eq!(origin.machine.messages(), 3, "one message for each of three subjects");
     });
     for mut mirror in mirrors {
         for id in ["one", "two", "four"] {

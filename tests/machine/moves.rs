@@ -1,5 +1,5 @@
-//! A shard sealed in one group and adopted in another, over random histories: what was stored is there with the same
-//! sequences, producers and ids go on, and only one of the two groups ever writes.
+//! Shard moves between groups. Messages keep their sequences, producers and message ids carry over, and only one group
+//! writes at a time.
 
 use mainstem::machine::group::{is_adoptable, waits_for};
 use mainstem::machine::port::ShardView as _;
@@ -32,7 +32,7 @@ fn config() -> pb::ShardConfig {
             max_age_us: Some(3_000),
             ..Limits::default()
         }),
-        // What is removed needs several entries.
+        // Deletions need several entries.
         trim_batches_max: Some(2),
         ..pb::ShardConfig::default()
     }
@@ -123,7 +123,7 @@ fn first_of(outcome: GroupOutcome) -> (Sequence, bool) {
     (stored.first, stored.whole_duplicate)
 }
 
-/// One replica was loaded since the last removal, and so stops the next one elsewhere if that is an entry of feature level 1.
+/// At feature level 1, a replica that was reloaded since the last purge stops the next purge at a different batch.
 #[test]
 fn a_check_finds_what_differs_and_changes_nothing() {
     let purge = |before| pb::GroupCommand {
@@ -153,7 +153,7 @@ fn a_check_finds_what_differs_and_changes_nothing() {
         let GroupOutcome::Checked(digests) = outcome else {
             panic!("{outcome:?}");
         };
-        assert_eq!((digests.len(), digests[1]), (2, 0), "one is not here");
+        assert_eq!((digests.len(), digests[1]), (2, 0), "the unknown shard has digest 0");
         digests[0]
     };
     let before = check(&mut steady, &store);
@@ -164,12 +164,12 @@ fn a_check_finds_what_differs_and_changes_nothing() {
             .unwrap();
     }
     assert_ne!(check(&mut loaded, &copy), check(&mut steady, &store));
-    // What is sealed may be gone from replicas that are loaded later.
+    // A sealed shard counts as missing, because replicas that load later may not have it.
     apply(&mut steady, &store, seal(TO, 5)).unwrap();
     assert_eq!(check(&mut steady, &store), 0);
 }
 
-/// A leader that does not know that the shard went on, and came back, proposes what is over.
+/// A stale leader proposes an old adoption after the shard has moved away and back.
 #[test]
 fn an_adoption_that_is_over_is_of_no_effect() {
     let store = Store::new(false);
@@ -182,7 +182,7 @@ fn an_adoption_that_is_over_is_of_no_effect() {
     let (tail_2, digest_2, _) = sealed(apply(&mut to, &store, seal(GROUP, 6)).unwrap());
     apply(&mut from, &store, adopt(TO, 6, tail_2, digest_2)).unwrap();
     store.0.borrow_mut().writes.clear();
-    // As after a restart, too, when only what is recorded as the group's is loaded.
+    // The same holds after a restart, which loads only the shards that the group owns.
     for late in [&mut to, &mut GroupMachine::data(TO, [])] {
         for op in [create(), adopt(GROUP, 5, tail, digest), unseal(5)] {
             let outcome = apply(late, &store, op).unwrap();
@@ -199,7 +199,7 @@ fn an_adoption_that_is_over_is_of_no_effect() {
         }
     }
     assert!(store.0.borrow().writes.is_empty());
-    // From there on it goes on.
+    // A later move still works.
     let (tail, digest, _) = sealed(apply(&mut from, &store, seal(TO, 7)).unwrap());
     let outcome = apply(&mut to, &store, adopt(GROUP, 7, tail, digest)).unwrap();
     assert_eq!(outcome, GroupOutcome::Adopted { tail, existed: false });
@@ -214,7 +214,7 @@ fn a_move_that_was_given_up_is_none() {
     apply(&mut from, &store, publish(100, 1, 1, Some("x".into()))).unwrap();
     let (tail, digest, _) = sealed(apply(&mut from, &store, seal(TO, 5)).unwrap());
     assert_eq!(apply(&mut from, &store, unseal(5)).unwrap(), GroupOutcome::Unsealed);
-    // It goes on where it was, and no other group takes it.
+    // The shard continues at its tail, and the target group cannot adopt it.
     assert_eq!(
         first_of(apply(&mut from, &store, publish(200, 1, 2, None)).unwrap()),
         (tail, false)
@@ -224,7 +224,7 @@ fn a_move_that_was_given_up_is_none() {
         matches!(taken, Err(ApplyError::Adopt(AdoptFault::NotSealed { .. }))),
         "{taken:?}"
     );
-    // A seal of it that comes late is of no effect, also where it never was sealed, and after a restart.
+    // A late seal has no effect, even for a move that was never sealed, and even after a restart.
     for again in [seal(TO, 5), seal(TO, 4), unseal(5), unseal(4)] {
         assert_eq!(apply(&mut from, &store, again).unwrap(), GroupOutcome::Unsealed);
     }
@@ -234,7 +234,7 @@ fn a_move_that_was_given_up_is_none() {
         first_of(apply(&mut again, &store, publish(300, 1, 3, None)).unwrap()),
         (tail.plus(1), false)
     );
-    // The next move goes its way; what is reported of the one before does not open it again.
+    // The next move proceeds, and a late unseal of the previous move does not reopen the shard.
     let (tail, digest, existed) = sealed(apply(&mut again, &store, seal(TO, 6)).unwrap());
     assert_eq!((tail, existed), (Sequence::new(4), false));
     assert_eq!(
@@ -285,7 +285,7 @@ fn nothing_of_a_sealed_shard_changes() {
     );
     assert_eq!(store.0.borrow().writes, Vec::<String>::new());
     assert_eq!(from.shard(SHARD).unwrap().next_expiry(), None);
-    // The same from one that was loaded again.
+    // A reloaded machine behaves the same.
     let mut again = GroupMachine::data(GROUP, [store.load()]);
     assert_eq!(
         sealed(apply(&mut again, &store, seal(TO, 5)).unwrap()),
@@ -309,7 +309,7 @@ fn an_adoption_must_find_what_the_seal_said() {
     apply(&mut from, &store, publish(100, 1, 1, None)).unwrap();
     not_sealed(fault(&store, adopt(GROUP, 5, Sequence::new(2), 0)));
     let (tail, digest, _) = sealed(apply(&mut from, &store, seal(TO, 5)).unwrap());
-    // Another move, another group, another shard of things.
+    // A different move, a different group, and different contents.
     not_sealed(fault(&store, adopt(GROUP, 6, tail, digest)));
     not_sealed(fault(&store, adopt(GroupId::new(4), 5, tail, digest)));
     for (tail, digest) in [(tail.plus(1), digest), (tail, digest ^ 1)] {
@@ -319,7 +319,8 @@ fn an_adoption_must_find_what_the_seal_said() {
     let entry = command(adopt(GROUP, 5, tail, digest));
     assert_eq!(waits_for(&entry), Some((GROUP, LogIndex::new(77))));
     assert_eq!(waits_for(&command(create())), None);
-    // What it needs is here, though who sealed it were gone; and again once it was adopted. Another move's is not.
+    // The shard is adoptable without the replica that sealed it, and stays so after adoption. This does not hold for
+    // another move.
     let other = command(adopt(GROUP, 6, tail, digest));
     let adoptable = |entry: &pb::GroupCommand| is_adoptable(entry, &store).unwrap();
     assert!(adoptable(&entry) && !adoptable(&other) && !adoptable(&command(create())));
@@ -328,7 +329,7 @@ fn an_adoption_must_find_what_the_seal_said() {
     assert!(adoptable(&entry) && !adoptable(&other));
 }
 
-/// What happens to a shard.
+/// An operation on the shard.
 #[derive(Debug, Clone)]
 enum Step {
     Publish { producer: u64, again: bool, id: Option<u8> },
@@ -358,10 +359,10 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// One shard that goes between three groups, loaded again in each, and one that stays: every answer and all that is stored
-    /// is the same.
+    /// Compares a shard that moves between three groups with one that stays. All outcomes and stored data must be
+    /// equal.
     #[test]
-    fn a_shard_that_moves_is_as_one_that_stays(steps in prop::collection::vec(step(), 1..60)) {
+    fn moving_shard_matches_stationary_shard(steps in prop::collection::vec(step(), 1..60)) {
         let (store, still_store) = (Store::new(false), Store::new(false));
         let mut still = GroupMachine::data(GROUP, []);
         let mut groups: Vec<GroupMachine> =
@@ -381,7 +382,7 @@ proptest! {
                     let op = publish(time, producer, *last, id.map(|id| format!("id{id}")));
                     let here = apply(&mut groups[at], &store, op.clone()).unwrap();
                     prop_assert_eq!(&here, &apply(&mut still, &still_store, op.clone()).unwrap());
-                    // Where it was before, it is answered where it went; where it never was, not at all.
+                    // Former owners report where the shard went, and other groups report that it is missing.
                     for (n, group) in groups.iter_mut().enumerate().filter(|(n, _)| *n != at) {
                         let before = store.0.borrow().writes.len();
                         let there = apply(group, &store, op.clone()).unwrap();
@@ -443,7 +444,7 @@ fn a_producer_goes_on_in_the_new_group() {
     apply(&mut from, &store, publish(100, 1, 1, None)).unwrap();
     let (tail, digest, _) = sealed(apply(&mut from, &store, seal(TO, 1)).unwrap());
     apply(&mut to, &store, adopt(GROUP, 1, tail, digest)).unwrap();
-    // Sent again, because the answer was lost on the way.
+    // A retry after a lost response.
     assert_eq!(
         first_of(apply(&mut to, &store, publish(150, 1, 1, None)).unwrap()),
         (Sequence::new(1), true)
@@ -454,7 +455,8 @@ fn a_producer_goes_on_in_the_new_group() {
     );
 }
 
-/// Groups count their terms each for itself: a shard may come to one whose term is lower than that of its last answers.
+/// Each group counts its own terms, so a shard can move to a group whose term is lower than that of its stored
+/// responses.
 #[test]
 fn a_shard_may_come_to_a_group_of_a_lower_term() {
     let store = Store::new(false);
@@ -471,7 +473,7 @@ fn a_shard_may_come_to_a_group_of_a_lower_term() {
     at(&mut to, 2, adopt(GROUP, 5, tail, digest));
     let (second, again) = first_of(at(&mut to, 2, publish(200, 1, 2, None)));
     assert!(second > first && !again);
-    // The answers are reported again as they were, also from what was written.
+    // The stored responses are repeated unchanged, also after a reload.
     assert_eq!(first_of(at(&mut to, 2, publish(300, 1, 1, None))), (first, true));
     let found = store.shard_state(SHARD).unwrap().unwrap();
     let producers = found.producers.iter().map(|(id, record)| (*id, record.as_ref()));
@@ -521,7 +523,7 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
     assert_eq!(moving(&catalog), None);
     assert!(
         catalog.machine.group(GroupId::new(first.to_group)).is_none(),
-        "its new group goes"
+        "the target group is removed"
     );
     assert_eq!(catalog.group(from).shards, 1);
     let sealed = |move_id| {
@@ -541,10 +543,10 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
             shard_id,
             stream_id: stream_id.clone(),
             move_id,
-            why: "a node is away".into(),
+            why: "a node is offline".into(),
         })
     };
-    // What is decided first counts: once it is given up its seal is not taken any more, and it is over when it is unsealed.
+    // The first decision wins. After an abort the seal is rejected, and the move ends once the shard is unsealed.
     catalog.done(plan());
     let second = moving(&catalog).unwrap();
     assert!(second.to_group > first.to_group && second.move_id > first.move_id);
@@ -552,21 +554,21 @@ fn a_move_that_is_given_up_leaves_the_shard_where_it_is() {
     catalog.done(give_up(second.move_id));
     catalog.done(give_up(second.move_id));
     let refusal = catalog.refused(sealed(second.move_id));
-    assert!(refusal.to_string().contains("was given up"), "{refusal}");
+    assert!(refusal.to_string().contains("was aborted"), "{refusal}");
     assert!(
         matches!(catalog.refused(plan()), MetaRefusal::InFlight { .. }),
-        "not over yet"
+        "the aborted move has not ended yet"
     );
     catalog.done(abort(second.move_id));
     assert_eq!(moving(&catalog), None);
     assert_eq!(catalog.group(from).shards, 1);
-    // Once its seal is reported there is no way back.
+    // Once the seal is reported, the move cannot be aborted.
     catalog.done(plan());
     let third = moving(&catalog).unwrap();
     catalog.form(third.to_group);
     catalog.done(sealed(third.move_id));
     for back in [abort(third.move_id), give_up(third.move_id)] {
         let refusal = catalog.refused(back);
-        assert!(refusal.to_string().contains("can only go on"), "{refusal}");
+        assert!(refusal.to_string().contains("can no longer be aborted"), "{refusal}");
     }
 }

@@ -1,4 +1,4 @@
-//! Streams that keep only the newest messages of each subject, and the space that the others leave, against a plain model.
+//! Checks `max_per_subject` against a model, and that the space of replaced messages is reclaimed.
 
 use mainstem::model::Sequence;
 use mainstem::model::batch::Codec;
@@ -11,7 +11,7 @@ use crate::support::replica::Replica;
 use crate::support::{Record, SHARD, encode};
 
 fn record(rng: &mut StdRng) -> Record {
-    // Some subjects are written rarely: what is kept of them stays among what is not.
+    // Some subjects are written rarely, so that their retained messages lie among deleted ones.
     let subject = match rng.random_range(0..50) {
         0 => rng.random_range(10..20),
         _ => rng.random_range(0..5),
@@ -36,7 +36,7 @@ fn play(seed: u64) {
         ..pb::ShardConfig::default()
     };
     let mut replica = Replica::new(config.clone());
-    // This one remembers nothing of the entries before.
+    // This replica restarts before every entry, so its caches are always empty.
     let mut cold = Replica::new(config);
     let mut kept: Vec<(u64, String)> = Vec::new();
     let mut next = 1;

@@ -1,5 +1,5 @@
-//! The planner over random clusters and random misfortune: it comes to rest, never goes below a quorum, spreads, does not
-//! go to and fro, empties drained nodes, and says the same for the same. Bugs that are planted must be found.
+//! Runs the planner over random clusters and random faults. It must converge, preserve quorums, spread replicas, avoid
+//! oscillation, empty drained nodes, and be deterministic. Injected bugs must be detected.
 //!
 //! A failure prints its input; `PLACEMENT_CASES=n` runs more.
 
@@ -33,14 +33,14 @@ proptest! {
     })]
 
     #[test]
-    fn comes_to_rest_and_does_no_harm(story in story()) {
+    fn planner_converges_safely(story in story()) {
         if let Err(what) = live(&story, None) {
             prop_assert!(false, "seed {}: {what}", story.seed);
         }
     }
 }
 
-/// Whether some of many stories finds the bug. The same stories each time.
+/// Asserts that at least one scenario of a fixed set detects `bug`.
 #[track_caller]
 fn must_be_found(what: &str, bug: Change) {
     let config = ProptestConfig {
@@ -51,15 +51,15 @@ fn must_be_found(what: &str, bug: Change) {
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(config, rng);
     for round in 0..256 {
         let story = story().new_tree(&mut runner).unwrap().current();
-        // What harms nothing at all may be found by a panic of the world, too.
+        // A panic in the simulated cluster also counts as detection.
         let lived = std::panic::catch_unwind(|| live(&story, Some(bug)));
         if let Ok(Ok(())) = lived {
             continue;
         }
-        println!("{what}: found by story {round}, seed {}: {lived:?}", story.seed);
+        println!("{what}: detected by scenario {round}, seed {}: {lived:?}", story.seed);
         return;
     }
-    panic!("{what}: nobody noticed");
+    panic!("{what}: no scenario detected the bug");
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn planted_leaders_go_to_and_fro() {
 
 #[test]
 fn planted_drained_nodes_are_forgotten() {
-    must_be_found("drained nodes keep what they have", |_, actions| {
+    must_be_found("drained nodes keep their replicas", |_, actions| {
         actions.retain(|action| match &action.step {
             Step::ChangeReplicas { reason, .. } => *reason != ChangeReason::Drain,
             _ => true,
@@ -185,7 +185,7 @@ fn a_choice_tells_its_reasons() {
         &Request {
             replicas: 3,
             placement: placement.as_ref(),
-            exclude: [(NodeId::new(8), "asked for".to_string())].into(),
+            exclude: [(NodeId::new(8), "excluded".to_string())].into(),
             ..Request::default()
         },
     );
@@ -193,14 +193,14 @@ fn a_choice_tells_its_reasons() {
     println!("{text}");
     assert_eq!(
         text,
-        "node-1 (#1): chosen 3.: 1 replicas of the group in its zone, 4 replicas on it\n\
-         node-2 (#2): chosen 1.: 0 replicas of the group in its zone, 0 replicas on it\n\
-         node-3 (#3): chosen 2.: 0 replicas of the group in its zone, 9 replicas on it\n\
-         node-4 (#4): not needed: it has more to do (9 replicas)\n\
-         node-5 (#5): not: cannot be reached\n\
-         node-6 (#6): not: being drained\n\
-         node-7 (#7): not: zone d is not allowed\n\
-         node-8 (#8): not: asked for\n"
+        "node-1 (#1): choice 3: 1 replicas of the group in its zone, 4 replicas on the node\n\
+         node-2 (#2): choice 1: 0 replicas of the group in its zone, 0 replicas on the node\n\
+         node-3 (#3): choice 2: 0 replicas of the group in its zone, 9 replicas on the node\n\
+         node-4 (#4): not needed: higher load (9 replicas)\n\
+         node-5 (#5): not eligible: unreachable\n\
+         node-6 (#6): not eligible: being drained\n\
+         node-7 (#7): not eligible: zone d is not allowed\n\
+         node-8 (#8): not eligible: excluded\n"
     );
     let more = place(
         &all,
@@ -211,7 +211,10 @@ fn a_choice_tells_its_reasons() {
         },
     );
     assert_eq!((more.nodes.len(), more.missing), (5, 1));
-    assert!(more.to_string().ends_with("1 more are needed and there are none\n"));
+    assert!(
+        more.to_string()
+            .ends_with("1 more nodes are needed, but none are eligible\n")
+    );
 }
 
 #[test]
@@ -229,11 +232,11 @@ fn what_is_held_counts_for_the_spread() {
     assert!(
         choice
             .to_string()
-            .contains("node-2 (#2): not needed: zone \"a\" holds 1 replicas")
+            .contains("node-2 (#2): not needed: zone \"a\" already holds 1 replicas")
     );
 }
 
-/// Not a figure, a bound: the planner runs every second.
+/// The planner runs every second, so it must scale. The time limit is a loose bound, not a benchmark.
 #[test]
 fn ten_thousand_groups() {
     let nodes: Vec<pb::NodeRecord> = (1..=10)
@@ -280,7 +283,7 @@ fn ten_thousand_groups() {
     }
     for group in &groups {
         let ids = group.replicas.iter().map(|replica| ReplicaId::new(replica.replica_id));
-        // All of the first tenth are led from one place.
+        // Skew the leaders of the first tenth of the groups.
         let leader = match group.group_id < 1_000 {
             true => group.replicas.iter().max_by_key(|replica| replica.node_id).unwrap(),
             false => &group.replicas[0],
@@ -311,10 +314,10 @@ fn ten_thousand_groups() {
         actions
             .iter()
             .any(|action| matches!(&action.step, Step::ChangeReplicas { add, .. } if add == &[NodeId::new(10)])),
-        "the empty node gets something"
+        "the empty node receives a replica"
     );
     assert!((cpu_time() - begun).as_secs() < 5);
-    // What somebody has just had handed over stays where it is.
+    // Leaderships that were just transferred on request stay in place.
     for report in reports.nodes.values_mut() {
         report.handed_over = groups.iter().map(|group| GroupId::new(group.group_id)).collect();
     }
@@ -344,7 +347,7 @@ fn three_nodes_make_three_meta_voters_and_a_fourth_none() {
     assert_eq!(world.meta_voters.len(), 3);
     let node = |world: &World, id| world.machine.node(NodeId::new(id)).unwrap().meta_replica_id;
     assert!(!world.meta_voters.contains(&node(&world, 4)));
-    // A dead voter is replaced, not before its time is over.
+    // A dead voter is replaced, but only after `replace_after`.
     let dead = node(&world, 2);
     world.up.insert(NodeId::new(2), false);
     for _ in 0..world::REPLACE_AFTER_S - 2 {
@@ -356,8 +359,8 @@ fn three_nodes_make_three_meta_voters_and_a_fourth_none() {
     world.join(5, "b");
     world.join(6, "b");
     world.settle().unwrap();
-    assert_eq!(world.meta_voters.len(), 5, "five that live, of six");
-    // Without a spare node a dead voter stays: fewer voters are no better.
+    assert_eq!(world.meta_voters.len(), 5, "five of the six nodes are live");
+    // Without a spare node a dead voter stays, because removing it would not improve fault tolerance.
     let mut world = three();
     world.up.insert(NodeId::new(3), false);
     world.settle().unwrap();
@@ -378,7 +381,7 @@ fn a_lost_replica_waits_for_a_node_and_says_so() {
         text.contains("lost: ") && text.contains("no node can take it"),
         "{text}"
     );
-    assert!(text.contains("node-1 (#1): holds a replica already"), "{text}");
+    assert!(text.contains("node-1 (#1): already holds a replica"), "{text}");
     world.join(4, "a");
     world.settle().unwrap();
     world.check_rest().unwrap();
@@ -406,10 +409,7 @@ fn a_pooled_stream_is_split_out_and_scaled() {
     for group in after {
         let group = world.machine.group(GroupId::new(group)).unwrap();
         assert_eq!((group.replicas.len(), group.shards, group.pooled), (3, 1, false));
-        assert!(
-            group.log_floor > 0,
-            "no replica is born from the log that holds the adoption"
-        );
+        assert!(group.log_floor > 0, "no new replica replays the adoption from the log");
     }
     assert_eq!(groups(&world, "s2"), other);
     world.update("s1", |spec| spec.replicas = 1);
@@ -458,7 +458,7 @@ fn a_drained_node_gives_its_leaders_away_first() {
     assert!(matches!(removed, MetaOutcome::NodeChanged(_)), "{removed:?}");
 }
 
-/// Where the replicas of each group are.
+/// Returns the nodes that hold each group's replicas.
 fn places(world: &World) -> Vec<(u64, Vec<u64>)> {
     let groups = world.machine.groups();
     groups
@@ -466,7 +466,7 @@ fn places(world: &World) -> Vec<(u64, Vec<u64>)> {
         .collect()
 }
 
-/// Groups of several replicas that a node leads.
+/// Returns the number of multi-replica groups that a node leads.
 fn led_by(world: &World, node: u64) -> usize {
     let leads = |group: &&std::sync::Arc<pb::GroupRecord>| {
         let leader = world.rafts[&GroupId::new(group.group_id)].leader;
@@ -480,7 +480,7 @@ fn reasons(world: &World) -> String {
     world.plan().iter().map(|action| format!("{action}\n")).collect()
 }
 
-/// The transfer would fill it, and then the next one.
+/// Otherwise the transfer would fill that node's disk, and then the next node's.
 #[test]
 fn a_node_without_room_is_given_no_replica() {
     let mut world = three();
@@ -516,7 +516,7 @@ fn a_node_without_room_is_given_no_replica() {
     assert_eq!(chosen(&reports), []);
 }
 
-/// However soon a node may be replaced.
+/// This holds even with the shortest `replace_after`.
 #[test]
 fn what_is_away_is_not_rebuilt_where_it_is_away() {
     let mut world = three();
@@ -537,7 +537,7 @@ fn what_is_away_is_not_rebuilt_where_it_is_away() {
     }
 }
 
-/// Whether a drain waits for another node, and not only for what is on its way.
+/// The plan distinguishes a drain that needs another node from one that is only waiting for transfers in progress.
 #[test]
 fn a_drain_says_when_no_node_can_take_what_is_left() {
     let mut world = three();
@@ -561,7 +561,7 @@ fn a_drain_says_when_no_node_can_take_what_is_left() {
     assert!(places(&world).iter().all(|(_, nodes)| !nodes.contains(&1)));
 }
 
-/// Its disk may be gone tomorrow, and nobody asked for the move.
+/// The target's disk could fail, so an unrequested move is not worth the risk.
 #[test]
 fn the_only_copy_never_moves_for_balance() {
     let mut world = World::new(1);
@@ -584,7 +584,7 @@ fn the_only_copy_never_moves_for_balance() {
         "{}",
         reasons(&world)
     );
-    // What is new goes where there is room, and what is asked for is done.
+    // New groups go to the least loaded node, and an explicit drain still moves the replicas.
     world.create(1, 1, true);
     assert_eq!(held(&world).last().unwrap().1, [2]);
     world.drain(1, false);

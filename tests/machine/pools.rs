@@ -1,4 +1,5 @@
-//! Which groups streams share: by replicas and placement; and what becomes of a pool when nodes are lost.
+//! Pooled and dedicated groups: which streams share groups, how pools recover from lost nodes, and the limit on
+//! dedicated groups.
 
 use mainstem::machine::{MetaOutcome, MetaRefusal};
 use mainstem::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
@@ -9,7 +10,7 @@ use mainstem::wire::v1::StreamSpec;
 
 use crate::support::catalog::Catalog;
 
-/// Pooled groups whose nodes are gone are rebuilt when they hold nothing, or hold nothing any more.
+/// A lost pooled group is replaced once it holds no shards.
 #[test]
 fn a_lost_pool_is_rebuilt() {
     let mut catalog = Catalog::new(4);
@@ -41,7 +42,7 @@ fn a_lost_pool_is_rebuilt() {
     let refusal = catalog.refused(remove(false));
     assert!(matches!(refusal, MetaRefusal::WouldBreakQuorum { .. }), "{refusal}");
     catalog.done(remove(true));
-    // The one that was empty has a successor on a node that lives; the other one holds what was lost.
+    // The empty group is replaced on a live node. The other group still holds the lost shard.
     let after = pool(&catalog);
     assert_eq!(after.len(), 2);
     assert!(after.contains(&(full, 1)), "{after:?}");
@@ -51,7 +52,7 @@ fn a_lost_pool_is_rebuilt() {
         "{after:?}"
     );
     assert!(catalog.machine.group(GroupId::new(three)).is_some(), "it has a quorum");
-    // With its last stream it goes, too.
+    // The other group is replaced once its last stream is forgotten.
     catalog.done(Op::RemoveStream(pb::RemoveStream {
         namespace: "default".into(),
         name: "one".into(),
@@ -72,7 +73,7 @@ fn a_lost_pool_is_rebuilt() {
     assert!(last.iter().all(|(id, _)| listed.contains(id)) && !listed.contains(&full));
 }
 
-/// Its only replica is damaged, and its node goes on.
+/// The group's only replica is damaged, but its node keeps running.
 #[test]
 fn a_group_whose_replica_has_ended_gets_no_new_streams() {
     let mut catalog = Catalog::new(1);
@@ -96,7 +97,7 @@ fn a_group_whose_replica_has_ended_gets_no_new_streams() {
     }
 }
 
-/// Its replica may have begun the change, and then needs the new one for a quorum.
+/// The old replica may have started the joint change, after which it needs the new replica for a quorum.
 #[test]
 fn a_group_that_was_moving_to_a_lost_node_gets_no_new_streams() {
     let mut catalog = Catalog::new(2);
@@ -160,8 +161,8 @@ fn pools_are_by_replicas_and_placement() {
     let refusal = catalog.refused(create(&spec, &[]));
     assert_eq!(
         refusal.to_string(),
-        "3 replicas need 3 nodes: the cluster has 3, 3 of them live, 0 of those active and allowed by the placement; \
-         add nodes, undrain one that is being drained, or ask for fewer replicas"
+        "3 replicas need 3 nodes: the cluster has 3, of which 3 are live and 0 are also active and allowed by the \
+         placement. Add nodes, undrain a node, or request fewer replicas"
     );
     let any = StreamSpec {
         placement: None,

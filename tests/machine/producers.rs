@@ -1,5 +1,7 @@
-//! What an ack to a producer stands for, over random histories of programs that end and come back under the same id and epoch
-//! while their batches are under way, send again what was not answered, and reuse the number of what was refused.
+//! Checks that an ack always refers to the bytes that were sent.
+//!
+//! In the random histories, producers restart with the same id and epoch while batches are in flight, retry
+//! unacknowledged batches, and reuse the sequences of rejected batches.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -14,7 +16,7 @@ use proptest::test_runner::{RngAlgorithm, TestError, TestRng, TestRunner};
 
 use crate::support::{GROUP, Record, SHARD, Store, encode};
 
-/// One replica, whose store keeps what was trimmed: so that it can be looked up what was stored where.
+/// A replica whose store keeps trimmed batches, so that tests can check where each batch was stored.
 struct Shard {
     machine: GroupMachine,
     store: Store,
@@ -77,14 +79,14 @@ impl Shard {
         self.machine = GroupMachine::data(GROUP, [self.store.load()]);
     }
 
-    /// The last number of a producer's epoch, as the applied state has it.
+    /// Returns a producer's last consumed sequence in `epoch`.
     fn last(&self, id: u64, epoch: u64) -> u64 {
         let known = self.machine.shard(SHARD).unwrap().producer(id);
         known.filter(|(of, _)| *of == epoch).map_or(0, |(_, last)| last)
     }
 }
 
-/// A batch of one message that is like no other.
+/// Returns a batch with one unique message.
 fn batch(token: u64) -> Bytes {
     let record = Record {
         subject: format!("s.{token}"),
@@ -109,18 +111,18 @@ fn item(id: u64, epoch: u64, sequence: u64, batch: Bytes) -> pb::PublishItem {
 #[derive(Debug, Clone)]
 enum Step {
     Send(usize),
-    /// The program ends. The next one is told what is used up as of now, and knows nothing of what is under way.
+    /// The producer restarts. It learns its last consumed sequence, but knows nothing of the batches in flight.
     Restart {
         program: usize,
         newer: bool,
     },
-    /// It has lost its session, and sends again what was not answered.
+    /// The producer loses its session and retries its unacknowledged batches.
     Again(usize),
-    /// A call to another node was not answered: a copy stays there, and another attempt is made.
+    /// A forwarded request times out. A copy stays in flight while the request is retried.
     Copy(prop::sample::Index),
     Apply(usize),
     Purge,
-    /// The replica starts again.
+    /// The replica restarts.
     Reload,
 }
 
@@ -168,7 +170,7 @@ struct Story {
     programs: Vec<Program>,
     under_way: VecDeque<Sent>,
     tokens: u64,
-    /// Refused because their number was used for another.
+    /// Batches that were rejected because another batch had used their sequence.
     never: HashSet<u64>,
 }
 
@@ -200,7 +202,7 @@ impl Story {
         for token in story.never {
             prop_assert!(
                 !times.contains_key(&format!("s.{token}")),
-                "{token} was refused for good"
+                "{token} was stored although it was permanently rejected"
             );
         }
         Ok(())
@@ -256,7 +258,8 @@ impl Story {
                     prop_assert_eq!(found, &batch(sent.token), "an ack for another batch: {:?}", sent);
                 }
                 ItemOutcome::Refused(Refusal::ProducerSequenceReused) => drop(self.never.insert(sent.token)),
-                // It did not happen: the number is free for the next, if that is not under way already.
+                // The sequence was not consumed, so the next batch can reuse it unless a later batch is already in
+                // flight.
                 ItemOutcome::Refused(Refusal::StreamFull)
                     if (program.epoch, program.next) == (sent.epoch, sent.number + 1) =>
                 {
@@ -272,12 +275,12 @@ impl Story {
 
 proptest! {
     #[test]
-    fn an_ack_stands_for_the_bytes_that_were_sent(limits in limits(), steps in steps()) {
+    fn ack_refers_to_the_bytes_that_were_sent(limits in limits(), steps in steps()) {
         Story::run(2, limits, &steps)?;
     }
 }
 
-/// Entries of level 1 are applied as they always were, without a look at the bytes: the stories must find that.
+/// Level 1 entries do not compare digests, so the scenarios must detect a wrong ack at that level.
 #[test]
 fn the_stories_find_acks_for_other_bytes() {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
@@ -302,7 +305,8 @@ fn describe(outcome: &ItemOutcome) -> String {
     }
 }
 
-/// The answer to a number is for the batch that used it up: whatever became of that since, and whether it was stored or not.
+/// A stored response belongs to the batch that consumed the sequence, even if that batch was rejected or has since been
+/// purged.
 #[test]
 fn a_number_is_for_one_batch() {
     let limits = Limits {
@@ -331,10 +335,11 @@ fn a_number_is_for_one_batch() {
             _ => shard.restart(),
         }
     }
-    assert_eq!(ask(&mut shard, 3, batch(3)), "2 false", "the next number goes on");
+    assert_eq!(ask(&mut shard, 3, batch(3)), "2 false", "the next sequence is accepted");
 }
 
-/// What a node would not let through now may have been stored before the stream was changed: it comes empty, with its digest.
+/// A batch that a node now rejects may have been stored before the stream changed. The node proposes an empty batch
+/// with the original digest.
 #[test]
 fn an_empty_batch_stands_for_what_was_sent() {
     let mut shard = Shard::new(2, Limits::default());
@@ -347,11 +352,11 @@ fn an_empty_batch_stands_for_what_was_sent() {
     assert_eq!(ask(void(1, 1)), "1 true");
     assert_eq!(ask(void(1, 2)), "PRODUCER_SEQUENCE_REUSED");
     assert_eq!(ask(void(2, 2)), "BAD_BATCH");
-    assert_eq!(ask(item(1, 1, 2, batch(2))), "BAD_BATCH", "its number is used up");
+    assert_eq!(ask(item(1, 1, 2, batch(2))), "BAD_BATCH", "the sequence is consumed");
     assert_eq!(ask(item(1, 1, 2, batch(3))), "PRODUCER_SEQUENCE_REUSED");
 }
 
-/// Batches of before an upgrade are not known by their bytes: who sends them again is answered as before.
+/// Batches stored before an upgrade have no digest, so a retry is matched by its sequence alone.
 #[test]
 fn what_level_1_has_stored_is_answered_as_before() {
     let mut shard = Shard::new(1, Limits::default());
@@ -372,7 +377,7 @@ fn what_level_1_has_stored_is_answered_as_before() {
     assert_eq!(ask(&mut shard, 2, 4), "PRODUCER_SEQUENCE_REUSED");
 }
 
-/// The question of a producer that comes back changes nothing, at any level.
+/// A returning producer's probe for its last sequence changes nothing, at any level.
 #[test]
 fn asking_for_the_last_number_changes_nothing() {
     for level in [1, 2] {
@@ -402,7 +407,7 @@ fn asking_for_the_last_number_changes_nothing() {
     }
 }
 
-/// A replica of the released program does not know the field, and forgets by the shard's clock.
+/// A level 1 release ignores `producers_us` and expires producers by the shard's clock.
 #[test]
 fn at_level_1_producers_are_forgotten_as_the_released_program_does() {
     const IDLE: u64 = 1 << 40;
@@ -429,7 +434,7 @@ fn at_level_1_producers_are_forgotten_as_the_released_program_does() {
             ..pb::Publish::default()
         }));
     }
-    // Its time was taken before the second publish.
+    // The expiry's timestamp was taken before the second publish.
     let expired = shard.apply(Op::Expire(pb::Expire {
         shard_id: SHARD.get(),
         time_us: IDLE - 10,

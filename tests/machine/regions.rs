@@ -1,6 +1,8 @@
-//! Three clusters that have one stream: each with its catalog and its shards, which hear of each other late, twice, in another
-//! order, or not at all. Whoever is promoted, by agreement or by force, nothing that was acknowledged disappears, and no two
-//! copies that count as equal differ. The design is in docs/decisions/0074; `invariants` lists what is checked.
+//! Simulates one stream replicated across three clusters, each with its own catalog and shards.
+//!
+//! Messages between the clusters are delayed, duplicated, reordered or lost. Under planned and forced promotions, no
+//! acknowledged message may be lost, and copies that count as equal must be equal. The design is in
+//! `docs/internals/regions.md`, and `invariants` lists the checks.
 //!
 //! `SEED=s` runs one schedule and prints its steps. `SEEDS=n` makes each test search `n` schedules, from `SEED` on if that is set.
 
@@ -19,17 +21,17 @@ use planted::Planted;
 use schedule::Promotions;
 use world::World;
 
-/// Schedules of each of the five searches.
+/// Number of schedules in each of the five searches.
 const SEEDS: u64 = 2_000;
 
-/// How often each event has happened.
+/// The number of times that each event has occurred.
 type Seen = BTreeMap<&'static str, u64>;
 
 fn number_in(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
-/// The seeds of one of the searches with the same kind of promotions.
+/// Returns the seeds of search number `part`.
 fn seeds(part: u64) -> Range<u64> {
     let first = number_in("SEED");
     let count = number_in("SEEDS").unwrap_or(if first.is_some() { 1 } else { SEEDS });
@@ -37,7 +39,7 @@ fn seeds(part: u64) -> Range<u64> {
     first..first + count
 }
 
-/// Runs one schedule. The error tells what did not hold.
+/// Runs one schedule. The error describes the violated invariant.
 fn run(seed: u64, promotions: Promotions, planted: Option<Planted>, is_traced: bool) -> Result<Seen, String> {
     let ran = std::panic::catch_unwind(|| {
         let mut world = World::new(seed, promotions, planted, is_traced);
@@ -99,7 +101,7 @@ fn search(promotions: Promotions, part: u64) {
         "id of another cluster sent again",
     ];
     for what in always.iter().chain(by_force) {
-        assert!(seen.contains_key(what), "the schedules never came to this: {what}");
+        assert!(seen.contains_key(what), "no schedule reached this event: {what}");
     }
 }
 

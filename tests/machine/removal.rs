@@ -1,5 +1,7 @@
-//! Nodes that are removed in quick succession never take the catalog's quorum along: its own voters change one step behind the
-//! catalog, which is told who they are.
+//! Removing nodes in quick succession must never break the catalog's quorum.
+//!
+//! The Raft group's actual voters lag behind the voters that the catalog wants, so each removal command reports the
+//! actual ones.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +10,7 @@ use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
 
 use crate::support::catalog::{Catalog, change, node};
 
-/// A catalog, and who votes in its group: one set, or two while a change is under way.
+/// A catalog and the actual voters of its Raft group: one set, or two during a joint change.
 struct Voters {
     catalog: Catalog,
     sets: Vec<BTreeSet<u64>>,
@@ -30,7 +32,7 @@ impl Voters {
         }
     }
 
-    /// What the leader tells with a removal now.
+    /// Returns the voters that the leader would report with a removal.
     fn to_pb(&self) -> pb::MetaVoters {
         let sets = self.sets.iter().map(|set| pb::VoterSet {
             replicas: set.iter().copied().collect(),
@@ -41,7 +43,7 @@ impl Voters {
         }
     }
 
-    /// One step of the group towards what the catalog wants: into a joint set, and out of it.
+    /// Moves the Raft group one step toward the desired voters: into a joint configuration, or out of it.
     fn step(&mut self) {
         let wanted: BTreeSet<u64> = meta(&self.catalog).voters.into_iter().collect();
         match self.sets.len() {
@@ -51,7 +53,7 @@ impl Voters {
         }
     }
 
-    /// A set most of which is on nodes that were removed.
+    /// Returns a voter set that has lost its majority to removed nodes, if any.
     fn lost(&self) -> Option<&BTreeSet<u64>> {
         let present: BTreeSet<u64> = self
             .catalog
@@ -85,14 +87,14 @@ fn of_four_voters_two_do_not_go_at_once() {
     voters.catalog.done(first);
     let second = remove(3, Some(voters.to_pb()));
     let broken = MetaRefusal::WouldBreakQuorum {
-        what: "the meta group".into(),
+        what: "the catalog".into(),
         live: 2,
         needed: 3,
     };
     assert_eq!(voters.catalog.refused(second), broken);
     voters.step();
     let joint = remove(3, Some(voters.to_pb()));
-    assert_eq!(voters.catalog.refused(joint), broken, "the former set votes as well");
+    assert_eq!(voters.catalog.refused(joint), broken, "the former set still votes");
     voters.step();
     let after = remove(3, Some(voters.to_pb()));
     voters.catalog.done(after);
@@ -120,7 +122,8 @@ fn the_only_voter_stays_until_another_one_votes() {
     assert_eq!(voters.lost(), None);
 }
 
-/// What a leader looked up before another command was applied is refused, and looked up again.
+/// A command with voters that were read before another command was applied is rejected, so that the leader reads them
+/// again.
 #[test]
 fn voters_that_were_read_too_early_do_not_count() {
     let mut voters = Voters::new(5, 5);
@@ -128,12 +131,12 @@ fn voters_that_were_read_too_early_do_not_count() {
     voters.catalog.done(remove(5, Some(early.clone())));
     let refusal = voters.catalog.refused(remove(4, Some(early)));
     assert!(matches!(refusal, MetaRefusal::StaleEpoch { .. }), "{refusal}");
-    // A leader of the released version tells nothing, and is obeyed as before.
+    // A leader of an older release reports no voters, and its command is accepted.
     voters.catalog.done(remove(4, None));
 }
 
-/// Removals, successors of damaged replicas, other wishes and steps of the group, by chance; a removal may have been looked up
-/// before some of them. `Err` names what was lost.
+/// Runs random removals, replica replacements, voter changes and Raft steps. A removal may carry voters that were read
+/// earlier. Returns `Err` if the quorum is lost.
 fn live(seed: u64, tells: bool) -> Result<(), String> {
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     let mut chance = move |below: u64| {
@@ -208,11 +211,11 @@ fn whatever_goes_a_majority_of_the_voters_stays() {
     let blind = (1..=1_500).find(|seed| live(*seed, false).is_err());
     assert!(
         blind.is_some(),
-        "what the leader tells makes no difference: the stories are too tame"
+        "no history loses the quorum without reported voters, so the histories are too weak"
     );
 }
 
-/// A group may have made its change before the catalog is told: the node counts in both memberships.
+/// A group may commit its change before it reports to the catalog, so both memberships must keep a quorum.
 #[test]
 fn a_node_stays_that_a_changed_group_may_need() {
     let mut catalog = Catalog::new(3);
@@ -226,7 +229,7 @@ fn a_node_stays_that_a_changed_group_may_need() {
     }
     let group = catalog.group(id);
     let holder = |at: usize| group.replicas[at].node_id;
-    // From three to two: nothing is copied, the joint change may be made at once.
+    // Shrinking from three to two copies nothing, so the joint change can commit immediately.
     catalog.done(change(&group, &[], &[group.replicas[2].replica_id]));
     let forced = |node_id| {
         Op::RemoveNode(pb::RemoveNode {
@@ -235,14 +238,14 @@ fn a_node_stays_that_a_changed_group_may_need() {
             ..pb::RemoveNode::default()
         })
     };
-    // The catalog's own group has one voter, which stays.
+    // Do not pick the catalog's only voter.
     let other = if holder(1) == 1 { holder(0) } else { holder(1) };
     let mut before = catalog.copy();
     before.done(forced(other));
     assert_eq!(
         before.node(other).state(),
         NodeState::Removed,
-        "as the released version had it"
+        "cluster version 1 allows the removal"
     );
     catalog.done(Op::SetClusterVersion(pb::SetClusterVersion { version: 2 }));
     assert!(matches!(
@@ -251,8 +254,8 @@ fn a_node_stays_that_a_changed_group_may_need() {
     ));
 }
 
-/// A node that comes back with an empty disk is let in when its former self is removed. Removed streams do not stand in the way, and
-/// those that do are named.
+/// A node with a wiped disk can join once its former identity is removed. Removed streams do not block that removal,
+/// and the rejection names the streams that do.
 #[test]
 fn only_streams_that_somebody_has_keep_a_node() {
     let mut catalog = Catalog::new(2);
@@ -289,7 +292,7 @@ fn only_streams_that_somebody_has_keep_a_node() {
     catalog.done(forced);
 }
 
-/// Nobody is left who could end the move of its shard.
+/// No replica is left to complete the move of the stream's shard.
 #[test]
 fn a_stream_that_was_lost_on_its_way_is_forgotten() {
     let mut catalog = Voters::new(3, 3).catalog;

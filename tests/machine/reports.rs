@@ -1,4 +1,4 @@
-//! What is gathered of a large cluster is looked through once.
+//! Indexing the status reports of a large cluster takes a single pass.
 
 use mainstem::control::reports::{Gathered, Picture};
 use mainstem::model::{GroupId, NodeId};
@@ -6,7 +6,7 @@ use mainstem::wire::internal::v1 as pb;
 
 use crate::support::cpu_time;
 
-/// Three nodes with so many groups of three replicas, and these shards in them.
+/// Returns the records and reports of three nodes with `groups` groups of three replicas and `shards` shards.
 fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
     let replica = |group: u64, node: u64| group * 3 + node;
     let records = (0..groups).map(|id| pb::GroupRecord {
@@ -52,7 +52,8 @@ fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
     (records.collect(), gathered)
 }
 
-/// Not figures, bounds: it is done for each `cluster health`, and shards wait meanwhile.
+/// This runs for every `cluster health` call and delays shards while it does. The time limit is a loose bound, not a
+/// benchmark.
 #[test]
 fn a_hundred_thousand_shards_are_looked_through_once() {
     for groups in [16, 20_000] {
@@ -62,7 +63,7 @@ fn a_hundred_thousand_shards_are_looked_through_once() {
         for shard in 0..100_000 {
             let group = shard % groups;
             let reported = picture.shard(GroupId::new(group), shard).unwrap();
-            assert_eq!(reported.tail, shard + group % 3, "as its leader has it");
+            assert_eq!(reported.tail, shard + group % 3, "the leader's report is used");
         }
         for record in &records {
             let reported = picture.group(record, &|node| node.to_string(), &|_| None);

@@ -1,4 +1,4 @@
-//! The catalog after a rescue, when its lost entries have had effects on the nodes that are left.
+//! The catalog after a rescue, when lost log entries have already taken effect on the surviving nodes.
 
 use mainstem::machine::MetaRefusal;
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
@@ -50,14 +50,17 @@ fn nothing_that_lost_entries_gave_is_given_again() {
     assert_eq!(skipped(new_shard, new_group), (false, false));
     assert!(new_shard > shard && new_group > group);
     assert!(cluster.is_skipped(replica, |ids| ids.replica_id));
-    // Its grace period was over, but its shards are in use again.
+    // The stream's grace period had ended, but a lost entry may have restored it.
     let forget = Op::ForgetStream(pb::ForgetStream {
         stream_id: old,
         ..pb::ForgetStream::default()
     });
     assert!(matches!(catalog.refused(forget), MetaRefusal::GraceNotEnded { .. }));
     catalog.done(undelete());
-    assert!(revision(&catalog) > revision(&lost), "its shards would ignore it");
+    assert!(
+        revision(&catalog) > revision(&lost),
+        "the shards would ignore a lower revision"
+    );
 }
 
 /// The new replica may have become the only voter.
@@ -79,7 +82,7 @@ fn a_change_from_before_is_not_given_up_while_its_node_may_come_back() {
     assert!(matches!(catalog.refused(abort), MetaRefusal::InFlight { .. }));
 }
 
-/// A leader that was cut off has the entry, and the others gave its ids to another stream.
+/// A partitioned leader has the entry, while the other nodes assigned the same ids to another stream.
 #[test]
 fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
     for dedicated in [false, true] {
@@ -112,7 +115,7 @@ fn a_stream_that_never_became_active_is_forgotten_with_its_ids() {
     }
 }
 
-/// The same for the mirror that was to take the place of a stream that is set aside. That one stays.
+/// The mirror that was to replace a quarantined stream is also forgotten. The quarantined stream remains.
 #[test]
 fn the_new_shards_of_a_rejoin_are_forgotten_too() {
     let mut catalog = Catalog::new(3);
@@ -135,7 +138,7 @@ fn the_new_shards_of_a_rejoin_are_forgotten_too() {
     assert!(cluster.is_skipped(theirs, |ids| ids.shard_id));
 }
 
-/// The catalog has forgotten the edit that raised the limit. Restoring the stream is no edit.
+/// The catalog has lost the update that raised the limit. Restoring the stream does not count as an update.
 #[test]
 fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
     let mut catalog = Catalog::new(3);
@@ -168,7 +171,7 @@ fn a_shard_keeps_its_later_limits_until_the_stream_is_edited() {
     replica.apply(update(stream.revision + 1, 0, Some(3)));
     assert_eq!(replica.shard().messages(), 3);
 
-    // Also an edit that changes nothing in the catalog has to reach the shards.
+    // Even an update that changes nothing in the catalog must reach the shards.
     let (revision, spec) = (stream.revision, stream.spec.clone());
     catalog.done(Op::UpdateStream(pb::UpdateStream {
         namespace: "default".into(),

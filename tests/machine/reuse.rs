@@ -1,5 +1,5 @@
-//! Names and subjects that pass from one stream to another while some nodes still have an old view: what they publish is
-//! stored where it belongs, or refused.
+//! Names and subjects that pass from one stream to another while some nodes have a stale view. Their publishes must be
+//! stored in the right stream or rejected.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::support::{GROUP, Record, SHARD, Store, encode};
 
 const GRACE_US: u64 = 1_000_000;
 
-/// The only shard of a stream, in a group of its own.
+/// A stream's only shard, in a dedicated group.
 struct Shard {
     store: Store,
     group: GroupMachine,
@@ -51,7 +51,7 @@ impl Shard {
             ..pb::Publish::default()
         };
         let GroupOutcome::Published(mut outcomes) = self.apply(ShardOp::Publish(publish)) else {
-            panic!("the shard is there");
+            panic!("the shard exists");
         };
         outcomes.remove(0)
     }
@@ -61,7 +61,7 @@ impl Shard {
     }
 }
 
-/// What the reconciler gives a shard.
+/// Returns the config that the reconciler would give a shard.
 fn config(stream: &pb::StreamRecord) -> pb::ShardConfig {
     pb::ShardConfig {
         closed: stream.state() == StreamState::Removed && stream.publish_revision > 0,
@@ -73,7 +73,7 @@ fn config(stream: &pb::StreamRecord) -> pb::ShardConfig {
 struct World {
     catalog: Catalog,
     shards: BTreeMap<String, Shard>,
-    /// All streams, after each change: what a node that is behind goes by.
+    /// A snapshot of all streams after each change. A lagging node uses an older snapshot.
     views: Vec<Vec<pb::StreamRecord>>,
     next_id: u128,
 }
@@ -98,7 +98,7 @@ impl World {
         outcome
     }
 
-    /// Every node comes to know this version.
+    /// Upgrades every node to `version`.
     fn raise(&mut self, version: u32) {
         self.catalog.raise(version);
         self.look();
@@ -117,19 +117,19 @@ impl World {
         assert!(!matches!(outcome, MetaOutcome::Refused(_)), "{outcome:?}");
     }
 
-    /// The view of a node that lacks the last so many changes.
+    /// Returns the view of a node that lags by `behind` changes.
     fn view(&self, behind: usize) -> &[pb::StreamRecord] {
         &self.views[(self.views.len() - 1).saturating_sub(behind)]
     }
 
-    /// How far a node is behind that has the last view in which this was true of a stream.
+    /// Returns the lag of the last view in which `predicate` held for a stream.
     fn behind(&self, is_so: impl Fn(&pb::StreamRecord) -> bool) -> usize {
         let newest = self.views.iter().rev();
         let mut found = newest.enumerate().filter(|(_, view)| view.iter().any(&is_so));
-        found.next().expect("it was so").0
+        found.next().expect("the predicate held in some view").0
     }
 
-    /// The id of a new stream; `None`: it was refused.
+    /// Creates a stream and returns its id, or `None` if the command was rejected.
     fn create(&mut self, name: &str, subjects: &[&str]) -> Option<String> {
         let spec = StreamSpec {
             name: name.into(),
@@ -201,8 +201,7 @@ impl World {
         }))
     }
 
-    /// The leader of a stream's shard, which may have an old view itself, gives it the settings it should have and tells the
-    /// catalog.
+    /// Acts as a shard leader whose view lags by `behind`: applies the stream's settings and reports to the catalog.
     fn reconcile(&mut self, id: &str, behind: usize) {
         let Some(stream) = self.view(behind).iter().find(|stream| stream.stream_id == id).cloned() else {
             return;
@@ -223,8 +222,8 @@ impl World {
         }
     }
 
-    /// Publishes through a node with an old view: to the stream of a name, or to the one that takes a subject. Gives the
-    /// stream that has stored it.
+    /// Publishes through a node whose view lags by `behind`, either to a named stream or by subject. Returns the stream
+    /// that stored the message.
     fn publish(&mut self, behind: usize, name: Option<&str>, subject: &str) -> Option<String> {
         let is_meant = |stream: &&pb::StreamRecord| {
             let spec = stream.spec.as_ref().unwrap();
@@ -241,7 +240,7 @@ impl World {
         }
     }
 
-    /// No other active stream has the name, where it was asked for by name, or takes the subject.
+    /// Asserts that no other active stream has the subject, or the name if the publish used one.
     fn check(&self, stored_in: &str, name: Option<&str>, subject: &str) {
         let machine = &self.catalog.machine;
         let others = machine.streams().filter(|stream| stream.stream_id != stored_in);
@@ -269,7 +268,7 @@ fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
     world.remove("s");
     let new = world.create("s", &["x"]).unwrap();
     let MetaOutcome::Refused(MetaRefusal::InFlight { what }) = world.activate(&new) else {
-        panic!("the old shard still takes messages");
+        panic!("the old shard still accepts messages");
     };
     assert!(what.contains(&old) && what.contains("quorum"), "{what}");
     let was_active = |stream: &pb::StreamRecord| stream.stream_id == old && stream.state() == StreamState::Active;
@@ -277,7 +276,7 @@ fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
     assert_eq!(
         world.publish(behind, Some("s"), "x"),
         Some(old.clone()),
-        "no other has the name yet"
+        "no other stream has the name yet"
     );
     world.reconcile(&old, 0);
     assert!(is_active(&world.activate(&new)));
@@ -285,16 +284,16 @@ fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
     assert_eq!(world.publish(behind, Some("s"), "x"), None);
     assert_eq!(world.publish(0, Some("s"), "x"), Some(new.clone()));
 
-    // Back again, once the other has made room for it.
+    // Remove and restore the new stream.
     world.remove("s");
     assert!(matches!(world.undelete("s"), MetaOutcome::StreamUndeleted(stream) if stream.stream_id == new));
-    assert!(!is_active(&world.activate(&new)), "it is closed, or will be");
+    assert!(!is_active(&world.activate(&new)), "its shard is closed or about to be");
     world.reconcile(&new, 0);
     assert!(is_active(&world.activate(&new)));
     assert_eq!(world.publish(0, Some("s"), "x"), Some(new));
 }
 
-/// One that was removed for good later does not stand in the way; in cluster version 1 it did.
+/// From cluster version 2, a stream that was later removed permanently does not hide a restorable one.
 #[test]
 fn of_streams_with_one_name_the_last_that_can_come_back_does() {
     for version in [1, 2] {
@@ -335,7 +334,7 @@ fn a_closed_shard_stays_closed_wherever_it_goes() {
     assert_eq!(
         shard.apply(ShardOp::Purge(purge)),
         GroupOutcome::NoShard,
-        "it may come back"
+        "the stream can still be restored"
     );
     let sealed = shard.apply(ShardOp::SealShard(pb::SealShard {
         shard_id: SHARD.get(),
@@ -358,7 +357,7 @@ fn a_closed_shard_stays_closed_wherever_it_goes() {
     }));
     let revision = shard.revision();
     let refused = ItemOutcome::Refused(Refusal::StreamChanged { revision });
-    assert_eq!(shard.publish(revision, "x"), refused, "whoever asks");
+    assert_eq!(shard.publish(revision, "x"), refused, "even with the current revision");
 }
 
 #[test]
@@ -373,14 +372,18 @@ fn subjects_wait_as_names_do() {
         matches!(refused, MetaOutcome::Refused(MetaRefusal::InFlight { .. })),
         "{refused:?}"
     );
-    // What is no other stream's need not wait.
+    // A subject that no other stream had is available immediately.
     assert!(matches!(world.edit("b", &["z", "w"]), MetaOutcome::StreamUpdated(_)));
     world.reconcile(&a, 0);
     assert!(matches!(world.edit("b", &["z", "y"]), MetaOutcome::StreamUpdated(_)));
     let behind = world.behind(|stream| stream.stream_id == a && stream.spec.as_ref().unwrap().subjects.len() == 2);
-    assert_eq!(world.publish(behind, None, "y"), None, "by the view of before");
+    assert_eq!(
+        world.publish(behind, None, "y"),
+        None,
+        "a publish with the old view is rejected"
+    );
     assert_eq!(world.publish(0, None, "y"), Some(b));
-    // Settings that take nothing away disturb nobody.
+    // An update that removes no subjects does not invalidate publishes.
     let before = world
         .catalog
         .machine
@@ -397,7 +400,7 @@ fn subjects_wait_as_names_do() {
     assert_eq!(before, after);
 }
 
-/// Some nodes may not know what a closed shard is.
+/// Some nodes may not support closed shards.
 #[test]
 fn nothing_is_closed_before_every_node_knows_it() {
     let mut world = World::new(1);
@@ -413,7 +416,7 @@ fn nothing_is_closed_before_every_node_knows_it() {
     assert!(is_active(&world.activate(&new)));
 }
 
-/// Nodes with an old view publish to those as well.
+/// Nodes with a stale view can also publish to streams that were removed before the upgrade.
 #[test]
 fn streams_that_were_removed_before_are_closed_then() {
     let mut world = World::new(1);
@@ -433,7 +436,8 @@ enum Step {
     Remove(usize),
     Undelete(usize),
     Edit(usize, Vec<usize>),
-    /// All that leaders do, by a view that may be old: of one stream, or of each; and all that can be active is.
+    /// Reconciles one stream or all of them with a possibly stale view, then activates every stream that can be
+    /// activated.
     Reconcile {
         at: Option<usize>,
         behind: usize,
@@ -471,7 +475,7 @@ proptest! {
     })]
 
     #[test]
-    fn nothing_is_stored_in_a_stream_whose_name_or_subject_is_anothers(steps in prop::collection::vec(step(), 1..60)) {
+    fn publish_never_lands_in_former_owner(steps in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new(2);
         let named = |subjects: &[usize]| subjects.iter().map(|at| SUBJECTS[*at]).collect::<Vec<_>>();
         for step in steps {
@@ -496,7 +500,7 @@ proptest! {
                 }
             }
         }
-        // Nobody waits for ever.
+        // Every stream eventually becomes active.
         let ids: Vec<String> = world.shards.keys().cloned().collect();
         for id in &ids {
             world.reconcile(id, 0);

@@ -1,4 +1,4 @@
-//! Messages that replace earlier ones, together with what else removes messages. `shard.rs` compares them with the rules of publishing.
+//! Rollups, and their interaction with other deletions. The `shard` tests compare them with the reference model.
 
 use mainstem::machine::{ItemOutcome, Refusal};
 use mainstem::model::batch::Codec;
@@ -168,7 +168,7 @@ fn a_message_replaces_no_more_than_one_entry_may_remove() {
     let before = retained(&replica);
     let refused = |divisible, position| ItemOutcome::Refused(Refusal::RollupTooLarge { position, divisible });
     assert_eq!(one(&mut replica, "a", Subject), refused(false, 0));
-    // One by one they could be stored: the client is told where to cut.
+    // The rollups would fit separately, so the rejection tells the client where to split the batch.
     let mut many: Vec<_> = (0..=MAX).map(|n| (record(&format!("b.{n}"), None), Subject)).collect();
     let together = pb::PublishItem {
         divisible: true,
@@ -179,7 +179,7 @@ fn a_message_replaces_no_more_than_one_entry_may_remove() {
     let last = many.split_off(MAX as usize);
     replica.publish_items(1, vec![item(&many), item(&last)]);
     assert_eq!(replica.shard().messages(), u64::from(2 * (MAX + 1)));
-    // What goes as a whole is not looked at.
+    // A whole-shard rollup does not read the messages that it deletes.
     let reads = |replica: &Replica| replica.store.0.borrow().reads;
     let before = reads(&replica);
     assert!(matches!(one(&mut replica, "c", All), ItemOutcome::Stored(_)));
@@ -188,7 +188,8 @@ fn a_message_replaces_no_more_than_one_entry_may_remove() {
     assert_eq!(replica.store.0.borrow().postings.len(), 1);
 }
 
-/// One old message keeps the floor, and a key is written again and again: whoever looks for its value must not pass all former ones.
+/// An old message pins the floor while a key is rewritten many times. Looking up the key must not have to skip all its
+/// former values.
 #[test]
 fn replaced_messages_leave_no_postings() {
     let mut replica = Replica::new(allowing());
@@ -200,7 +201,7 @@ fn replaced_messages_leave_no_postings() {
     assert_eq!(retained(&replica), [(1, "old".to_owned()), (201, "key".to_owned())]);
     let postings = |replica: &Replica| replica.store.0.borrow().postings.len();
     assert_eq!(postings(&replica), 2);
-    // A purge leaves those of what it removes.
+    // A purge leaves the postings of deleted messages in place.
     for _ in 0..50 {
         one(&mut replica, "key", Nothing);
     }
@@ -214,8 +215,7 @@ fn replaced_messages_leave_no_postings() {
     assert_eq!(postings(&replica), 2);
 }
 
-/// A message that was replaced is not stored again when its answer was lost and it is sent once more, and nor does it replace anything
-/// then.
+/// If a replaced rollup is retried after a lost response, it is neither stored again nor applied again.
 #[test]
 fn what_was_replaced_does_not_return() {
     let mut replica = Replica::new(pb::ShardConfig {
@@ -270,7 +270,7 @@ fn workers_get_what_was_not_replaced() {
             })
         };
         claim(&mut replica, 1);
-        // The first one is with a worker now.
+        // A worker now holds the first message.
         one(&mut replica, "a", Subject);
         assert_eq!(retained(&replica), [(2, "b".to_owned()), (4, "a".to_owned())]);
         claim(&mut replica, 10);
@@ -289,7 +289,7 @@ fn workers_get_what_was_not_replaced() {
     }
 }
 
-/// A marker tells that a subject has nothing any more: not of a message that was replaced.
+/// A delete marker signals that a subject is empty, so the TTL of a replaced message must not create one.
 #[test]
 fn only_the_last_message_leaves_a_marker() {
     let mut replica = Replica::new(pb::ShardConfig {
@@ -319,7 +319,7 @@ fn only_the_last_message_leaves_a_marker() {
     assert_eq!(retained(&replica), [(2, "a".to_owned())]);
     expire(&mut replica, 110);
     assert_eq!(retained(&replica), [(3, "a".to_owned())], "the marker");
-    // A new value takes its place.
+    // A new value replaces the marker.
     replica.publish_items(120, vec![timed(Subject, 10_000)]);
     assert_eq!(retained(&replica), [(4, "a".to_owned())]);
     expire(&mut replica, 5_000);

@@ -1,4 +1,4 @@
-//! Messages that wait for their time, against a plain model: each is delivered once, whatever happens meanwhile.
+//! Scheduled messages. Each one must be delivered exactly once.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ const AT: Wait = Wait {
     ttl_us: 0,
 };
 
-/// A message with its payload, and how it waits.
+/// A message with its payload and schedule.
 #[derive(Debug, Clone, PartialEq)]
 struct Sent {
     subject: String,
@@ -43,7 +43,7 @@ fn after(after_us: u64) -> Option<Wait> {
     Some(Wait { after_us, ..AT })
 }
 
-/// Under a name, which a later one of the same name takes over.
+/// Returns a named schedule, which a later schedule with the same name replaces.
 fn named(name: &str, payload: &str, wait: Wait) -> Sent {
     Sent {
         target: Some("target".to_owned()),
@@ -51,7 +51,7 @@ fn named(name: &str, payload: &str, wait: Wait) -> Sent {
     }
 }
 
-/// A batch as it comes from the edge.
+/// Builds a publish item as the receiving node would.
 fn item(messages: &[Sent]) -> pb::PublishItem {
     let mut builder = BatchBuilder::new();
     let mut schedules: BTreeMap<Wait, Vec<u32>> = BTreeMap::new();
@@ -87,7 +87,7 @@ fn publish(replica: &mut Replica, time_us: u64, messages: &[Sent]) -> Vec<ItemOu
     replica.publish_items(time_us, vec![item(messages)])
 }
 
-/// Sequence, subject and payload of each message that is retained, and whether it waits.
+/// Returns the sequence, subject and payload of each retained message, and whether it is scheduled.
 fn retained(replica: &Replica) -> Vec<(u64, String, String, bool)> {
     replica.store.retained_as(replica.shard().floor(), |sequence, record| {
         assert_eq!(record.headers.get("kept"), Some(&b"yes"[..]));
@@ -97,7 +97,7 @@ fn retained(replica: &Replica) -> Vec<(u64, String, String, bool)> {
     })
 }
 
-/// Subject and payload of what was delivered.
+/// Returns the subject and payload of each delivered message.
 fn delivered(replica: &Replica) -> Vec<(String, String)> {
     let all = retained(replica).into_iter().filter(|(.., waits)| !waits);
     all.map(|(_, subject, payload, _)| (subject, payload)).collect()
@@ -134,20 +134,16 @@ fn an_entry_delivers_so_much() {
             .collect();
         publish(&mut replica, 1, &messages);
     }
-    assert_eq!(
-        replica.expire(11, &[]),
-        4,
-        "30 messages of 1 MiB, and 8 MiB in an entry"
-    );
+    assert_eq!(replica.expire(11, &[]), 4, "30 messages of 1 MiB at 8 MiB per entry");
     let all: Vec<_> = delivered(&replica)
         .into_iter()
         .map(|(_, payload)| payload[..2].to_owned())
         .collect();
     let expected: Vec<_> = (0..30).map(|n| format!("{}{}", n / 5, n % 5)).collect();
-    assert_eq!(all, expected, "in their order");
+    assert_eq!(all, expected, "messages are delivered in order");
 }
 
-/// As when each client names a point in time.
+/// Each message has its own delivery time.
 #[test]
 fn a_batch_is_read_once_for_all_that_is_due() {
     let mut replica = Replica::new(pb::ShardConfig {
@@ -164,7 +160,7 @@ fn a_batch_is_read_once_for_all_that_is_due() {
     assert_eq!(replica.expire(10_000, &[]), 1);
     let order: Vec<String> = delivered(&replica).into_iter().map(|(_, payload)| payload).collect();
     let expected: Vec<String> = (0..3_000).rev().map(|n| n.to_string()).collect();
-    assert_eq!(order, expected, "in the order of their times");
+    assert_eq!(order, expected, "messages are delivered in time order");
 }
 
 #[test]
@@ -246,7 +242,7 @@ fn a_full_stream_has_room_for_what_has_waited_in_it() {
     });
     replica.expire(15, &[]);
     let both = ["1", "2"].map(|payload| ("a".to_owned(), payload.to_owned()));
-    assert_eq!(delivered(&replica), both, "the repeated one has no room");
+    assert_eq!(delivered(&replica), both, "the repeating message does not fit");
     update(&mut replica, |config| config.limits = Some(Limits::default()));
     replica.expire(19, &[]);
     assert_eq!(delivered(&replica), both);
@@ -294,7 +290,7 @@ fn it_waits_while_the_stream_does_not_allow_it() {
     assert_eq!(delivered(&replica).len(), 1);
 }
 
-/// Copies what is stored from this sequence on, as it is in `origin` now, but nothing of what was deleted before.
+/// Copies the batches of `origin` from the mirror's tail on, without reporting any deletions.
 fn follow(mirror: &mut Replica, origin: &Replica, instructions: &[pb::PublishItem]) {
     let tail = mirror.shard().tail();
     let state = origin.store.0.borrow();
@@ -346,10 +342,10 @@ fn a_mirror_goes_on_where_its_origin_has_stopped() {
     assert_eq!(
         (mirror.shard().tail().get(), mirror.shard().due().timed),
         (6, None),
-        "its origin decides"
+        "a mirror does not deliver by itself"
     );
     origin.expire(110, &[]);
-    // It gets what was delivered, and is not told yet of what was removed.
+    // The mirror receives the delivered copies, but not yet the deletions.
     follow(&mut mirror, &origin, &known);
     assert_eq!(retained(&mirror), retained(&origin));
     update(&mut mirror, |config| (config.follows, config.epoch_mark) = (false, 7));
@@ -361,7 +357,11 @@ fn a_mirror_goes_on_where_its_origin_has_stopped() {
     mirror.expire(199, &[]);
     assert_eq!(delivered(&mirror).len(), 5);
     mirror.expire(200, &[]);
-    assert_eq!(delivered(&mirror).last().unwrap().1, "4", "it keeps its rhythm");
+    assert_eq!(
+        delivered(&mirror).last().unwrap().1,
+        "4",
+        "the repeating schedule keeps its phase"
+    );
 }
 
 #[test]
@@ -383,12 +383,12 @@ fn a_mirror_delivers_what_its_origin_has_just_not() {
     follow(&mut mirror, &origin, &[item(&all)]);
     update(&mut mirror, |config| (config.follows, config.epoch_mark) = (false, 7));
     mirror.expire(day + 2, &[]);
-    assert_eq!(delivered(&mirror).len(), 2, "it is not left out for a day");
+    assert_eq!(delivered(&mirror).len(), 2, "the delivery is not skipped for a day");
     mirror.expire(2 * day - 1, &[]);
     assert_eq!(delivered(&mirror).len(), 2);
 }
 
-/// Whoever removes a consumer removes what only that one has kept.
+/// Removing a consumer deletes the messages that were retained only for it, except scheduled messages.
 #[test]
 fn what_waits_is_for_later_consumers() {
     let mut replica = Replica::new(pb::ShardConfig {
@@ -404,7 +404,7 @@ fn what_waits_is_for_later_consumers() {
         sent("a", "5", after(10)),
     ];
     publish(&mut replica, 0, &all);
-    // Also while the stream does not allow new ones.
+    // This holds even while the stream does not allow new schedules.
     update(&mut replica, |config| config.allow_schedules = false);
     replica.apply(Op::RemoveConsumer(pb::RemoveConsumer {
         shard_id: SHARD.get(),
@@ -419,7 +419,7 @@ fn what_waits_is_for_later_consumers() {
     assert_eq!(found.collect::<Vec<_>>(), ["2", "5"]);
 }
 
-/// Acks of other messages cover them, and consumers pass over them.
+/// Consumers skip scheduled messages, and acked ranges can include them.
 #[test]
 fn consumers_do_not_remove_what_waits() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {

@@ -1,5 +1,7 @@
-//! Examples as text: tests/machine/scripts/*.txt. Lines that begin with `> ` are commands, what follows up to the next
-//! one (or an empty line) is what they answer. `MACHINE_REWRITE=1` writes the answers down again: look at the difference.
+//! Runs the scripts in `tests/machine/scripts/*.txt`.
+//!
+//! A line that starts with `> ` is a command. The lines up to the next command or blank line are its expected output.
+//! Set `MACHINE_REWRITE=1` to regenerate the output, then review the diff.
 //!
 //! ```text
 //! > create max_messages=3 discard=new window=100 ids=5 keyed
@@ -11,8 +13,8 @@
 //! > writes
 //! ```
 //!
-//! A record is a subject, `#id` if it has one, `:n` for a payload of n bytes (10). `|` separates items. `p=` is producer,
-//! epoch, sequence.
+//! A record is a subject, optionally followed by `#id` and by `:n` for a payload of n bytes (default 10). `|` separates
+//! items. `p=` gives the producer id, epoch and sequence.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -37,7 +39,7 @@ fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
 }
 
 fn number<T: std::str::FromStr>(words: &[&str], name: &str) -> Option<T> {
-    option(words, name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
+    option(words, name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
 fn config(words: &[&str]) -> pb::ShardConfig {
@@ -308,7 +310,7 @@ fn scripts() {
         }
         count += 1;
     }
-    assert!(count >= 5, "the scripts are there");
+    assert!(count >= 5, "the script files are missing");
 }
 
 #[test]

@@ -1,6 +1,7 @@
-//! The shard's machine against the rules written down naively, over random histories; and against itself, restarted
-//! after every entry over a store that forgets nothing, or at any moment, or rebuilt from a snapshot. A failure prints the
-//! smallest history found, and its seed goes to `shard.regressions`.
+//! Checks the shard machine against a naive reference model over random histories.
+//!
+//! It is also compared with replicas that restart after every entry, restart at random, or are rebuilt from a snapshot.
+//! A failure prints the smallest history found and saves its seed in `shard.regressions`.
 
 mod steps;
 
@@ -18,7 +19,7 @@ use proptest::test_runner::{FileFailurePersistence, RngAlgorithm, TestError, Tes
 use crate::support::naive::{Item, Naive};
 use crate::support::{Deferred, GROUP, Record, SHARD, Store, encode};
 
-/// An expiry at this time.
+/// Returns an expiry command for `time`.
 fn expire_at(time: TimeUs) -> pb::Expire {
     pb::Expire {
         time_us: time.get(),
@@ -33,12 +34,12 @@ const FILTERS: [&str; 7] = ["", ">", "a", "a.*", "b.>", "*.x.1", "none"];
 struct PlannedItem {
     records: Vec<Record>,
     codec: Codec,
-    /// Producer, epoch, and how far off the expected sequence.
+    /// Producer id, epoch, and offset from the expected sequence.
     producer: Option<(u64, u64, i64)>,
-    /// How far off the actual one.
+    /// Offset of the expected last sequence from the actual one.
     last_sequence: Option<i64>,
     subject: Option<(&'static str, i64)>,
-    /// Positions of messages that replace earlier ones: all of them, or those of their subject.
+    /// Positions of rollups, each with whether it replaces the whole shard rather than its subject.
     rollups: BTreeMap<usize, bool>,
 }
 
@@ -47,7 +48,7 @@ enum Op {
     Publish {
         advance: i64,
         items: Vec<PlannedItem>,
-        /// A producer that is said to have closed its session, and how far off its last number is.
+        /// A producer that is reported as closed, and the offset of the reported sequence from its last one.
         closed: Option<(u64, i64)>,
     },
     Expire {
@@ -64,7 +65,7 @@ enum Op {
 }
 
 impl Op {
-    /// With another number of batches to an entry.
+    /// Applies `change` to the per-entry batch limit of an update.
     fn with_batches(self, change: impl Fn(Option<u32>) -> Option<u32>) -> Self {
         match self {
             Op::Update { config } => Op::Update {
@@ -78,7 +79,7 @@ impl Op {
     }
 }
 
-/// No more entries than this are needed for anything.
+/// Upper bound on the number of entries that any operation may need.
 const STEPS_MAX: u32 = 1_000;
 
 fn config() -> impl Strategy<Value = pb::ShardConfig> {
@@ -106,7 +107,7 @@ fn config() -> impl Strategy<Value = pb::ShardConfig> {
         1u32..4,
         50u64..1_000,
         prop::bool::weighted(0.8),
-        // So few that most removals need several entries.
+        // A limit so low that most deletions need several entries.
         prop::option::weighted(0.7, 1u32..6),
     )
         .prop_map(
@@ -222,22 +223,23 @@ impl Replica {
     }
 }
 
-/// Three of them in step with the rules: one that runs on; one that restarts after each entry, over a store that drops no
-/// batches and shows an entry's writes only when it is over; and one that now and then restarts, or is rebuilt from what
-/// the first one holds, as by a snapshot.
+/// Three replicas that apply the same entries as the reference model.
+///
+/// `steady` keeps running. `restarted` restarts after each entry, over a store that never drops batches and hides an
+/// entry's writes until it commits. `unsteady` occasionally restarts, or is rebuilt from a snapshot of `steady`.
 struct Trio {
     naive: Naive,
     steady: Replica,
     restarted: Replica,
     unsteady: Replica,
-    /// What happens to the unsteady one, two bits after each entry.
+    /// Random bits that decide the fate of `unsteady`, two per entry.
     luck: u64,
     /// Feature level of the entries.
     level: u32,
     time: u64,
     term: u64,
     revision: u64,
-    /// What was sent under each producer's number: sent again, it is the same.
+    /// The batch sent with each producer sequence, so that a retry has the same bytes.
     sent: HashMap<(u64, u64, u64), (Vec<Record>, Codec)>,
 }
 
@@ -257,7 +259,7 @@ impl Trio {
         }
     }
 
-    /// Applies an entry everywhere: with the same answer, and the same state after it.
+    /// Applies an entry to all replicas, and checks that their outcomes and digests are equal.
     fn all<T: PartialEq + std::fmt::Debug>(
         &mut self,
         f: impl Fn(&mut ShardMachine, &Store, &mut dyn ShardSink) -> T,
@@ -300,7 +302,7 @@ impl Trio {
                     messages += outcome.messages;
                     next = outcome.next;
                     steps += 1;
-                    prop_assert!(steps < STEPS_MAX, "it does not get on");
+                    prop_assert!(steps < STEPS_MAX, "the purge makes no progress");
                 }
                 prop_assert_eq!(messages, self.naive.purge(before, *keep, filter));
             }
@@ -310,7 +312,7 @@ impl Trio {
                 let outcome = self.all(|m, v, s| m.apply_update(v, s, level, revision, config.clone()).unwrap())?;
                 prop_assert_eq!(outcome, UpdateOutcome::Applied);
                 self.naive.update(config.clone());
-                // Sent again, by a leader that does not know: nothing.
+                // A repeated update with the same revision is ignored.
                 let late = pb::ShardConfig::default();
                 let outcome = self.all(|m, v, s| m.apply_update(v, s, level, revision, late.clone()).unwrap())?;
                 prop_assert_eq!(outcome, UpdateOutcome::Stale);
@@ -415,18 +417,18 @@ impl Trio {
         self.catch_up()
     }
 
-    /// How many more messages there are than the limits allow: one entry may have had too much to remove.
+    /// Returns the number of messages above the limits, which one entry may have been unable to delete.
     fn behind(&self) -> u64 {
         self.steady.machine.messages() - self.naive.retained.len() as u64
     }
 
-    /// Whether the floor is still on its way to the first message.
+    /// Returns whether the floor has yet to reach the first retained message.
     fn is_unsettled(&self) -> bool {
         let machine = &self.steady.machine;
         machine.messages() > 0 && machine.first_time().is_none()
     }
 
-    /// What an entry leaves over the limits goes with expiry.
+    /// Runs expiries until the shard is within its limits.
     fn catch_up(&mut self) -> Result<(), TestCaseError> {
         if self.behind() > 0 || self.is_unsettled() {
             prop_assert!(self.steady.machine.next_expiry().is_some());
@@ -447,7 +449,7 @@ impl Trio {
             messages += outcome.messages;
             producers += outcome.producers;
             steps += 1;
-            prop_assert!(steps < STEPS_MAX, "it does not get on");
+            prop_assert!(steps < STEPS_MAX, "the expiry makes no progress");
             if !outcome.more {
                 break;
             }
@@ -457,10 +459,10 @@ impl Trio {
             .any(|write| write.starts_with("drop ids"));
         prop_assert!(
             !needed || messages > 0 || producers > 0 || dropped_ids || unsettled,
-            "an expiry that was said to be needed did nothing"
+            "an expiry that was reported as needed did nothing"
         );
         prop_assert_eq!((messages - behind, producers), self.naive.expire(self.time));
-        // What remains is not due yet.
+        // Nothing else is due yet.
         prop_assert!(!self.steady.machine.needs_expiry(time));
         Ok(())
     }
@@ -491,7 +493,7 @@ impl Trio {
                 .collect();
             prop_assert_eq!(replica.store.retained(machine.floor()), retained);
         }
-        // Within the slack, whatever is due is known to be.
+        // All replicas agree on the next expiry, and it is at most the slack after the oldest id's deadline.
         let due = self.steady.machine.next_expiry();
         for other in [&self.restarted, &self.unsteady] {
             prop_assert_eq!(&self.steady.store.0.borrow().writes, &other.store.0.borrow().writes);
@@ -505,7 +507,7 @@ impl Trio {
     }
 }
 
-/// `MACHINE_CASES=20000` for a longer run. A failure's seed is printed, and kept beside this file.
+/// Set `MACHINE_CASES=20000` for a longer run. The seed of a failure is printed and saved next to this file.
 fn config_of_runs(cases: u32) -> ProptestConfig {
     let cases = std::env::var("MACHINE_CASES").map_or(cases, |text| text.parse().expect("a number"));
     ProptestConfig {
@@ -520,7 +522,7 @@ proptest! {
     #![proptest_config(config_of_runs(600))]
 
     #[test]
-    fn agrees_with_the_rules_and_with_itself(
+    fn replicas_match_the_model(
         config in config(),
         ops in prop::collection::vec(op(), 1..60),
         luck in any::<u64>(),
@@ -528,9 +530,9 @@ proptest! {
         live(FEATURE_LEVEL, config, &ops, luck)?;
     }
 
-    /// Entries of level 1, which logs still hold. No shard had so few batches to an entry then.
+    /// Logs can still contain level 1 entries. Shards always had the default batch limit at that level.
     #[test]
-    fn agrees_with_the_rules_of_level_1(
+    fn replicas_match_the_model_at_level_1(
         config in config(),
         ops in prop::collection::vec(op(), 1..60),
         luck in any::<u64>(),
@@ -539,9 +541,9 @@ proptest! {
         live(1, pb::ShardConfig { trim_batches_max: None, ..config }, &ops, luck)?;
     }
 
-    /// What no leader lets through is refused all the same, and the rest of the entry is applied.
+    /// A damaged batch that slips past the leader is rejected, and the rest of the entry is applied.
     #[test]
-    fn damaged_batches_are_refused(records in records(), at in any::<prop::sample::Index>(), value in any::<u8>()) {
+    fn damaged_batches_are_rejected(records in records(), at in any::<prop::sample::Index>(), value in any::<u8>()) {
         let config = pb::ShardConfig { duplicate_window_us: 100, duplicate_ids_max: 100, ..pb::ShardConfig::default() };
         let mut replica = Replica::new(&config, true);
         let mut damaged = encode(&records, Codec::None).to_vec();
@@ -567,8 +569,8 @@ fn live(level: u32, config: pb::ShardConfig, ops: &[Op], luck: u64) -> Result<()
     ops.iter().try_for_each(|op| trio.run(op))
 }
 
-/// At level 1 an entry that removes messages does one batch less on a replica that was loaded since the last one. With few
-/// batches to an entry the property above must find that.
+/// At level 1, a replica that was reloaded since the last deletion processes one batch fewer per entry. With a low
+/// batch limit, the property test must detect this.
 #[test]
 fn replicas_that_differ_are_found() {
     let config_of_run = ProptestConfig {
@@ -578,7 +580,7 @@ fn replicas_that_differ_are_found() {
         ..ProptestConfig::default()
     };
     let mut runner = TestRunner::new_with_rng(config_of_run, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
-    // With a single one nothing would get on.
+    // With a limit of one batch, level 1 would make no progress.
     let few = |batches: Option<u32>| batches.map(|batches| batches.max(2));
     let histories = (config(), prop::collection::vec(op(), 1..60), any::<u64>());
     let found = runner.run(&histories, |(config, ops, luck)| {
@@ -604,7 +606,7 @@ fn plain_config(limits: Limits) -> pb::ShardConfig {
     }
 }
 
-/// `count` batches of one message each, on subjects `s.0` … `s.9` in turn.
+/// Publishes `count` batches of one message each, cycling through the subjects `s.0` to `s.9`.
 fn fill(replica: &mut Replica, count: usize, time_us: u64) {
     for i in 0..count {
         let record = Record {
@@ -625,7 +627,7 @@ fn fill(replica: &mut Replica, count: usize, time_us: u64) {
     }
 }
 
-/// A publish at the limit looks at what it removes, and at nothing else.
+/// A publish at the size limit reads only the batches that it trims.
 #[test]
 fn publishing_at_the_limit_reads_little() {
     let config = plain_config(Limits {
@@ -655,7 +657,7 @@ fn publishing_at_the_limit_reads_little() {
     }
     assert_eq!(replica.machine.bytes(), 50_000);
     let before = replica.store.0.borrow().reads;
-    // Five records each time: twenty publishes move the floor over one batch.
+    // With five records per publish, twenty publishes move the floor past one batch.
     publish.items[0].batch = encode(&records[..5], Codec::None);
     for _ in 0..20 {
         replica.apply(|m, v, s| m.apply_publish(v, s, FEATURE_LEVEL, Term::new(1), &publish).unwrap());
@@ -665,7 +667,7 @@ fn publishing_at_the_limit_reads_little() {
     assert!(reads <= 3, "{reads} reads");
 }
 
-/// A purge by subject leaves what tells where the messages were: looking for the last one passes all of them.
+/// A purge by subject leaves the postings in place. A lookup must skip them without reading their batches.
 #[test]
 fn the_last_of_a_purged_subject_is_found_without_its_batches() {
     let mut replica = Replica::new(&plain_config(Limits::default()), false);
@@ -683,7 +685,7 @@ fn the_last_of_a_purged_subject_is_found_without_its_batches() {
     assert_eq!(replica.store.0.borrow().reads, before);
 }
 
-/// However many records of one subject an entry decompresses to, a posting is bounded.
+/// A posting's size is bounded, even if an entry decompresses to very many records of one subject.
 #[test]
 fn postings_are_bounded() {
     let mut replica = Replica::new(&plain_config(Limits::default()), true);
@@ -709,8 +711,8 @@ fn postings_are_bounded() {
     assert_eq!(last, Some(Sequence::new(600_000)));
 }
 
-/// A producer's batch that comes twice within one entry, and a trim that reaches into the entry that causes it: neither
-/// may depend on seeing what is only about to be written.
+/// The view does not show the current entry's writes. A batch that is repeated within the entry, and a trim that
+/// reaches into the entry, must both still work.
 #[test]
 fn an_entry_need_not_be_seen_before_it_is_written() {
     let config = plain_config(Limits {
@@ -757,7 +759,7 @@ fn a_clock_that_goes_back_expires_nothing_early() {
         ..Limits::default()
     });
     let mut replica = Replica::new(&config, true);
-    // A leader a year ahead stamps messages; the next one is right.
+    // A leader whose clock is a year ahead stamps a message. The next leader's clock is correct.
     let year = 365 * 24 * 3_600 * 1_000_000u64;
     fill(&mut replica, 1, year + 1_000);
     fill(&mut replica, 1, 1_000);
@@ -770,8 +772,7 @@ fn a_clock_that_goes_back_expires_nothing_early() {
     assert_eq!(replica.machine.messages(), 2);
 }
 
-/// A leader whose clock was two hours ahead: neither are ids forgotten at once, nor kept until the true time has caught up.
-/// Publishes one message with an id. True: it was stored.
+/// Publishes one message with an id and returns whether it was stored.
 fn publish_id(replica: &mut Replica, id: &str, time_us: u64, window_us: u64) -> bool {
     let record = Record {
         subject: "a".into(),
@@ -804,9 +805,9 @@ fn ids_that_were_forgotten_do_not_return_with_an_earlier_time() {
     assert!(publish_id(&mut replica, "a", now, now));
     assert!(
         publish_id(&mut replica, "a", now + 3 * MINUTE, now + 3 * MINUTE),
-        "it was forgotten"
+        "the id has expired"
     );
-    // All clocks were ahead, and are put right.
+    // All clocks were ahead and are corrected.
     assert!(publish_id(&mut replica, "b", now - 10 * MINUTE, now - 10 * MINUTE));
     let digest = replica.machine.digest();
     assert_eq!(replica.store.load().digest(), digest);
@@ -823,12 +824,13 @@ fn ids_are_remembered_when_clocks_agree_again() {
     let mut replica = Replica::new(&config, true);
     let now = 1_000 * MINUTE;
     assert!(publish_id(&mut replica, "a", now, now));
-    // A node joins whose clock is behind, and is put right a second later.
+    // A node with a slow clock joins, and its clock is corrected a second later.
     assert!(publish_id(&mut replica, "b", now + 1, now - 10 * MINUTE));
     assert!(!publish_id(&mut replica, "b", now + 1_000_000, now + 1_000_000));
     assert!(!publish_id(&mut replica, "a", now + 1_000_000, now + 1_000_000));
 }
 
+/// After a leader whose clock was two hours ahead, ids neither expire immediately nor stay until real time catches up.
 #[test]
 fn ids_go_by_the_time_that_is_right_again() {
     const MINUTE: u64 = 60_000_000;
@@ -863,18 +865,18 @@ fn ids_go_by_the_time_that_is_right_again() {
     };
     let (now, ahead) = (1_000 * MINUTE, 1_120 * MINUTE);
     assert!(publish("a", now, now));
-    // The clocks disagree: the later one stamps, and the earlier one forgets.
-    assert!(!publish("a", ahead, now + 1), "it is a repetition");
-    assert!(publish("b", ahead + 2, ahead + 2), "one clock was believed");
+    // While clocks disagree, the later one stamps ids and the earlier one expires them.
+    assert!(!publish("a", ahead, now + 1), "the id is a duplicate");
+    assert!(publish("b", ahead + 2, ahead + 2), "the fast clock was trusted");
     assert!(!publish("b", now + MINUTE, now + MINUTE));
     assert!(
         publish("b", now + 4 * MINUTE, now + 4 * MINUTE),
-        "its window has passed"
+        "the id's window has passed"
     );
     assert_eq!(
         replica.machine.last_time(),
         Some(TimeUs::new(ahead + 2)),
-        "stamps never go back"
+        "append times never decrease"
     );
 }
 
@@ -905,7 +907,7 @@ fn records_that_do_not_fit_together_are_refused() {
 
 /// `cargo test --release --test machine shard:: -- --ignored --nocapture`
 #[test]
-#[ignore = "prints how long it takes"]
+#[ignore = "benchmark that prints timings"]
 fn how_fast() {
     struct Nowhere;
     use mainstem::machine::port::{Awaited, MetaKind};

@@ -1,4 +1,4 @@
-//! What becomes of one copy of a stream when its cluster hears from others, or is given an order.
+//! How a cluster's copy of a stream changes role in response to other clusters' states and to operator commands.
 
 use mainstem::control::takeover::{HandOver, accept, asked, copy_state, detach, follow, force, hear, rejoin};
 use mainstem::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
@@ -28,7 +28,7 @@ fn writer(epoch: Option<WriterEpoch>) -> StreamCopy {
     }
 }
 
-/// The cluster that a copy follows when it has heard this.
+/// Returns the cluster that `own` follows after it receives the state `theirs` from `cluster`.
 fn after(own: &StreamCopy, cluster: &str, theirs: &StreamCopy) -> Option<String> {
     Some(hear(own, cluster, &copy_state("", Some(theirs)), |writer| writer != "nobody")?.cluster)
 }
@@ -43,9 +43,9 @@ fn a_mirror_goes_over_to_the_writer_whoever_tells_it() {
     assert_eq!(
         after(&own, "eu", &elsewhere).as_deref(),
         Some("eu"),
-        "it is not allowed"
+        "following that writer is not allowed"
     );
-    // Sent to a copy that does not write, it is led on.
+    // A mirror that is pointed at a non-writer is redirected to the writer.
     let sent = follow(&mirror("us", granted(2, 1)), "eu").unwrap().unwrap();
     assert_eq!(
         (sent.cluster.as_str(), after(&sent, "eu", &eu).as_deref()),
@@ -53,7 +53,7 @@ fn a_mirror_goes_over_to_the_writer_whoever_tells_it() {
     );
 }
 
-/// When it heard of the new writer, that one could not be asked.
+/// The new writer was unreachable when the mirror learned of it.
 #[test]
 fn a_mirror_that_was_left_behind_goes_over_later() {
     let left = mirror("eu", granted(2, 1));
@@ -61,12 +61,16 @@ fn a_mirror_that_was_left_behind_goes_over_later() {
     assert_eq!(after(&left, "ap", &mirror("us", granted(2, 1))), None);
     assert_eq!(after(&left, "nobody", &writer(granted(2, 1))), None);
     let there = mirror("us", granted(2, 1));
-    assert_eq!(after(&there, "us", &writer(granted(2, 1))), None, "it follows it");
+    assert_eq!(
+        after(&there, "us", &writer(granted(2, 1))),
+        None,
+        "the mirror already follows the writer"
+    );
     let first = mirror("eu", None);
     assert_eq!(
         after(&first, "us", &writer(None)),
         None,
-        "two streams that were never taken over"
+        "neither stream has ever failed over"
     );
 }
 
@@ -77,7 +81,7 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
         ..mirror("eu", None)
     };
     assert!(detach(&asking, 1).is_err() && rejoin(&asking).is_err() && follow(&asking, "ap").is_err());
-    // It may be the one that was granted this epoch.
+    // The requester may itself be the cluster that was granted this epoch.
     assert_eq!(
         after(
             &asking,
@@ -95,9 +99,9 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
     assert_eq!(
         after(&asking, "ap", &forced).as_deref(),
         Some("ap"),
-        "later than what may be granted"
+        "the forced epoch is later than any possible grant"
     );
-    // A grant that comes after that is too late.
+    // A grant that arrives after that is stale.
     let late = StreamCopy {
         epoch: forced.epoch,
         ..asking.clone()

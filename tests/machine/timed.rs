@@ -1,4 +1,4 @@
-//! Messages with a time to live, and the markers that take their place, against a plain model.
+//! Checks TTLs and delete markers against a model.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ use crate::support::replica::Replica;
 
 const MARKER: &str = "Mainstem-Marker-Reason";
 
-/// A message as the model knows it.
+/// A message in the model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Known {
     sequence: u64,
@@ -25,7 +25,7 @@ struct Known {
     is_marker: bool,
 }
 
-/// A batch of messages, by subject and time to live, as it comes from the edge.
+/// Builds a publish item from subjects and TTLs, as the receiving node would.
 fn item(messages: &[(String, Option<u64>)]) -> pb::PublishItem {
     let mut builder = BatchBuilder::new();
     let mut instructions = pb::Instructions::default();
@@ -52,7 +52,7 @@ fn item(messages: &[(String, Option<u64>)]) -> pb::PublishItem {
     }
 }
 
-/// Subject and place of each message that is retained, and whether it is a marker.
+/// Returns the sequence and subject of each retained message, and whether it is a marker.
 fn retained(replica: &Replica) -> Vec<(u64, String, bool)> {
     replica.store.retained_as(replica.shard().floor(), |sequence, record| {
         (
@@ -187,7 +187,8 @@ impl Story {
         assert_eq!(retained(&self.replica), expected);
         assert_eq!(self.replica.shard().messages(), expected.len() as u64);
         let next = self.known.iter().filter_map(|known| known.due).min();
-        // What is due may be gone for another reason; but nothing is forgotten.
+        // The shard's deadline can be earlier than the model's, because its messages may already be deleted. It must
+        // never be later.
         let due = self.replica.shard().due().timed.map(TimeUs::get);
         assert!(
             next.is_none_or(|next| due.is_some_and(|due| due <= next)),
@@ -209,7 +210,7 @@ fn messages_go_when_they_are_due() {
             }
             story.check();
         }
-        // After a while nothing is left of what has a time to live, nor of the index.
+        // Eventually all messages with a TTL are deleted, and the index is empty.
         for _ in 0..3 {
             story.now += 1_000;
             story.expire();
@@ -234,7 +235,7 @@ fn message(subject: &str, ttl: u64) -> (String, Option<u64>) {
 #[test]
 fn what_was_stamped_too_early_stays_for_its_whole_time() {
     let mut replica = Replica::new(allowing());
-    // Two times to live, of which one is what the other becomes by the correction.
+    // The correction moves one deadline onto the other.
     let messages = [message("a", 100), message("b", 1_100), message("a", 100)];
     replica.publish_items(50, vec![item(&messages)]);
     let early = [pb::EarlyStamp {
@@ -243,7 +244,11 @@ fn what_was_stamped_too_early_stays_for_its_whole_time() {
         by_us: 1_000,
     }];
     replica.expire(1_149, &early);
-    assert_eq!(replica.shard().messages(), 3, "by the timestamp, two were due at 150");
+    assert_eq!(
+        replica.shard().messages(),
+        3,
+        "without the correction, two messages would expire at 150"
+    );
     replica.restart();
     assert_eq!(replica.shard().due().timed, Some(TimeUs::new(1_150)));
     replica.expire(1_150, &early);
@@ -281,7 +286,7 @@ fn a_full_stream_has_room_for_markers() {
 fn nothing_goes_while_the_stream_does_not_allow_it() {
     let mut replica = Replica::new(pb::ShardConfig::default());
     let outcomes = replica.publish_items(5, vec![item(&[message("a", 10)])]);
-    // The edge knows newer settings than the shard: it tries again.
+    // The receiving node has newer settings than the shard, so it retries.
     assert!(format!("{outcomes:?}").contains("StreamChanged"), "{outcomes:?}");
     update(&mut replica, 1, |config| config.allow_ttl = true);
     replica.publish_items(5, vec![item(&[message("a", 10)])]);
@@ -341,7 +346,7 @@ fn a_mirror_removes_what_is_due_once_it_is_written_here() {
         matches!(outcome, GroupOutcome::Mirrored(MirrorOutcome::Stored { .. })),
         "{outcome:?}"
     );
-    assert_eq!(mirror.shard().due().timed, None, "its origin decides");
+    assert_eq!(mirror.shard().due().timed, None, "a mirror has no deadlines of its own");
     mirror.expire(1_000, &[]);
     assert_eq!(mirror.shard().messages(), 2);
     mirror.apply(Op::UpdateShard(pb::UpdateShard {
@@ -360,8 +365,8 @@ fn a_mirror_removes_what_is_due_once_it_is_written_here() {
     assert_eq!(retained(&mirror), [(2, "b".to_owned(), false)]);
 }
 
-/// A key that is written again and again, in a stream that one old message keeps long: whoever looks for its last value must not pass all
-/// former ones.
+/// An old message pins the floor while a key is rewritten many times. Looking up the key must not have to skip all its
+/// former values.
 #[test]
 fn replaced_and_expired_messages_leave_no_postings() {
     for max_per_subject in [0, 1, 3] {

@@ -1,4 +1,4 @@
-//! A stream keeps messages for its consumers: when these go, nothing stays that nobody needs.
+//! Under interest retention, removing a consumer deletes the messages that no other consumer needs.
 
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, SettledKind, group_command::Op};
@@ -23,7 +23,7 @@ fn without_consumers_nothing_is_kept_that_only_they_want() {
     assert_eq!(replica.shard().messages(), 0);
 }
 
-/// What a consumer leaves in a large shard is removed in steps, and so is what the floor passes.
+/// In a large shard, both the cleanup after a consumer's removal and the advance of the floor take several entries.
 #[test]
 fn one_entry_removes_no_more_than_it_may() {
     for filter in [None, Some("s.1")] {
@@ -36,7 +36,7 @@ fn one_entry_removes_no_more_than_it_may() {
         replica.set(1, 1, 1, spec("all"));
         replica.set(2, 1, 1, ConsumerSpec { filters, ..spec("c") });
         (0..40).for_each(|_| replica.publish(3, 1_000));
-        // One of them is done with everything but the first messages, which hold the floor.
+        // One consumer finishes all but the first messages, which pin the floor.
         replica.consume(pb::Consume {
             consumer: 2,
             time_us: 1_000,
@@ -83,7 +83,7 @@ fn one_entry_removes_no_more_than_it_may() {
         });
         assert!(
             replica.shard().floor() < Sequence::new(121),
-            "{filter:?}: it has not passed all"
+            "{filter:?}: the floor has not passed all deleted batches yet"
         );
         assert!(settle(&mut replica) >= 8, "{filter:?}");
         assert!(replica.shard().floor() >= Sequence::new(121), "{filter:?}");

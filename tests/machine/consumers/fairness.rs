@@ -226,6 +226,6 @@ fn deferred_keys_are_delivered_once_and_in_order() {
     assert_eq!(
         replica.shard().floor(),
         replica.shard().tail(),
-        "everything that is done is deleted"
+        "all finished messages are deleted"
     );
 }

@@ -1,8 +1,8 @@
-//! Replicas that cannot go on, and their successors on the same nodes.
+//! Replacement of failed replicas.
 
 use super::*;
 
-/// Makes a group of three in which a voter that does not lead cannot go on; and that voter.
+/// Creates a group of three and damages one of its followers. Returns the group and that replica.
 fn with_a_fault(world: &mut World) -> (GroupId, ReplicaId) {
     world.create(3, 1, true);
     world.settle().unwrap();
@@ -15,8 +15,8 @@ fn with_a_fault(world: &mut World) -> (GroupId, ReplicaId) {
     (id, lost)
 }
 
-/// What a replica that cannot go on has left goes when its successor comes to the same node: not before the others have all of
-/// it, however many nodes answer.
+/// A failed replica's data is discarded when its replacement starts on the same node. That must wait until the other
+/// replicas are up to date, even if all nodes are reachable.
 #[test]
 fn what_only_a_lost_replica_may_have_is_kept() {
     let mut world = three();
@@ -41,7 +41,7 @@ fn what_only_a_lost_replica_may_have_is_kept() {
     assert!(why.contains("1 of 3 voters have everything"), "{held}");
 }
 
-/// A successor that comes where the former replica's data is gone, and cannot go on either, is succeeded as well.
+/// A replacement that fails on the same node is replaced in turn.
 #[test]
 fn a_successor_that_is_lost_gets_one_of_its_own() {
     let mut world = three();
@@ -60,7 +60,7 @@ fn a_successor_that_is_lost_gets_one_of_its_own() {
     assert_eq!(world.live(group, &voters), 3, "{group:?}");
 }
 
-/// Whoever died a moment ago is still taken for live: its leader misses it first.
+/// A node that has just died still counts as live, but the group's leader already sees its replica lag.
 #[test]
 fn of_too_many_replicas_the_one_that_lacks_something_goes() {
     let mut world = three();
@@ -84,7 +84,7 @@ fn of_too_many_replicas_the_one_that_lacks_something_goes() {
     }
 }
 
-/// Voters of the catalog that were wanted, and most of which are gone before they vote, are not waited for.
+/// If most of the desired catalog voters die before the change takes effect, the planner chooses other voters.
 #[test]
 fn wanted_voters_of_the_catalog_that_cannot_come_are_given_up() {
     let mut world = World::new(1);
@@ -145,7 +145,7 @@ fn a_voter_without_space_for_a_snapshot_is_replaced_on_another_node() {
         })
     };
     reports.nodes.get_mut(&node).unwrap().without_room.insert(id);
-    assert_eq!(planned_change(&reports), None, "it has caught up since");
+    assert_eq!(planned_change(&reports), None, "the replica has caught up since");
 
     reports.groups.get_mut(&id).unwrap().current.remove(&replica);
     let spare = (1..=4).find(|node| group.replicas.iter().all(|r| r.node_id != *node));
@@ -153,5 +153,9 @@ fn a_voter_without_space_for_a_snapshot_is_replaced_on_another_node() {
     assert_eq!(planned_change(&reports), Some((vec![spare], vec![replica])));
 
     reports.nodes.get_mut(&spare).unwrap().without_room.insert(id);
-    assert_eq!(planned_change(&reports), None, "it stays until it has a successor");
+    assert_eq!(
+        planned_change(&reports),
+        None,
+        "the replica stays until a replacement is possible"
+    );
 }

@@ -1,15 +1,16 @@
-//! Who leads what.
+//! Leader balancing.
 
 use super::*;
 
-/// Whether the leaders are balanced now.
+/// Returns whether the plan contains an unblocked leadership transfer.
 fn is_balancing(reports: &Reports, shape: &ClusterShape, now: u64) -> bool {
     let plan = plan(shape, reports, TimeUs::new(now));
     plan.iter()
         .any(|action| matches!(action.step, Step::TransferLeader { .. }) && action.blocked.is_none())
 }
 
-/// Each hand-over interrupts publishing, and the next leader may need a snapshot to catch up what the last one could from its log.
+/// Each leadership transfer interrupts publishing. The new leader may also need a snapshot to catch up a replica that
+/// the old leader could have served from its log.
 #[test]
 fn leaders_are_not_balanced_while_a_replica_is_away_or_catches_up() {
     let mut world = three();
@@ -36,7 +37,7 @@ fn leaders_are_not_balanced_while_a_replica_is_away_or_catches_up() {
         report.current.remove(&ReplicaId::new(replica.replica_id));
     }
     assert!(!is_balancing(&behind, &shape, world.now));
-    // One that is gone for good is not waited for.
+    // A node that has been offline for longer than `replace_after` no longer blocks balancing.
     let later = world.now + 2 * world::REPLACE_AFTER_S * world::SECOND;
     let seen = |reports: &mut Reports, node, at| {
         reports.nodes.get_mut(&NodeId::new(node)).unwrap().last_seen = TimeUs::new(at);
@@ -49,7 +50,7 @@ fn leaders_are_not_balanced_while_a_replica_is_away_or_catches_up() {
     assert!(!is_balancing(&behind, &shape, later));
 }
 
-/// A leader whose disk is full refuses what is published, and the others could take it.
+/// A leader with a full disk rejects publishes that another leader could accept.
 #[test]
 fn leaders_leave_full_nodes_and_stay_away() {
     let mut world = three();
@@ -57,7 +58,10 @@ fn leaders_leave_full_nodes_and_stay_away() {
         world.create(3, 1, true);
     }
     world.settle().unwrap();
-    assert!((1..=3).all(|node| led_by(&world, node) > 0), "each leads some");
+    assert!(
+        (1..=3).all(|node| led_by(&world, node) > 0),
+        "each node leads some groups"
+    );
     let shape = world.machine.shape();
     let all = world.reports();
     let moved = |reports: &Reports| -> Vec<(NodeId, NodeId)> {
@@ -91,5 +95,5 @@ fn leaders_leave_full_nodes_and_stay_away() {
     );
     let two = moved(&full(&[1, 2]));
     assert!(two.len() >= 2 && two.iter().all(|(_, to)| to.get() == 3), "{two:?}");
-    assert_eq!(moved(&full(&[1, 2, 3])), [], "nowhere is better");
+    assert_eq!(moved(&full(&[1, 2, 3])), [], "no node is a better target");
 }

@@ -1,4 +1,4 @@
-//! Nodes that somebody works on: they lead nothing and keep what they have.
+//! Nodes in maintenance, which give away their leaderships but keep their replicas.
 
 use super::*;
 
@@ -18,20 +18,20 @@ fn a_node_in_maintenance_leads_nothing_and_keeps_its_replicas() {
     world.check_rest().unwrap();
     assert_eq!(places(&world), before);
     assert_eq!(led_by(&world, 2), 0);
-    // It gets nothing new, while there are others.
+    // The node gets no new replicas while other nodes suffice.
     world.create(3, 1, true);
     assert!(!places(&world).last().unwrap().1.contains(&2));
     world.create(4, 1, true);
     assert_eq!(places(&world).last().unwrap().1.last(), Some(&2));
     world.settle().unwrap();
     assert_eq!(led_by(&world, 2), 0);
-    // More replicas of what there is wait for that, and are not copied to it.
+    // An existing stream cannot scale up onto the node.
     let refused = world.update("s9", |spec| spec.replicas = 4);
     assert!(matches!(
         refused,
         MetaOutcome::Refused(MetaRefusal::NotEnoughNodes { usable: 3, .. })
     ));
-    // Then it leads again as many as the others.
+    // After the undrain, the node leads groups again.
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: 2 }));
     world.settle().unwrap();
     world.check_rest().unwrap();
@@ -44,7 +44,7 @@ fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
     world.join(4, "b");
     world.create(3, 1, true);
     world.settle().unwrap();
-    // The only one in its zone has a replica of all that has three.
+    // As the only node in its zone, node 3 has a replica of every three-replica group.
     let (_, holders) = places(&world).pop().unwrap();
     let meta = |world: &World| {
         let voter = world.machine.node(NodeId::new(3)).unwrap().meta_replica_id;
@@ -56,7 +56,7 @@ fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
     for _ in 0..world::REPLACE_AFTER_S - 2 {
         world.tick().unwrap();
     }
-    assert!(meta(&world), "as long as any other may be away");
+    assert!(meta(&world), "the voter stays until replace_after, like any other");
     world.settle().unwrap();
     assert_eq!(places(&world).pop().unwrap().1, holders);
     let text = reasons(&world);
@@ -64,7 +64,10 @@ fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
         text.contains("on node-3 (#3) is away") && text.contains("undrained"),
         "{text}"
     );
-    assert!(!meta(&world), "for the catalog nothing is copied");
+    assert!(
+        !meta(&world),
+        "the catalog voter is replaced, because that copies no data"
+    );
     world.apply(Op::UndrainNode(pb::UndrainNode { node_id: 3 }));
     world.settle().unwrap();
     world.check_rest().unwrap();
@@ -82,16 +85,16 @@ fn no_quorum_depends_on_two_nodes_in_maintenance() {
     let (_, holders) = places(&world).into_iter().find(|(_, nodes)| nodes.len() == 3).unwrap();
     let drained = |outcome: MetaOutcome| matches!(outcome, MetaOutcome::NodeChanged(_));
     assert!(drained(world.drain(holders[0], true)));
-    assert!(drained(world.drain(holders[0], true)), "once more");
+    assert!(drained(world.drain(holders[0], true)), "draining is idempotent");
     let refused = world.drain(holders[1], true);
     let MetaOutcome::Refused(refusal @ MetaRefusal::WouldBreakQuorum { live: 1, needed: 2, .. }) = refused else {
         panic!("{refused:?}");
     };
-    assert!(refusal.to_string().contains("is in maintenance as well"), "{refusal}");
+    assert!(refusal.to_string().contains("is also in maintenance"), "{refusal}");
     let mut others = (1..=5).filter(|node| !holders.contains(node));
     assert!(
         drained(world.drain(others.next().unwrap(), true)),
-        "of five two may be away"
+        "two of five nodes may be offline"
     );
     let refused = world.drain(others.next().unwrap(), true);
     assert!(matches!(refused, MetaOutcome::Refused(_)), "but not three: {refused:?}");
@@ -99,7 +102,7 @@ fn no_quorum_depends_on_two_nodes_in_maintenance() {
     assert!(drained(world.drain(holders[1], true)));
 }
 
-/// Each would hand over to the other, for ever.
+/// Otherwise the two replicas would transfer leadership back and forth forever.
 #[test]
 fn a_misplaced_leader_waits_for_its_successor_while_the_other_replica_is_in_maintenance() {
     let mut world = World::new(1);

@@ -1,4 +1,4 @@
-//! One cluster: a real catalog, and the real shards of the stream and of what was set aside.
+//! One simulated cluster, with a real catalog and real shards for the stream and its quarantined copies.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub fn number_of(cluster: &str) -> usize {
     CLUSTERS.iter().position(|name| *name == cluster).unwrap()
 }
 
-/// Where a shard is among those of its cluster.
+/// Returns the index of a shard in [`Cluster::shards`].
 pub fn slot_of(place: &pb::ShardPlacement) -> usize {
     place.shard_id as usize - 1
 }
@@ -30,16 +30,16 @@ pub struct Cluster {
     meta: MetaMachine,
     store: Store,
     limits: Limits,
-    /// The stream as the catalog has it.
+    /// The stream's record in the catalog.
     pub stream: Arc<pb::StreamRecord>,
-    /// All that were ever created: see [`slot_of`].
+    /// All shards that were ever created, indexed by [`slot_of`].
     pub shards: Vec<Shard>,
-    /// The number of its last request for a hand-over. It has stopped waiting for the answers to earlier ones.
+    /// The number of the last failover request. Responses to earlier requests are ignored.
     pub call: u64,
 }
 
 impl Cluster {
-    /// The first one writes the stream, the others mirror it.
+    /// Cluster 0 starts as the writer, and the others as mirrors.
     pub fn new(number: usize, limits: Limits) -> Self {
         let mut cluster = Self {
             meta: MetaMachine::new(),
@@ -98,7 +98,7 @@ impl Cluster {
         outcome
     }
 
-    /// Creates the shards of a new stream, and lets it take messages.
+    /// Creates the shards of a new stream and activates it.
     pub fn activate(&mut self) {
         let stream = self.stream.clone();
         for place in &stream.shards {
@@ -112,7 +112,7 @@ impl Cluster {
         }));
     }
 
-    /// Loads the catalog from what it has written.
+    /// Reloads the catalog from its stored records.
     pub fn restart_catalog(&mut self) {
         let state = self.store.0.borrow();
         let records = state
@@ -123,7 +123,8 @@ impl Cluster {
         assert_eq!(self.meta.stream(STREAM), Some(&self.stream));
     }
 
-    /// A stream that was set aside keeps the limits here, so that only its role protects what is in it.
+    /// Returns a shard's config. A quarantined stream keeps its limits here, so that only its role protects its
+    /// messages.
     pub fn config_of(&self, stream: &pb::StreamRecord, index: u32) -> pb::ShardConfig {
         pb::ShardConfig {
             stream_id: stream.stream_id.clone(),
@@ -141,12 +142,12 @@ impl Cluster {
         }
     }
 
-    /// The stream, and those that were set aside.
+    /// Returns the stream and its quarantined copies.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<pb::StreamRecord>> {
         self.meta.streams()
     }
 
-    /// The stream that was set aside for the present one.
+    /// Returns the quarantined copy that the current stream replaced.
     pub fn aside(&self) -> Option<&Arc<pb::StreamRecord>> {
         self.meta.stream(StreamId::parse(&self.stream.copy.as_ref()?.aside_id)?)
     }
@@ -167,7 +168,7 @@ impl Cluster {
         &self.shards[self.slot(index)]
     }
 
-    /// Whether the catalog knows that all shards act as it says.
+    /// Returns whether all shards have reported applying the copy's role.
     pub fn is_settled(&self) -> bool {
         let is_updated = |place: &pb::ShardPlacement| place.updated_revision >= self.stream.copy_revision;
         self.stream.shards.iter().all(is_updated)

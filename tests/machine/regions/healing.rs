@@ -1,5 +1,5 @@
-//! The end of each schedule: the links are mended, and all go on until nothing changes. Then one cluster writes the stream, and the
-//! others follow it and have the same.
+//! The final phase of a schedule. The links are repaired, and the clusters run until nothing changes. Then exactly one
+//! cluster must be the writer, and the others must mirror it and have the same messages.
 
 use mainstem::wire::internal::v1::CopyRole;
 
@@ -7,21 +7,21 @@ use super::cluster::{CLUSTERS, SHARDS, number_of};
 use super::schedule::Promotions;
 use super::world::{World, describe};
 
-/// More rounds than this mean that the clusters never come to rest.
+/// Maximum number of rounds before the clusters must have converged.
 const ROUNDS_MAX: usize = 30;
 
 impl World {
     pub fn heal(&mut self) {
         self.links.mend();
-        self.trace(0, format_args!("the links are mended"));
+        self.trace(0, format_args!("the links are repaired"));
         while self.links.has_late() {
             self.links.release(&mut self.rng);
             self.deliver();
         }
-        // Timeouts and operators are slower than everything else.
+        // Timeouts and operators act only when nothing else happens.
         let is_quiet =
             (0..ROUNDS_MAX).any(|_| !self.round(Self::talk) && !self.round(Self::reopen) && !self.round(Self::repair));
-        assert!(is_quiet, "the clusters do not come to rest: {}", self.roles());
+        assert!(is_quiet, "the clusters do not converge: {}", self.roles());
 
         let writers: Vec<_> = (0..CLUSTERS.len())
             .filter(|at| self.clusters[*at].role() == CopyRole::Writer)
@@ -36,7 +36,7 @@ impl World {
             let has_stored = self.clusters[writer].shard(index).copy.machine.tail() > tail;
             assert!(
                 has_stored,
-                "shard {index} of the writer takes nothing in the end: {}",
+                "shard {index} of the writer rejects publishes at the end: {}",
                 self.roles()
             );
         }
@@ -46,7 +46,7 @@ impl World {
         self.check_all();
     }
 
-    /// Lets each cluster act, and tells whether anything has changed.
+    /// Lets each cluster act, and returns whether anything changed.
     fn round(&mut self, act: fn(&mut Self, usize)) -> bool {
         let before = self.progress();
         for at in 0..CLUSTERS.len() {
@@ -56,7 +56,7 @@ impl World {
         self.progress() != before
     }
 
-    /// A sum of what only rises.
+    /// Returns a sum of monotonic counters.
     fn progress(&self) -> u64 {
         let mut sum = 0;
         for cluster in &self.clusters {
@@ -68,7 +68,7 @@ impl World {
         sum
     }
 
-    /// What a cluster does by itself all the time.
+    /// Runs a cluster's periodic background work.
     fn talk(&mut self, at: usize) {
         self.reconcile(at);
         self.tell(at, (at + 1) % CLUSTERS.len(), true);
@@ -86,7 +86,7 @@ impl World {
         }
     }
 
-    /// Only force leaves something for an operator to do.
+    /// Only a forced promotion requires an operator to repair anything.
     fn repair(&mut self, at: usize) {
         if self.schedule.promotions == Promotions::AlsoByForce {
             self.rejoin(at);
@@ -109,7 +109,7 @@ impl World {
                 ours.history == theirs.history,
                 "{name} has other messages in shard {index} in the end"
             );
-            // What a writer that was cut off has removed does not come back to the copies that have heard of it.
+            // Messages that a partitioned writer deleted do not return to the copies that mirrored the deletion.
             let (floor, least) = (ours.copy.machine.floor(), theirs.copy.machine.floor());
             let is_right = floor == least || (floor > least && self.schedule.promotions == Promotions::AlsoByForce);
             assert!(

@@ -1,15 +1,16 @@
-//! What must hold. A ledger has every message that any cluster has acknowledged, and each shard is compared with it whenever it
-//! has applied something.
+//! The invariants of the simulation. A ledger holds every message that any cluster has acknowledged, and each shard is
+//! compared with it after every apply.
 //!
-//! - I1: A mark is granted once, and only the cluster that has minted it assigns sequences under it.
-//! - I2: A mark, a shard and a sequence have one content for ever.
-//! - I3: Two copies are equal exactly as far as their epochs say. A copy never goes back to an earlier epoch.
-//! - I4: Floor and tail never fall.
-//! - I5: Only a shard that does not follow takes or removes messages of its own accord, and only one that follows is mirrored into.
-//!   Without force, one cluster writes at a time, and there is one history.
-//! - I6: Producers and message ids never speak of anything that the copy has not got. Consumers are not mirrored.
-//! - I7: What a cluster has acknowledged is in its stream or in one that it has set aside, unless a writer's limits or a purge have
-//!   removed it.
+//! - I1: An epoch marker is granted once, and only the cluster that created it assigns sequences under it.
+//! - I2: The content at a given marker, shard and sequence never changes.
+//! - I3: Two copies are equal exactly as far as their epochs indicate. A copy never returns to an earlier epoch.
+//! - I4: The floor and the tail never decrease.
+//! - I5: Only a writer shard stores or deletes messages on its own, and only a mirror shard accepts mirrored data.
+//!   Without forced promotions, there is one writer at a time and a single history.
+//! - I6: Producer state and message ids never refer to a message that the copy has not stored. Consumers are not
+//!   mirrored.
+//! - I7: A message that a cluster has acknowledged is in its stream or in a quarantined copy, unless a writer's limits
+//!   or a purge deleted it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,32 +33,32 @@ struct Written {
     index: usize,
     mark: u64,
     sequence: u64,
-    /// The message before it in the copy that it was published to.
+    /// The preceding message in the copy to which this message was published.
     before: Option<usize>,
     base: Sequence,
     time: TimeUs,
     batch: Bytes,
-    /// A producer, and its number.
+    /// The producer id and sequence.
     stamp: Option<(u64, u64)>,
     id: Option<u64>,
-    /// By a writer.
+    /// Whether a writer has deleted the message.
     is_removed: bool,
 }
 
 pub struct Ledger {
     written: Vec<Written>,
-    /// Where in `written` a message is, by mark, shard and sequence.
+    /// The index in `written` of each message, by marker, shard and sequence.
     places: BTreeMap<(u64, usize, u64), usize>,
-    /// The cluster that was the first to mint each mark.
+    /// The cluster that created each marker.
     minted: BTreeMap<u64, usize>,
     granted: BTreeSet<u64>,
 }
 
-/// A copy of a shard, and what it was when it was last checked.
+/// A copy of a shard, with its state at the last check.
 pub struct Shard {
     pub copy: Copy,
     index: usize,
-    /// For each sequence below the tail, retained or not: where its message is in the ledger.
+    /// The ledger index of each message below the tail, including deleted messages.
     pub history: Vec<usize>,
     floor: Sequence,
     epochs: Epochs,
@@ -105,14 +106,14 @@ impl Ledger {
         );
     }
 
-    /// The id of some message of this shard, in whichever cluster.
+    /// Returns the id of a random message of this shard from any cluster.
     pub fn any_id(&self, index: usize, rng: &mut Rng) -> Option<u64> {
         let from = rng.below(self.written.len().max(1));
         let mut later = self.written[from..].iter();
         later.find_map(|written| written.id.filter(|_| written.index == index))
     }
 
-    /// Notes a batch that a shard has just stored for a client.
+    /// Records a batch that a shard has just stored for a client.
     pub fn acknowledge(
         &mut self,
         cluster: usize,
@@ -151,7 +152,7 @@ impl Ledger {
         }
     }
 
-    /// Up to where two copies are equal by their epochs, which must be the truth.
+    /// Returns the sequence up to which two copies are equal, and checks that their epochs agree with it.
     pub fn common(one: &Shard, other: &Shard) -> Sequence {
         let (ours, theirs) = (&one.copy.machine, &other.copy.machine);
         let common = ours.epochs().common(ours.tail(), theirs.epochs(), theirs.tail());
@@ -175,7 +176,7 @@ impl Ledger {
         let is_same = (batch.append_time, &batch.batch, stamp) == (written.time, &written.batch, written.stamp);
         assert!(
             is_same,
-            "I2: {name} has another content at {} of shard {}",
+            "I2: {name} has different content at {} of shard {}",
             written.sequence, written.index
         );
     }
@@ -189,18 +190,18 @@ impl Ledger {
                 let (sequence, mark) = (written.sequence, mark_at(&shard.epochs, written.sequence));
                 assert!(
                     mark == written.mark,
-                    "I2: {sequence} of shard {index} has got another mark in {name}"
+                    "I2: the mark of {sequence} of shard {index} has changed in {name}"
                 );
             }
         }
         for sequence in shard.history.len() as u64 + 1..machine.tail().get() {
             let Some(&place) = self.places.get(&(mark_at(&shard.epochs, sequence), index, sequence)) else {
-                panic!("I2: {name} has {sequence} of shard {index} under a mark under which nobody has written it");
+                panic!("I2: {name} has {sequence} of shard {index} under a mark that no cluster wrote it with");
             };
             let continues = self.written[place].before == shard.history.last().copied();
             assert!(
                 continues,
-                "I3: {name} goes on with another history at {sequence} of shard {index}"
+                "I3: {name} continues with a different history at {sequence} of shard {index}"
             );
             shard.history.push(place);
             if sequence >= machine.floor().get() {
@@ -209,7 +210,7 @@ impl Ledger {
         }
     }
 
-    /// A copy knows a producer by its last batch. Of batches that were removed before they were mirrored, it knows nothing.
+    /// Checks that a copy knows each producer's last batch, unless that batch was deleted before it was mirrored.
     fn check_producers(&self, name: &str, shard: &Shard) {
         for producer in PRODUCERS {
             let known = shard.copy.machine.producer(producer).map(|(_, last)| (producer, last));
@@ -231,7 +232,7 @@ impl Ledger {
 }
 
 impl World {
-    /// Checks a shard that has applied something. `is_mirrored`: it has stored a part of another copy.
+    /// Checks a shard after an apply. `is_mirrored` is true if the apply stored mirrored data.
     pub fn check_shard(&mut self, at: usize, slot: usize, is_mirrored: bool) {
         let (name, shard) = (CLUSTERS[at], &mut self.clusters[at].shards[slot]);
         let (machine, index) = (&shard.copy.machine, shard.index);
@@ -239,7 +240,7 @@ impl World {
         let (old_floor, old_tail) = (shard.floor, Sequence::FIRST.plus(shard.history.len() as u64));
         assert!(
             floor >= old_floor && tail >= old_tail,
-            "I4: floor or tail of shard {index} has fallen in {name}"
+            "I4: the floor or tail of shard {index} has decreased in {name}"
         );
         assert!(
             machine.messages() == tail.since(floor),
@@ -248,11 +249,11 @@ impl World {
         let has_changed = (floor, tail) != (old_floor, old_tail);
         assert!(
             follows || !is_mirrored,
-            "I5: shard {index} of {name} is mirrored into while it takes messages"
+            "I5: shard {index} of {name} stores mirrored data while it accepts publishes"
         );
         assert!(
             !follows || is_mirrored || !has_changed,
-            "I5: shard {index} of {name} follows, and changes by itself"
+            "I5: shard {index} of {name} is a mirror but changed on its own"
         );
         self.ledger.check_added(name, shard);
         shard.floor = floor;
@@ -280,7 +281,7 @@ impl World {
         }
     }
 
-    /// A shard that takes messages is the only one, and has all that were ever acknowledged.
+    /// Checks that a writer shard is the only writer and has every acknowledged message.
     fn check_only_writer(&self, at: usize, index: usize) {
         let others = (0..CLUSTERS.len()).filter(|other| *other != at);
         let mut others = others.map(|other| &self.clusters[other].shard(index).copy.machine);
@@ -296,7 +297,7 @@ impl World {
         );
     }
 
-    /// Checks what a copy is about to become.
+    /// Checks a copy's next state before it is committed.
     pub fn check_change(&self, at: usize, next: &pb::StreamCopy) {
         let (name, own) = (CLUSTERS[at], self.clusters[at].copy());
         assert!(
@@ -312,7 +313,7 @@ impl World {
         );
     }
 
-    /// A producer was told that its batch is stored already, at `first`.
+    /// Checks a response that a producer's batch is already stored at `first`.
     pub fn check_resent_batch(&mut self, at: usize, index: usize, stamp: (u64, u64), first: Sequence) {
         let place = self.clusters[at].shard(index).history.get(first.get() as usize - 1);
         let written = place.map(|place| &self.ledger.written[*place]);
@@ -327,7 +328,7 @@ impl World {
         }
     }
 
-    /// A client was told that a message with this id is stored already.
+    /// Checks a response that a message with this id is already stored.
     pub fn check_resent_id(&mut self, at: usize, index: usize, id: u64) {
         let mut all = self.clusters[at]
             .shard(index)
@@ -342,7 +343,7 @@ impl World {
         }
     }
 
-    /// Checks what is too costly to be checked after each step.
+    /// Runs the checks that are too expensive to run after every step.
     pub fn check_all(&self) {
         let Self { clusters, ledger, .. } = self;
         for (at, cluster) in clusters.iter().enumerate() {

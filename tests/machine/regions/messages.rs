@@ -1,4 +1,5 @@
-//! What clusters send each other, and what they do with it: the part of `src/gateway/` that lies between the machines.
+//! The messages between clusters and their handlers. This models the part of the gateway that connects the state
+//! machines.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,24 +15,24 @@ use super::invariants::Ledger;
 use super::schedule::Rng;
 use super::world::World;
 
-/// What is on its way to another cluster, or to one of the sender's own logs.
+/// A message in flight to another cluster, or to one of the sender's own Raft logs.
 #[derive(Debug, Clone)]
 pub enum Message {
-    /// For a shard's log: the settings of this record.
+    /// Proposes the settings of `stream` to a shard.
     Update {
         stream: Arc<pb::StreamRecord>,
         index: usize,
     },
-    /// For the catalog: shards have applied their settings.
+    /// Reports to the catalog that shards have applied their settings.
     Updated,
-    /// A mirror, whose record this is, asks for what comes after its tail.
+    /// A mirror requests the messages after its tail. `stream` is the mirror's record.
     Follow {
         stream: Arc<pb::StreamRecord>,
         index: usize,
         tail: Sequence,
         epochs: Epochs,
     },
-    /// The answer to that.
+    /// The response to `Follow`.
     Part {
         stream: Arc<pb::StreamRecord>,
         index: usize,
@@ -46,7 +47,7 @@ pub enum Message {
         call: u64,
         ends: [pb::ShardEnd; SHARDS],
     },
-    /// For the catalog: the ends were found equal.
+    /// Proposes a grant to the catalog, after the shard ends were found equal.
     Grant {
         to: usize,
         request: Request,
@@ -56,35 +57,36 @@ pub enum Message {
         call: u64,
         mark: u64,
     },
-    /// For the catalog: the copy with this record was compared with the one that it is to follow.
+    /// Proposes a rejoin to the catalog, after the copy `stream` was compared with its new origin.
     Rejoin {
         stream: Arc<pb::StreamRecord>,
         has_more: bool,
     },
 }
 
-/// Asks for a hand-over.
+/// A request for a planned failover.
 #[derive(Debug, Clone, Copy)]
 pub struct Request {
     call: u64,
     pub mark: u64,
     pub epoch: Option<pb::WriterEpoch>,
-    /// Only a mirror that has heard that the stream is sealed can be granted it.
+    /// The mirror's shard ends. A grant requires them, and the mirror sends them only once it knows that the stream is
+    /// sealed.
     ends: Option<[pb::ShardEnd; SHARDS]>,
 }
 
-/// From where, to where, and what.
+/// The sender, the receiver, and the message.
 type Sent = (usize, usize, Message);
 
 #[derive(Default)]
 pub struct Links {
-    /// Arrive before the next step, in order.
+    /// Messages that arrive in order before the next step.
     prompt: VecDeque<Sent>,
-    /// Arrive at any time, in any order.
+    /// Messages that arrive at any time and in any order.
     late: Vec<Sent>,
-    /// By sender and receiver.
+    /// Whether each link is cut, by sender and receiver.
     cut: [[bool; CLUSTERS.len()]; CLUSTERS.len()],
-    /// Nothing is lost, held up or doubled any more.
+    /// Whether messages are no longer lost, delayed or duplicated.
     is_mended: bool,
 }
 
@@ -101,7 +103,7 @@ impl Links {
         !self.late.is_empty()
     }
 
-    /// Lets one of the late messages arrive.
+    /// Delivers one of the delayed messages.
     pub fn release(&mut self, rng: &mut Rng) {
         if self.has_late() {
             self.prompt.push_back(self.late.swap_remove(rng.below(self.late.len())));
@@ -133,7 +135,7 @@ impl World {
         }
     }
 
-    /// Delivers the prompt messages, and the prompt answers to them.
+    /// Delivers the prompt messages and their prompt responses.
     pub fn deliver(&mut self) {
         while let Some((from, at, message)) = self.links.prompt.pop_front() {
             match message {
@@ -164,7 +166,7 @@ impl World {
                 Message::Refused { call, mark } if call == self.clusters[at].call => {
                     let own = self.clusters[at].copy();
                     if own.hand_over == mark {
-                        self.trace(at, format_args!("is refused by {}", CLUSTERS[from]));
+                        self.trace(at, format_args!("is rejected by {}", CLUSTERS[from]));
                         self.change(at, takeover::stop_asking(&own, "no".into()));
                     }
                 }
@@ -181,7 +183,7 @@ impl World {
         }
     }
 
-    /// A mirrored shard asks for more, once it has the stream's settings.
+    /// Applies the stream's settings to a mirror shard, which then requests more data.
     pub fn follow(&mut self, at: usize, index: usize) {
         let stream = self.clusters[at].stream.clone();
         let Some(copy) = stream.copy.as_ref().filter(|copy| copy.role() == CopyRole::Mirror) else {
@@ -206,7 +208,8 @@ impl World {
         );
     }
 
-    /// What a copy with this tail and these epochs gets next. `None`: it has something that is not here, or everything.
+    /// Returns the next transfer for a copy with this tail and these epochs. Returns `None` if that copy has diverged
+    /// or is up to date.
     fn read(&mut self, at: usize, index: usize, tail: Sequence, epochs: &Epochs) -> Option<Box<pb::Mirror>> {
         let copy = &self.clusters[at].shard(index).copy;
         let (floor, end) = (copy.machine.floor(), copy.machine.tail());
@@ -218,7 +221,7 @@ impl World {
             false => self.rng.pick(&[1, 2, 4, usize::MAX]),
         };
         let mut part = copy.part(tail, batches);
-        // The floor is told with the last batch, unless nothing that the mirror has is left.
+        // The floor is sent with the last batch, unless all of the mirror's messages are below it.
         let is_last = part
             .batches
             .last()
@@ -230,7 +233,8 @@ impl World {
         Some(Box::new(part))
     }
 
-    /// Proposes a part that was asked for with this record. While the origin is the same, the newest settings count.
+    /// Proposes a transfer that was requested with the record `asked`. If the origin is unchanged, the newest revision
+    /// is used.
     fn store(&mut self, at: usize, asked: &pb::StreamRecord, index: usize, mut part: pb::Mirror) {
         let (now, slot) = (&self.clusters[at].stream, slot_of(&asked.shards[index]));
         let is_same =
@@ -254,7 +258,7 @@ impl World {
         }
     }
 
-    /// Takes what it has in common with the origin from the stream that was set aside.
+    /// Copies the prefix that the quarantined stream shares with the origin.
     fn take_from_aside(&mut self, at: usize, origin: usize, index: usize) {
         let cluster = &self.clusters[at];
         let aside = &cluster.shards[slot_of(&cluster.aside().unwrap().shards[index])];
@@ -268,7 +272,7 @@ impl World {
         }
     }
 
-    /// Tells another cluster what this one's copy is.
+    /// Sends this cluster's copy state to another cluster.
     pub fn tell(&mut self, at: usize, to: usize, asks: bool) {
         let stream = &self.clusters[at].stream;
         let theirs = Box::new(takeover::copy_state(&stream.stream_id, stream.copy.as_ref()));
@@ -283,7 +287,7 @@ impl World {
             let (from, named) = (CLUSTERS[from], &theirs.cluster);
             self.trace(
                 at,
-                format_args!("hears that {from} is {role:?} ({named:?}, epoch {epoch})"),
+                format_args!("learns that {from} is {role:?} ({named:?}, epoch {epoch})"),
             );
             if copy.role() == CopyRole::Fenced {
                 self.saw("fenced");
@@ -292,7 +296,7 @@ impl World {
         }
     }
 
-    /// A mirror that is being promoted asks its origin for the stream.
+    /// Sends the failover request of a mirror that is being promoted to its origin.
     pub fn ask_for(&mut self, at: usize, is_sealed: bool) {
         let cluster = &mut self.clusters[at];
         let own = cluster.copy();
@@ -308,7 +312,7 @@ impl World {
         }
     }
 
-    /// The origin is sealed at these ends.
+    /// Catches up with an origin that is sealed at `ends`.
     fn catch_up(&mut self, at: usize, ends: &[pb::ShardEnd; SHARDS]) {
         let own = self.clusters[at].ends();
         for index in (0..SHARDS).filter(|index| own[*index] != ends[*index]) {
@@ -331,7 +335,7 @@ impl World {
             HandOver::NotYet => {}
             HandOver::Seal(copy) => {
                 self.change(at, *copy);
-                // It answers when its shards have had a moment to stop.
+                // The origin responds after its shards have had time to stop.
                 self.deliver();
                 self.asked(at, from, request);
             }
@@ -356,7 +360,7 @@ impl World {
         }
     }
 
-    /// An operator lets a copy follow the cluster that has taken the stream over.
+    /// An operator makes a copy mirror the cluster that has taken over the stream.
     pub fn rejoin(&mut self, at: usize) {
         let (cluster, own) = (&self.clusters[at], self.clusters[at].copy());
         if takeover::rejoin(&own).is_err() || !cluster.is_settled() || !self.links.joins(at, number_of(&own.cluster)) {
@@ -401,7 +405,7 @@ impl World {
         if is_current {
             cluster.activate();
             let aside = cluster.aside().unwrap().clone();
-            self.trace(at, format_args!("sets its copy aside"));
+            self.trace(at, format_args!("quarantines its copy"));
             self.saw("set aside");
             for index in 0..SHARDS {
                 let stream = aside.clone();

@@ -1,4 +1,4 @@
-//! Bugs that are planted, to show that the search finds such. Each takes one safeguard out of the protocol.
+//! Injected bugs that show that the search can detect protocol errors. Each bug removes one safeguard.
 
 use mainstem::control::takeover::{self, HandOver};
 use mainstem::machine::{Epochs, ShardMachine};
@@ -12,18 +12,18 @@ use super::{SEEDS, run};
 /// Bugs that must be caught.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
-    /// A shard stores a part without a look at whether it continues the shard's own epochs.
+    /// A shard stores mirrored data without checking that it continues the shard's own epochs.
     NoLine,
-    /// A forced epoch is known by its number alone.
+    /// A forced epoch is identified by its number alone.
     NoMark,
-    /// A mirror takes a grant although it has followed a later epoch since.
+    /// A mirror accepts a grant although it has since followed a later epoch.
     LateGrant,
-    /// A hand-over whose ends were found equal is granted although the stream was reopened since.
+    /// A failover is granted although the stream was reopened after the shard ends were compared.
     ReopenRace,
 }
 
 impl World {
-    /// Makes a part of another history pass for the continuation of the shard's own.
+    /// Disguises data from a different history as the continuation of the shard's own.
     pub fn plant_epochs(&self, shard: &ShardMachine, part: &mut pb::Mirror) {
         if self.planted != Some(Planted::NoLine) {
             return;
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// The copy, if it is still sealed for this request.
+    /// Returns the copy if it is still sealed for this request.
     pub fn still_sealed(&self, own: pb::StreamCopy, cluster: &str, request: Request) -> Option<pb::StreamCopy> {
         let Request { mark, epoch, .. } = request;
         if self.planted == Some(Planted::ReopenRace)
@@ -79,7 +79,7 @@ impl World {
     }
 }
 
-/// Searches until a schedule breaks one of these invariants, and does not without the bug.
+/// Searches for a schedule that violates one of `invariants` with the bug and passes without it.
 fn catch(planted: Planted, promotions: Promotions, invariants: &[&str]) {
     let seeds = SEEDS * promotions.searches();
     for seed in 1..=seeds {

@@ -1,9 +1,11 @@
-//! What a seed decides. Each schedule has its own length, limits, mix of steps and quality of links: many short schedules that
-//! differ come to rare orders of events sooner than a few long ones that are alike.
+//! Derives a schedule from a seed.
+//!
+//! Each schedule has its own length, limits, mix of steps and link quality. Many short, varied schedules reach rare
+//! orderings sooner than a few long, similar ones.
 
 use mainstem::wire::v1::Limits;
 
-/// SplitMix64. Without optimisation, the ranges of `rand` cost more than most steps.
+/// SplitMix64. In debug builds, the range sampling of `rand` costs more than most steps.
 pub struct Rng(pub u64);
 
 impl Rng {
@@ -34,7 +36,7 @@ pub enum Promotions {
 }
 
 impl Promotions {
-    /// How many tests search such schedules.
+    /// Returns the number of tests that search schedules of this kind.
     pub fn searches(self) -> u64 {
         match self {
             Self::ByAgreement => 2,
@@ -52,18 +54,18 @@ pub enum Step {
     Follow,
     Compare,
     Promote,
-    /// A mirror that has asked for the stream asks again.
+    /// A mirror repeats its failover request.
     AskAgain,
     Reopen,
     Force,
     Rejoin,
     Restart,
     CutOrMend,
-    /// One of the messages that were held up arrives.
+    /// A delayed message arrives.
     Deliver,
 }
 
-/// How often each step is taken, on average.
+/// The average relative frequency of each step.
 const WEIGHTS: [(Step, usize); 14] = [
     (Step::Publish, 10),
     (Step::Expire, 1),
@@ -85,13 +87,13 @@ pub struct Schedule {
     pub promotions: Promotions,
     pub steps: usize,
     pub limits: Limits,
-    /// Percent of the messages that are lost.
+    /// Percentage of messages that are lost.
     pub lost: usize,
-    /// Percent that are held up for any number of steps.
+    /// Percentage of messages that are delayed for any number of steps.
     pub late: usize,
-    /// Percent that arrive once more, at any later time.
+    /// Percentage of messages that arrive again at any later time.
     pub doubled: usize,
-    /// Each step as many times as its weight says.
+    /// The steps, each repeated according to its weight.
     mix: Vec<Step>,
 }
 

@@ -22,7 +22,7 @@ pub struct World {
     pub clusters: Vec<Cluster>,
     pub links: Links,
     pub ledger: Ledger,
-    /// Rises with each step, so no two batches have the same append time.
+    /// Increases with each step, so that no two batches have the same append time.
     pub now: u64,
     pub planted: Option<Planted>,
     pub seen: Seen,
@@ -58,7 +58,7 @@ impl World {
         }
     }
 
-    /// A cluster in which a step can have an effect, if there is one.
+    /// Returns a random cluster for which `fits` holds, if any.
     fn one_that(&mut self, fits: impl Fn(&Cluster) -> bool) -> Option<usize> {
         let first = self.rng.below(CLUSTERS.len());
         let mut all = (first..first + CLUSTERS.len()).map(|at| at % CLUSTERS.len());
@@ -70,7 +70,7 @@ impl World {
         let step = self.schedule.next(&mut self.rng);
         let index = self.rng.below(SHARDS);
         let takes_messages = |cluster: &Cluster| !cluster.shard(index).copy.machine.follows();
-        // Clients with an old view also come to shards that take nothing.
+        // Clients with a stale view also publish to mirror shards.
         let is_astray = self.rng.percent(15);
         let at = self.one_that(|cluster| match step {
             Step::Publish | Step::Expire => is_astray || takes_messages(cluster),
@@ -102,7 +102,7 @@ impl World {
         self.deliver();
     }
 
-    /// Commits what a copy becomes. Its shards get that later, each through its own log.
+    /// Commits a copy's new state. Its shards receive the change later, each through its own log.
     pub fn change(&mut self, at: usize, copy: pb::StreamCopy) {
         self.trace(at, format_args!("becomes {}", describe(&copy)));
         self.check_change(at, &copy);
@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    /// Gives a shard the settings of this record, which may be an old one.
+    /// Applies the settings of `stream`, which may be stale, to a shard.
     pub fn update(&mut self, at: usize, stream: &Arc<pb::StreamRecord>, index: usize) {
         let (cluster, slot) = (&mut self.clusters[at], slot_of(&stream.shards[index]));
         if cluster.shards[slot].copy.machine.revision().get() != stream.revision {
@@ -139,7 +139,7 @@ impl World {
         }
     }
 
-    /// Tells the catalog which shards have applied the role.
+    /// Reports to the catalog which shards have applied the role.
     pub fn report(&mut self, at: usize) {
         let cluster = &mut self.clusters[at];
         let revision = cluster.stream.copy_revision;
@@ -163,14 +163,15 @@ impl World {
         }
     }
 
-    /// Publishes a message with an id, or a batch of a producer. Either may have been sent before, also to another cluster.
+    /// Publishes a message with an id, or a producer's batch. Either may be a retry, even of a publish to another
+    /// cluster.
     fn publish(&mut self, at: usize, index: usize) {
         let is_again = self.rng.percent(25);
         if self.rng.percent(50) {
             let known = self.ledger.any_id(index, &mut self.rng).filter(|_| is_again);
             return self.publish_id(at, index, known.unwrap_or(self.now));
         }
-        // A producer resumes after the last number that the shard knows.
+        // A producer resumes after the last sequence that the shard knows.
         let producer = self.rng.pick(&PRODUCERS);
         let known = self.clusters[at].shard(index).copy.machine.producer(producer);
         let next = known.map_or(0, |(_, last)| last) + 1;
@@ -195,7 +196,7 @@ impl World {
         }
     }
 
-    /// `None`: the shard takes no messages.
+    /// Returns `None` if the shard is a mirror.
     fn publish_item(&mut self, at: usize, index: usize, item: pb::PublishItem, id: Option<u64>) -> Option<ItemOutcome> {
         let slot = self.clusters[at].slot(index);
         let shard = &mut self.clusters[at].shards[slot];
@@ -203,7 +204,7 @@ impl World {
         let outcome = shard.copy.publish(self.now, vec![item]).remove(0);
         match &outcome {
             ItemOutcome::Refused(_) => {}
-            _ if follows => panic!("I5: a shard that follows answers {outcome:?}"),
+            _ if follows => panic!("I5: a mirror shard returned {outcome:?}"),
             ItemOutcome::Stored(stored) if !stored.whole_duplicate => {
                 self.ledger.acknowledge(at, shard, stored, &sent, id);
             }
@@ -213,7 +214,7 @@ impl World {
         (!follows).then_some(outcome)
     }
 
-    /// Lets the oldest messages of any shard expire, also of one that was set aside.
+    /// Applies an expiry to a random shard, which may belong to a quarantined copy.
     fn expire(&mut self, at: usize) {
         let slot = self.rng.below(self.clusters[at].shards.len());
         let expire = pb::Expire {
@@ -254,7 +255,7 @@ impl World {
         self.saw("forced");
     }
 
-    /// Nobody has taken the stream in time.
+    /// Reopens the stream after a failover has timed out.
     pub fn reopen(&mut self, at: usize) {
         if let Some(copy) = takeover::reopen(&self.clusters[at].copy()) {
             self.change(at, copy);
@@ -262,7 +263,7 @@ impl World {
         }
     }
 
-    /// The catalog and a shard go on from what they have written.
+    /// Reloads the catalog and one shard from their stored state.
     fn restart(&mut self, at: usize, index: usize) {
         let cluster = &mut self.clusters[at];
         cluster.restart_catalog();

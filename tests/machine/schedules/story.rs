@@ -1,4 +1,4 @@
-//! A random history of messages that wait, with a plain model of it.
+//! Checks scheduled messages against a model over random histories.
 
 use mainstem::machine::{GroupOutcome, Wait};
 use mainstem::model::{Sequence, TimeUs};
@@ -11,7 +11,7 @@ use super::{AT, Sent, after, allowing, named, publish, retained, sent};
 use crate::support::SHARD;
 use crate::support::replica::Replica;
 
-/// A message as the model knows it.
+/// A message in the model.
 #[derive(Debug, Clone)]
 struct Known {
     sequence: u64,
@@ -177,7 +177,7 @@ impl Story {
             .collect();
         new.sort();
         expected.sort();
-        assert_eq!(new, expected, "each once, when it is due");
+        assert_eq!(new, expected, "each message is delivered once, when it is due");
     }
 
     fn check(&self) {

@@ -1,5 +1,7 @@
-//! Removals that need more than one entry. Every replica must do the same with each of them: the next one begins where the
-//! leader stopped, and whoever stopped earlier would keep what is in between for good.
+//! Deletions that need more than one entry.
+//!
+//! Every replica must stop at the same point. The next entry starts where the leader stopped, so a replica that stopped
+//! earlier would keep the messages in between forever.
 
 use mainstem::machine::port::ShardSink;
 use mainstem::machine::{FEATURE_LEVEL, PurgeOutcome, ShardMachine};
@@ -10,14 +12,14 @@ use mainstem::wire::v1::Limits;
 use super::{Replica, expire_at, fill, plain_config};
 use crate::support::{SHARD, Store};
 
-/// Two replicas of one history: one runs on and knows the oldest batch, the other was just loaded.
+/// Two replicas with the same history. One has the oldest batch cached, and the other was just loaded.
 struct Pair {
     steady: Replica,
     loaded: Replica,
 }
 
 impl Pair {
-    /// From a replica that has removed its first message.
+    /// Copies `filled` twice and purges the first message from both copies.
     fn of(filled: &Replica) -> Self {
         let copy = |restarts| {
             let store = filled.store.snapshot();
@@ -31,7 +33,7 @@ impl Pair {
             steady: copy(false),
             loaded: copy(false),
         };
-        // From here on the one has the oldest batch cached.
+        // The purge makes the steady replica cache the oldest batch.
         let first = pair.steady.machine.floor();
         pair.both(|m, v, s| {
             m.apply_purge(v, s, FEATURE_LEVEL, &below(first.get() + 1))
@@ -52,7 +54,7 @@ impl Pair {
         outcome
     }
 
-    /// Carries a purge on to its end, while others publish. How many messages went, and in how many entries.
+    /// Runs a purge to completion while publishes continue. Returns the number of deleted messages and of entries.
     fn purge(&mut self, purge: pb::Purge) -> (u64, u64) {
         let (mut next, mut messages, mut steps) = (Some(purge), 0, 0);
         while let Some(purge) = next {
@@ -60,8 +62,8 @@ impl Pair {
             messages += outcome.messages;
             next = outcome.next;
             steps += 1;
-            assert!(steps < 100, "it does not get on");
-            // What comes meanwhile is not touched.
+            assert!(steps < 100, "the purge makes no progress");
+            // Messages published during the purge are not affected.
             fill(&mut self.steady, 5, 1_000);
             fill(&mut self.loaded, 5, 1_000);
         }
@@ -77,7 +79,7 @@ impl Pair {
             });
             messages += outcome.messages;
             steps += 1;
-            assert!(steps < 100, "it does not get on");
+            assert!(steps < 100, "the expiry makes no progress");
             if !outcome.more {
                 return (messages, steps);
             }
@@ -99,7 +101,7 @@ fn below(sequence: u64) -> pb::Purge {
     }
 }
 
-/// More than one entry may do is done by several, and adds up to what was asked.
+/// A purge that exceeds one entry's budget takes several entries and deletes exactly the requested messages.
 #[test]
 fn large_purges_go_in_steps() {
     let purges: [(Option<u64>, Option<u64>, &str, u64); 6] = [
@@ -130,7 +132,7 @@ fn large_purges_go_in_steps() {
     }
 }
 
-/// What is to go ends with an entry, just before its end, or just behind it.
+/// The deleted range ends at, just before, or just after the limit of an entry.
 #[test]
 fn every_removal_stops_at_the_same_batch_everywhere() {
     const BATCHES: u64 = 10;
@@ -153,7 +155,7 @@ fn every_removal_stops_at_the_same_batch_everywhere() {
             filter: "s.*".into(),
             ..purge.clone()
         };
-        // The floor passes what was deleted in further steps.
+        // The floor advances past the deleted messages in further entries.
         let (purged, by_subject_steps) = Pair::of(&filled).purge(by_subject);
         assert_eq!(purged, gone);
         assert!(
@@ -167,7 +169,7 @@ fn every_removal_stops_at_the_same_batch_everywhere() {
         };
         assert_eq!(Pair::of(&filled).purge(keep), (gone, steps));
 
-        // Limits that are lowered: the update removes what one entry may, publishes and expiry go on.
+        // With lowered limits, the update deletes as much as one entry may, and publishes and expiries delete the rest.
         let mut pair = Pair::of(&filled);
         let lowered = config(Some(79 - gone));
         pair.both(|m, v, s| {
@@ -185,8 +187,8 @@ fn every_removal_stops_at_the_same_batch_everywhere() {
     assert_eq!(Pair::of(&filled).expire(TimeUs::new(400)), (39, 4));
 }
 
-/// Those of the first version are applied as it applied them, also where replicas come to differ by it: there a batch counts
-/// where it has to be read.
+/// Level 1 entries keep their original rule, even though it lets replicas diverge: a batch is charged only if it is not
+/// cached.
 #[test]
 fn entries_of_level_1_are_applied_as_they_were() {
     let purge = pb::Purge {
@@ -206,7 +208,7 @@ fn entries_of_level_1_are_applied_as_they_were() {
     }
 }
 
-/// A limit that is lowered a lot is reached by expiry, step by step.
+/// A much lower limit is reached over several expiry entries.
 #[test]
 fn lowered_limits_are_reached_in_steps() {
     let mut replica = Replica::new(&plain_config(Limits::default()), true);

@@ -1,4 +1,5 @@
-//! A catalog that is applied to twice: by the machine that runs on, and by one that is loaded again before each command.
+//! A test catalog that applies each command twice: to a running machine, and to one that is reloaded before each
+//! command.
 
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRefusal};
 use mainstem::model::{GroupId, NodeId, StreamId};
@@ -15,7 +16,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// So many nodes.
+    /// Creates a cluster of `nodes` nodes.
     pub fn new(nodes: u64) -> Self {
         let mut catalog = Self {
             machine: MetaMachine::new(),
@@ -34,7 +35,7 @@ impl Catalog {
         catalog
     }
 
-    /// Every node is restarted with a binary that knows this cluster version, and it comes into force.
+    /// Restarts every node with support for cluster version `version`, and activates that version.
     pub fn raise(&mut self, version: u32) {
         let nodes: Vec<u64> = self.machine.nodes().map(|node| node.node_id).collect();
         for id in nodes {
@@ -47,7 +48,7 @@ impl Catalog {
         self.done(Op::SetClusterVersion(pb::SetClusterVersion { version }));
     }
 
-    /// Another one with the same records.
+    /// Returns an independent catalog with the same records.
     pub fn copy(&self) -> Self {
         let store = Store::new(false);
         store.0.borrow_mut().meta = self.store.0.borrow().meta.clone();
@@ -58,7 +59,7 @@ impl Catalog {
         }
     }
 
-    /// Applies to the machine, and to one loaded from what was written before.
+    /// Applies a command to the machine and to a reloaded copy, and checks that they agree.
     pub fn apply(&mut self, op: Op) -> MetaOutcome {
         self.request("", op)
     }
@@ -79,7 +80,7 @@ impl Catalog {
         assert_eq!(outcome, again);
         assert_eq!(copy.0.borrow().meta, self.store.0.borrow().meta);
         if matches!(outcome, MetaOutcome::Refused(_)) {
-            assert_eq!(self.machine.revision(), revision, "what is refused changes nothing");
+            assert_eq!(self.machine.revision(), revision, "a rejected command changes nothing");
         }
         outcome
     }
@@ -106,7 +107,7 @@ impl Catalog {
         pb::GroupRecord::clone(self.machine.group(GroupId::new(id)).unwrap())
     }
 
-    /// A stream with one group of its own, formed.
+    /// Creates and activates a stream with one shard, and forms its group. Returns the stream, shard and group ids.
     pub fn stream(&mut self, name: &str, replicas: u32, dedicated: bool) -> (String, u64, u64) {
         let id = self.time_us as u128;
         let spec = normalise(&StreamSpec {

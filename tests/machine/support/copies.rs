@@ -29,7 +29,7 @@ impl Copy {
         }
     }
 
-    /// One for long searches: it neither lists its writes nor checks each step.
+    /// Creates a copy for long searches, which neither records its writes nor checks each step.
     pub fn unchecked(config: pb::ShardConfig) -> Self {
         let store = Store::quiet();
         Self {
@@ -39,7 +39,7 @@ impl Copy {
         }
     }
 
-    /// Applies something, and checks that a restarted replica would go on with the same.
+    /// Runs an apply, and checks that a restarted replica would have the same digest.
     pub fn apply<T>(&mut self, apply: impl FnOnce(&mut ShardMachine, &Store, &mut dyn ShardSink) -> T) -> T {
         let mut sink = Deferred::default();
         let outcome = apply(&mut self.machine, &self.store, &mut sink);
@@ -66,7 +66,7 @@ impl Copy {
         });
     }
 
-    /// What is stored from a sequence on, as the other clusters get it: at most so many batches.
+    /// Returns a mirror transfer of up to `batches_max` batches, starting at `from`.
     pub fn part(&self, from: Sequence, batches_max: usize) -> pb::Mirror {
         let (floor, tail) = (self.machine.floor(), self.machine.tail());
         let state = self.store.0.borrow();
@@ -86,7 +86,7 @@ impl Copy {
         }
     }
 
-    /// Adds to a part what has to come with it for a copy that was told so much of purges.
+    /// Adds the message ids to a transfer if the mirror needs them.
     pub fn add_ids(&self, part: &mut pb::Mirror, purges_sent: &mut PurgesSent) {
         let (purged, tail) = (self.machine.ids_purged(), self.machine.tail());
         if purges_sent.lacks(purged, part.batches.first()) {
@@ -102,7 +102,7 @@ impl Copy {
         }
     }
 
-    /// The sequence of each message id that is stored. The ids must be short enough to be stored verbatim.
+    /// Returns the sequence of each stored message id. The ids must be short enough to be stored verbatim.
     pub fn ids(&self) -> BTreeMap<String, u64> {
         let state = self.store.0.borrow();
         let blocks = state.ids.values().map(|block| pb::IdBlock::decode(&block[..]).unwrap());
@@ -122,7 +122,7 @@ impl Copy {
         ids
     }
 
-    /// Everything that was deleted of the batches that are retained.
+    /// Returns all deletions within retained batches.
     pub fn deleted(&self) -> Vec<pb::DeletedRecords> {
         let state = self.store.0.borrow();
         let all = state.holes.iter().map(|(base, offsets)| pb::DeletedRecords {
@@ -140,7 +140,7 @@ impl Copy {
         self.apply(|m, v, s| m.apply_mirror(v, s, FEATURE_LEVEL, &mirror).unwrap())
     }
 
-    /// The stored batch that holds a sequence.
+    /// Returns the stored batch that contains `sequence`.
     pub fn batch(&self, sequence: Sequence) -> Option<StoredBatch> {
         let batch = self.store.batch_at_or_before(SHARD, sequence).unwrap();
         batch.filter(|batch| batch.end() > sequence)
@@ -165,7 +165,7 @@ pub fn mirrored(batch: &StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
     }
 }
 
-/// A batch with these message ids, by a producer.
+/// Builds a batch with these message ids and an optional producer id and sequence.
 pub fn item(ids: &[Option<String>], producer: Option<(u64, u64)>) -> pb::PublishItem {
     let record = |(at, id): (usize, &Option<String>)| Record {
         subject: ["a", "b", "c.d"][at % 3].into(),

@@ -1,4 +1,4 @@
-//! What the tests of the pure machines share: a store made of maps, and ways to make batches.
+//! Shared test utilities: an in-memory store, and batch builders.
 
 pub mod catalog;
 pub mod copies;
@@ -24,7 +24,7 @@ pub const GROUP: GroupId = GroupId::new(3);
 
 #[derive(Debug, Default, Clone)]
 pub struct State {
-    /// Keeps what may be dropped: a machine must not tell the difference.
+    /// Whether the store keeps batches that may be dropped. A machine must behave the same either way.
     pub lazy: bool,
     pub batches: BTreeMap<Sequence, StoredBatch>,
     pub holes: BTreeMap<Sequence, Vec<u32>>,
@@ -35,17 +35,17 @@ pub struct State {
     pub consumers: BTreeMap<(u64, u64), Vec<u8>>,
     pub due: BTreeMap<(Awaited, TimeUs, Sequence), Vec<u8>>,
     pub shard: Option<Vec<u8>>,
-    /// That holds the shard.
+    /// The group that owns the shard.
     pub group: Option<GroupId>,
     pub meta: BTreeMap<(MetaKind, Vec<u8>), Vec<u8>>,
     /// Every write, in order.
     pub writes: Vec<String>,
-    /// Leaves `writes` empty: to describe a write costs more than to make it.
+    /// Whether to skip recording `writes`, which costs more than the writes themselves.
     pub quiet: bool,
     pub reads: usize,
 }
 
-/// View and sink over maps; clones share them.
+/// An in-memory view and sink. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Store(pub Rc<RefCell<State>>);
 
@@ -56,14 +56,14 @@ impl Store {
         store
     }
 
-    /// One that does not list its writes.
+    /// Creates a store that does not record its writes.
     pub fn quiet() -> Self {
         let store = Self::default();
         store.0.borrow_mut().quiet = true;
         store
     }
 
-    /// A copy, as a replica gets it that another one brings up to date.
+    /// Returns an independent copy, as a replica would get from a snapshot.
     pub fn snapshot(&self) -> Self {
         Self(Rc::new(RefCell::new(self.0.borrow().clone())))
     }
@@ -75,7 +75,7 @@ impl Store {
         }
     }
 
-    /// The shard as a restarted process finds it.
+    /// Loads the shard as a restarted process would.
     pub fn load(&self) -> ShardMachine {
         let state = self.0.borrow();
         ShardMachine::load(
@@ -92,21 +92,21 @@ impl Store {
                 .map(|(key, raw)| (*key, Bytes::copy_from_slice(raw)));
             machine.with_consumers(&consumers.collect::<Vec<_>>())
         })
-        .expect("what was written can be loaded")
+        .expect("the stored records should load")
     }
 
-    /// Sequence and subject of every message from `floor` on that is stored and not deleted.
+    /// Returns the sequence and subject of every retained message at or above `floor`.
     pub fn retained(&self, floor: Sequence) -> Vec<(u64, String)> {
         self.retained_as(floor, |sequence, record| (sequence, record.subject.to_owned()))
     }
 
-    /// The same, with what `each` makes of them.
+    /// Maps every retained message at or above `floor` with `each`.
     pub fn retained_as<T>(&self, floor: Sequence, each: impl Fn(u64, &RecordView<'_>) -> T) -> Vec<T> {
         let state = self.0.borrow();
         let mut found = Vec::new();
         for batch in state.batches.values().filter(|batch| batch.end() > floor) {
             let holes = state.holes.get(&batch.base).cloned().unwrap_or_default();
-            let view = BatchView::parse(batch.batch.clone()).expect("stored batches are whole");
+            let view = BatchView::parse(batch.batch.clone()).expect("stored batches are valid");
             for record in view.records() {
                 let record = record.unwrap();
                 let Some(sequence) = batch.sequence_of(record.position) else {
@@ -220,7 +220,7 @@ impl ShardSink for Store {
     fn replace_batch(&mut self, _: ShardId, batch: &StoredBatch) {
         self.log(format_args!("replaced {batch:?}"));
         let old = self.0.borrow_mut().batches.insert(batch.base, batch.clone());
-        let old = old.expect("it was put before");
+        let old = old.expect("a replaced batch must exist");
         let (old, new) = [&old, batch]
             .map(|batch| (batch.record_count, &batch.rejected, batch.append_time))
             .into();
@@ -259,7 +259,7 @@ impl ShardSink for Store {
         let old = self.0.borrow_mut().ids.insert(at, block.to_vec());
         assert!(
             old.is_none_or(|old| block.len() <= old.len()),
-            "one block of ids per publish, that purges make smaller, and that may be dated back"
+            "an id block is only rewritten by a purge or by backdating, and never grows"
         );
     }
 
@@ -302,7 +302,7 @@ impl ShardSink for Store {
         assert_eq!(
             old.is_some(),
             record.is_none(),
-            "a record is put once, and dealt with once"
+            "a timer record is written once and deleted once"
         );
     }
 
@@ -360,7 +360,7 @@ impl ShardSink for Store {
     }
 }
 
-/// What a test says of a message.
+/// The description of a test message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
     pub subject: String,
@@ -393,7 +393,7 @@ pub fn encode(records: &[Record], codec: Codec) -> Bytes {
     builder.build(codec).unwrap()
 }
 
-/// Gathers writes and lets nobody see them before the apply is over, as a write batch does.
+/// A sink that hides its writes until they are committed, like a write batch.
 #[derive(Default)]
 pub struct Deferred(Vec<Write>);
 
@@ -482,11 +482,11 @@ impl ShardSink for Deferred {
     }
 }
 
-/// The processor time that this thread has used. Unlike the time that has passed, it does not depend on what else runs.
+/// Returns the CPU time that this thread has used. Unlike wall time, it does not depend on other load.
 #[allow(unsafe_code)]
 pub fn cpu_time() -> Duration {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is there to be filled.
+    // SAFETY: `time` is a valid, writable `timespec`.
     assert_eq!(
         unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) },
         0

@@ -1,5 +1,4 @@
-//! The rules of a shard written down as plainly as can be, without any care for speed, memory or disk: what the machine
-//! is compared with.
+//! A reference model of a shard, written for clarity rather than for speed or memory use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +40,7 @@ pub struct Item {
     pub records: Vec<Record>,
     pub producer: Option<ProducerStamp>,
     pub expect: Option<Expectation>,
-    /// Positions of records that replace earlier messages: all of them, or those of their subject.
+    /// Positions of rollups, each with whether it replaces the whole shard rather than its subject.
     pub rollups: BTreeMap<usize, bool>,
 }
 
@@ -57,7 +56,7 @@ pub struct Naive {
     pub producers: BTreeMap<u64, Producer>,
     /// The tail before the entry.
     entry: u64,
-    /// What goes at its end.
+    /// The messages to delete at the end of the entry.
     replaced: Vec<u64>,
 }
 
@@ -197,8 +196,8 @@ impl Naive {
         }
     }
 
-    /// Forgets the closed producer that is idle longest, for 20 seconds or half of a twelfth of the time; without one, the one of
-    /// all, if it is idle for a twelfth.
+    /// Evicts the longest idle closed producer, if it has been idle for 20 seconds or a 24th of the idle limit.
+    /// Otherwise evicts the longest idle producer of all, if it has been idle for a twelfth of the limit.
     fn make_room(&mut self) -> bool {
         let (part, clock) = (self.config.producer_idle_us / 12, self.clock);
         let oldest = |closed: bool, after: u64| {
@@ -321,7 +320,7 @@ impl Naive {
         found
     }
 
-    /// A publish replaces no more messages of earlier entries than one entry may look at.
+    /// Rejects a publish that replaces more messages of earlier entries than one entry may read.
     fn too_large(&self, stored: &[Message], rollups: &[Option<(u32, bool)>]) -> Option<Refusal> {
         let mut gone = BTreeSet::new();
         for (message, rollup) in stored.iter().zip(rollups) {
@@ -336,7 +335,7 @@ impl Naive {
         None
     }
 
-    /// Retention is applied after the whole entry, so within it the floor is what it was.
+    /// Retention is applied at the end of the entry, so the floor does not change within it.
     fn call_floor(&self) -> u64 {
         self.floor()
     }
@@ -380,7 +379,7 @@ impl Naive {
         None
     }
 
-    /// Messages removed, producers forgotten.
+    /// Returns the number of deleted messages and of expired producers.
     pub fn expire(&mut self, time: u64) -> (u64, u64) {
         self.clock = self.clock.max(time);
         self.forget_ids();
@@ -412,7 +411,7 @@ impl Naive {
             self.ids.retain(|known| !gone.contains(&known.sequence));
         }
         if self.level >= 2 && filter.is_all() {
-            // Also those of older messages, unless there are no more than are to be kept.
+            // Also forget the ids of older messages, unless `keep` covers all messages.
             let below = match keep {
                 None | Some(0) => before.unwrap_or(u64::MAX).min(self.tail),
                 Some(_) => matching.get(gone.len()).copied().unwrap_or(floor),

@@ -1,4 +1,4 @@
-//! A shard in a group, whose entries are applied one by one.
+//! A single shard in a Raft group, whose entries are applied one by one.
 
 use mainstem::machine::{Claimed, GroupMachine, GroupOutcome, ItemOutcome, ShardMachine};
 use mainstem::model::Term;
@@ -62,7 +62,7 @@ impl Replica {
     pub fn restart(&mut self) {
         let before = self.shard().digest();
         self.machine = GroupMachine::data(GROUP, [self.store.load()]);
-        assert_eq!(self.shard().digest(), before, "it goes on as if it had never ended");
+        assert_eq!(self.shard().digest(), before, "a reloaded shard has the same digest");
     }
 
     pub fn shard(&self) -> &ShardMachine {
@@ -100,7 +100,7 @@ impl Replica {
         }
     }
 
-    /// Expires as the leader does: until there is no more. Returns in how many entries.
+    /// Applies expiries until none is due, as the leader does. Returns the number of entries.
     pub fn expire(&mut self, now: u64, early: &[pb::EarlyStamp]) -> usize {
         for entries in 1..10_000 {
             let expired = self.apply(Op::Expire(pb::Expire {
@@ -117,7 +117,7 @@ impl Replica {
                 return entries;
             }
         }
-        panic!("it does not end");
+        panic!("the expiry never finishes");
     }
 
     pub fn set(&mut self, id: u64, revision: u64, next: u64, spec: ConsumerSpec) -> GroupOutcome {

@@ -1,5 +1,5 @@
-//! A cluster made of the real catalog, the real planner, and the simplest thing that could stand for Raft groups: who votes,
-//! who leads, who is up. It does what it is told and watches that nothing it is told does harm.
+//! A simulated cluster with the real catalog, the real planner, and a minimal model of Raft groups: voters, leaders and
+//! liveness. It executes the planner's actions and checks that none of them is unsafe.
 
 mod rest;
 pub mod story;
@@ -22,7 +22,7 @@ use crate::support::Store;
 pub const SECOND: u64 = 1_000_000;
 pub const REPLACE_AFTER_S: u64 = 20;
 
-/// What a group of real replicas would be.
+/// The model of a Raft group.
 #[derive(Debug, Clone, Default)]
 pub struct Raft {
     pub voters: BTreeSet<u64>,
@@ -45,9 +45,9 @@ pub struct World {
     pub meta_voters: BTreeSet<u64>,
     pub meta_leader: Option<u64>,
     purged: BTreeMap<(NodeId, GroupId), u64>,
-    /// A bug that is planted between the planner and those who do what it says.
+    /// An injected bug that alters the planner's actions before they are executed.
     pub bug: Option<Change>,
-    /// Changes and hand-overs since the last event from outside.
+    /// The number of replica changes and leadership transfers since the last external event.
     pub done: BTreeMap<String, u32>,
     next_stream: u128,
 }
@@ -189,7 +189,7 @@ impl World {
         node.is_some_and(|node| self.is_up(node)) && !self.damaged.contains(&ReplicaId::new(replica))
     }
 
-    /// Whether a replica can say that it has applied a seal, or will never say anything again.
+    /// Returns whether a replica can confirm a seal, or is permanently removed.
     fn can_seal(&self, replica: &pb::ReplicaRecord) -> bool {
         let node = self.machine.node(NodeId::new(replica.node_id));
         let removed = node.is_none_or(|node| node.state() == NodeState::Removed);
@@ -249,12 +249,12 @@ impl World {
         let shape = self.machine.shape();
         let (reports, now) = (self.reports(), TimeUs::new(self.now));
         let actions = plan(&shape, &reports, now);
-        assert_eq!(actions, plan(&shape, &reports, now), "the same in, the same out");
+        assert_eq!(actions, plan(&shape, &reports, now), "the planner is deterministic");
         actions
     }
 
-    /// A second passes: nodes report, groups elect and go on with what they are told, the planner plans.
-    /// Returns how many actions could be done.
+    /// Advances time by one second: nodes report, groups elect leaders and make progress, and the planner runs. Returns
+    /// the number of actions that were not blocked.
     pub fn tick(&mut self) -> Result<usize, String> {
         self.now += SECOND;
         for (node, up) in &self.up {
@@ -278,7 +278,7 @@ impl World {
         Ok(ready.len())
     }
 
-    /// A move that waits for a node that does not answer is given up in time, by the leader of the group.
+    /// Eventually aborts a move that is waiting for an unreachable node, as the group's leader would.
     fn give_up(&mut self, action: &Action) {
         let Step::SealShard {
             stream,
@@ -297,7 +297,7 @@ impl World {
                 shard_id,
                 stream_id: stream_id.clone(),
                 move_id,
-                why: "a node does not answer".into(),
+                why: "a node is unreachable".into(),
             }));
             self.must(Op::AbortShardMove(pb::AbortShardMove {
                 shard_id,
@@ -317,7 +317,7 @@ impl World {
             Step::TransferLeader { group, to, .. } if *group == GroupId::META => self.meta_leader = Some(to.get()),
             Step::TransferLeader { group, from, to } => {
                 self.count(format!("lead {group}"));
-                // Another action of the same plan may have given the group up.
+                // Another action of the same plan may have removed the group.
                 let Some(record) = self.machine.group(*group).cloned() else {
                     return Ok(());
                 };
@@ -336,7 +336,7 @@ impl World {
             } => {
                 let record = self.machine.group(*from).unwrap();
                 if let Some(away) = record.replicas.iter().find(|replica| !self.can_seal(replica)) {
-                    // Its death is not noticed yet: it is asked, and does not answer.
+                    // The node's death has not been detected yet, so the request goes unanswered.
                     let seen = self.seen.get(&NodeId::new(away.node_id)).copied().unwrap_or(0);
                     return match self.now - seen <= LIVE_FOR_US {
                         true => Ok(()),
@@ -382,16 +382,16 @@ impl World {
                     // The only voter is replaced by the change itself.
                     let alone = raft.is_some_and(|raft| raft.voters.len() == 1) && !add.is_empty();
                     if !alone && remove.iter().any(|id| Some(id.get()) == leader) {
-                        return Err(format!("{action}: that is its leader"));
+                        return Err(format!("{action}: the change removes the leader"));
                     }
                 }
                 let Some(op) = step.command() else {
-                    return Err(format!("{step} is ready and nobody can do it"));
+                    return Err(format!("{step} is not blocked, but has no command"));
                 };
                 if let MetaOutcome::Refused(refusal) = self.apply(op) {
-                    // A node that has not yet put its former replica aside is seen by nobody but the catalog.
+                    // Only the catalog knows that a node has not yet quarantined its former replica.
                     if !matches!(refusal, MetaRefusal::InFlight { .. }) {
-                        return Err(format!("{action}: refused: {refusal}"));
+                        return Err(format!("{action}: rejected: {refusal}"));
                     }
                 }
             }
@@ -456,7 +456,7 @@ impl World {
         }
     }
 
-    /// The leader's part of a change.
+    /// Advances a membership change, as the group's leader would.
     fn go_on(&mut self, id: GroupId, group: &pb::GroupRecord) -> Result<(), String> {
         let raft = self.rafts[&id].clone();
         let (Some(change), Some(_)) = (&group.change, raft.leader) else {
@@ -481,8 +481,8 @@ impl World {
         let mut after = raft.voters.clone();
         after.extend(&change.add);
         after.retain(|id| !change.remove.contains(id));
-        // A joint change needs both majorities, and whoever has died since it caught up is no help: the leader gives up,
-        // and shows that it has.
+        // A joint change needs both majorities. If a new replica died after catching up, the leader aborts and reports
+        // a membership that proves it.
         let died = change.add.iter().any(|id| !self.runs(group, *id));
         if died || !self.has_quorum(group, &after) {
             let raft = self.rafts.get_mut(&id).unwrap();
@@ -496,9 +496,9 @@ impl World {
             }));
             return Ok(());
         }
-        // One that was elected after the change was planned hands over by itself.
+        // A leader that was elected after the change was planned transfers leadership on its own.
         if raft.leader.is_some_and(|leader| change.remove.contains(&leader)) {
-            // Where no live voter stays, the joint change makes new ones.
+            // If no live voter remains, a new voter becomes the leader.
             let live = || after.iter().copied().filter(|id| self.runs(group, *id));
             let candidate = live().find(|id| raft.voters.contains(id)).or_else(|| live().next());
             let Some(candidate) = candidate else { return Ok(()) };

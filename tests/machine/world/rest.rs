@@ -1,4 +1,4 @@
-//! What must hold when everything has come to rest.
+//! The invariants of a converged cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use mainstem::wire::internal::v1::{self as pb, NodeState};
 use super::{REPLACE_AFTER_S, World};
 
 impl World {
-    /// Goes on until nothing is left to be done, and stays so.
+    /// Runs until the planner has no more work and stays idle.
     pub fn settle(&mut self) -> Result<(), String> {
         self.done.clear();
         let mut quiet = 0;
@@ -33,7 +33,7 @@ impl World {
             } else {
                 0
             };
-            // Longer than a node may be silent: nothing comes later either.
+            // Wait for longer than `replace_after`, so that no timeout can trigger more work.
             if quiet > REPLACE_AFTER_S as usize + 5 {
                 return Ok(());
             }
@@ -45,13 +45,13 @@ impl World {
             .filter_map(|group| group.change.as_ref())
             .collect();
         Err(format!(
-            "not settled after 600 s: {}\nunder way: {changes:?}\ndone: {:?}",
+            "not settled after 600 s: {}\nin progress: {changes:?}\ndone: {:?}",
             left.join("\n"),
             self.done
         ))
     }
 
-    /// Nodes that may take replicas of a group.
+    /// Returns the nodes that may take replicas of a group.
     fn usable(&self, group: &pb::GroupRecord) -> Vec<u64> {
         let shape = self.machine.shape();
         let fits = |node: &&std::sync::Arc<pb::NodeRecord>| {
@@ -64,14 +64,14 @@ impl World {
         nodes.map(|node| node.node_id).collect()
     }
 
-    /// Whether a node is in maintenance and may keep a replica of a group.
+    /// Returns whether a node is in maintenance and may keep its replica of a group.
     fn keeps(&self, group: &pb::GroupRecord, node: u64) -> bool {
         let shape = self.machine.shape();
         let node = &shape.nodes[&NodeId::new(node)];
         node.leaders_only && node.allowed_by(group.placement.as_ref()).is_ok()
     }
 
-    /// What must hold when everything has come to rest.
+    /// Checks the invariants of a converged cluster.
     pub fn check_rest(&self) -> Result<(), String> {
         let shape: ClusterShape = self.machine.shape();
         let zone = |node: u64| shape.nodes[&NodeId::new(node)].zone.clone();
@@ -90,14 +90,14 @@ impl World {
                 ))
             };
             if raft.voters != group.replicas.iter().map(|replica| replica.replica_id).collect() {
-                return fail("the catalog does not say who votes");
+                return fail("the catalog's voters differ from the group's");
             }
             if on.iter().collect::<BTreeSet<_>>().len() != on.len() {
                 return fail("two replicas on a node");
             }
             if usable.len() >= wanted {
                 if on.len() != wanted {
-                    return fail("another number of replicas than wanted");
+                    return fail("wrong number of replicas");
                 }
                 if on
                     .iter()

@@ -1,4 +1,4 @@
-//! What may happen to a cluster, and what must hold when it has.
+//! Random scenarios of faults and operator actions.
 
 use std::collections::BTreeSet;
 
@@ -82,7 +82,7 @@ pub fn story() -> impl Strategy<Value = Story> {
     )
 }
 
-/// Lives through a story. `Err`: something that must not be.
+/// Runs a scenario. Returns `Err` if an invariant is violated.
 pub fn live(story: &Story, bug: Option<Change>) -> Result<(), String> {
     let mut world = World::new(story.seed);
     for id in 1..=story.nodes {
@@ -99,7 +99,7 @@ pub fn live(story: &Story, bug: Option<Change>) -> Result<(), String> {
     }
     world.settle()?;
     world.check_rest()?;
-    // To and fro would show here: what one event asks for is done in a few steps.
+    // Detect oscillation: the work caused by one event takes only a few steps.
     for (what, times) in &world.done {
         if *times > 24 {
             return Err(format!("{what}: {times} times"));
@@ -115,7 +115,7 @@ fn happen(world: &mut World, event: &Event, story: &Story, next: &mut u64) -> Re
     };
     match event {
         Event::Kill(id) if known(world, *id) => {
-            // Of the meta group a majority stays up: without it nobody would plan.
+            // Keep a majority of the catalog up, because the planner cannot run without it.
             let voters = |down: u64| {
                 let nodes = world.machine.present_nodes();
                 nodes
@@ -128,7 +128,7 @@ fn happen(world: &mut World, event: &Event, story: &Story, next: &mut u64) -> Re
             }
         }
         Event::Revive(id) if known(world, *id) => drop(world.up.insert(NodeId::new(*id), true)),
-        // By the seed, so that the stories of before are what they were: theirs is 0 where a node is drained.
+        // Derive the drain mode from the seed, so that saved regression scenarios keep their meaning.
         Event::Drain(id) => drop(world.drain(*id, (story.seed >> id) % 4 == 3)),
         Event::Undrain(id) => drop(world.apply(Op::UndrainNode(pb::UndrainNode { node_id: *id }))),
         Event::Remove { node, force } => {
@@ -163,7 +163,7 @@ fn happen(world: &mut World, event: &Event, story: &Story, next: &mut u64) -> Re
             let groups: Vec<_> = world.machine.groups().cloned().collect();
             let group = &groups[usize::from(*group) % groups.len()];
             let voters: BTreeSet<u64> = group.replicas.iter().map(|r| r.replica_id).collect();
-            // Never the last one that is whole: that is for people.
+            // Never damage a replica that the quorum needs, because that requires an operator.
             if let Some(replica) = group.replicas.get(usize::from(*replica))
                 && world.live(group, &voters) > voters.len() / 2 + 1
             {

@@ -1,4 +1,4 @@
-//! The catalog's other replica: it applies the same commands, and restarts now and then.
+//! A second catalog replica that applies the same commands and restarts periodically.
 
 use mainstem::machine::{MetaMachine, MetaOutcome};
 use mainstem::wire::internal::v1 as pb;
@@ -14,7 +14,7 @@ pub struct Twin {
 }
 
 impl Twin {
-    /// Applies what the first replica has applied: with the same answer, and the same writes.
+    /// Applies a command that the first replica has applied, and checks that the outcome and the writes are equal.
     pub fn follow(&mut self, command: &pb::MetaCommand, outcome: &MetaOutcome, first: &Store) {
         self.applied += 1;
         if self.applied.is_multiple_of(7) {
