@@ -39,7 +39,7 @@ impl Gateway {
             let known: Vec<_> = self.links.read().keys().cloned().collect();
             let known = match known.is_empty() {
                 true => "no clusters are linked; run `mainstem gateway add`".to_owned(),
-                false => format!("linked are: {}", known.join(", ")),
+                false => format!("linked clusters: {}", known.join(", ")),
             };
             let message = format!(
                 "this cluster, {}, has no link to {cluster:?}; {known}",

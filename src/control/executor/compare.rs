@@ -310,7 +310,7 @@ impl Control {
         let (_, answers) = self.ask_digests(group, &record, &[shard]).await?;
         let Some(answers) = answers else {
             return Ok(Err(format!(
-                "not every replica of {} has reported what it has",
+                "not every replica of {} has returned its digest",
                 group.id
             )));
         };

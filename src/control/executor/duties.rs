@@ -214,7 +214,7 @@ fn data_duty(
             group_id: record.group_id,
             epoch: change.epoch,
             membership: Some(membership(members)),
-            why: "too few of those that should vote answer".into(),
+            why: "too few of the new voters are responding".into(),
         };
         return Some(Duty::Report(
             "reporting an aborted replica change",

@@ -57,7 +57,7 @@ impl Control {
                     && handle.target().is_some()
                     && !self.is_in_doubt(other)
                 {
-                    duty = Duty::GiveUpMove(other.clone(), "another move out of its group was given up".into());
+                    duty = Duty::GiveUpMove(other.clone(), "another move out of the same group was aborted".into());
                 }
             }
             return Some(duty);
@@ -70,7 +70,7 @@ impl Control {
                 // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
                 // after a timeout.
                 (MoveStep::Planned, true) if self.orders.is_hopeless((group.id, on.moving.move_id), GIVE_UP) => {
-                    Some(Duty::GiveUpMove(on, format!("{to} is not formed, or has no leader")))
+                    Some(Duty::GiveUpMove(on, format!("{to} has not formed or has no leader")))
                 }
                 (MoveStep::Sealed, false) => Some(Duty::Adopt(on)),
                 (
@@ -168,7 +168,8 @@ impl Control {
             Applied::Command(GroupOutcome::NoShard) => self.abort_move(on, "the shard was removed").await,
             // The move was already aborted, and a rescue may have rolled that back in the catalog.
             Applied::Command(GroupOutcome::Unsealed) => {
-                self.give_move_up(group, on, "its group has given it up".into()).await
+                self.give_move_up(group, on, "the source group has already aborted the move".into())
+                    .await
             }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot seal the shard")
@@ -208,7 +209,7 @@ impl Control {
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Unsealed | GroupOutcome::NoShard) => {
-                self.abort_move(on, "its group has it, unsealed").await;
+                self.abort_move(on, "the source group has unsealed the shard").await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot unseal the shard")
@@ -231,7 +232,7 @@ impl Control {
     /// Waits until every replica of the group has completed `steps` in order. Skips replicas on removed nodes, which
     /// never run again.
     async fn ask_everywhere(&self, group: &Group, steps: &[(LogIndex, Ask)]) -> Result<(), String> {
-        let record = self.view.group_record(group.id).ok_or("its group is gone")?;
+        let record = self.view.group_record(group.id).ok_or("the group no longer exists")?;
         let comes_back = |replica: &&pb::ReplicaRecord| {
             let node = self.view.node(NodeId::new(replica.node_id));
             node.is_none_or(|node| node.state() != pb::NodeState::Removed)
@@ -248,7 +249,7 @@ impl Control {
                 match self.order_flush(node, order).await {
                     true => Ok(()),
                     false => Err(format!(
-                        "{node} has not said that its replica of {} has all of it",
+                        "{node} has not confirmed that its replica of {} is up to date",
                         group.id
                     )),
                 }

@@ -201,7 +201,7 @@ impl Operations {
                     add_nodes: vec![to.node_id],
                     remove_replicas: vec![replica],
                     reason: pb::ChangeReason::Move.into(),
-                    why: format!("asked to move from {} to {}", from.name, to.name),
+                    why: format!("an operator requested a move from {} to {}", from.name, to.name),
                 }),
             )
             .await?;

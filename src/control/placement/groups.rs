@@ -84,7 +84,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns true if a voter cannot catch up because its node rejected a snapshot for lack of space. Never true for a
+    /// Returns true if a voter cannot catch up because its node rejected a snapshot that does not fit. Never true for a
     /// node in maintenance, whose replicas are not rebuilt elsewhere.
     fn is_out_of_space(&self, group: &GroupShape, replica: &ReplicaShape) -> bool {
         let node = self.reports.nodes.get(&replica.node);
@@ -129,7 +129,7 @@ impl Planner<'_> {
             lost || lacks_room || self.state(replica.node) != NodeState::Active
         });
         let Some(replica) = hopeless else { return };
-        let why = format!("{} cannot take {} any more", self.name(replica.node), replica.id);
+        let why = format!("{} can no longer host {}", self.name(replica.node), replica.id);
         if change.ready {
             // All learners have caught up, so the leader may be executing the change. Wait for the result.
             let group = group.id;
@@ -238,7 +238,7 @@ impl Planner<'_> {
         if now == 0 || wanted == 0 || now == wanted {
             return false;
         }
-        let why = format!("{now} replicas, {wanted} wanted");
+        let why = format!("has {now} replicas, needs {wanted}");
         if now < wanted {
             let choice = place(
                 &self.nodes,
@@ -309,7 +309,11 @@ impl Planner<'_> {
         } else if standing.count(Fate::OutOfSpace) > 0 {
             (Fate::OutOfSpace, ChangeReason::Move, "has no space for a snapshot")
         } else if standing.count(Fate::Misplaced) > 0 {
-            (Fate::Misplaced, ChangeReason::Move, "is not where its stream may be")
+            (
+                Fate::Misplaced,
+                ChangeReason::Move,
+                "does not satisfy the stream's placement",
+            )
         } else {
             return false;
         };

@@ -27,7 +27,7 @@ impl Planner<'_> {
             .map(|(id, _)| id)
     }
 
-    /// Like [`Self::successor`], but for a leader that is being removed. Falls back to a voter on a drained node.
+    /// Chooses a successor for a leader that is being removed. Falls back to a voter on a drained node.
     ///
     /// There is no fallback if the leader's node is active, because leadership would be transferred straight back in an
     /// endless loop. In that case the replacement replica must be added first.
