@@ -1,4 +1,4 @@
-//! Messages of several subjects that are stored together or not at all, while nodes die.
+//! Atomic publishes across several subjects, with node failures.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +21,8 @@ fn account(n: usize) -> String {
     format!("bank.{n}")
 }
 
-/// Moves money from one account to another, for as long as it may. Each transfer builds on what the accounts had.
+/// Transfers money between random accounts until `ended` is set. Each transfer is conditional on the balances that it
+/// read.
 async fn transfer(client: Client, ended: Arc<AtomicBool>) -> u64 {
     let mut done = 0;
     while !ended.load(Ordering::Relaxed) {
@@ -101,7 +102,7 @@ async fn no_money_is_lost_or_made() {
     );
     assert!(
         transfers <= done + 30,
-        "{done} of {transfers}: the others ended as unknown"
+        "{done} of {transfers} were acknowledged; too many had an unknown outcome"
     );
 }
 

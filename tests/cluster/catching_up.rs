@@ -1,4 +1,4 @@
-//! Reading at a node that was away, while its replica is brought up to date.
+//! Reading from a restarted node while its replica catches up.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Options, TIMEOUT, until};
 const MESSAGES: u64 = 400;
 const SIZE: usize = 32 << 10;
 
-/// A client of one node that tries everything once.
+/// Returns a client that uses only one node and never retries.
 fn strict(address: String) -> Client {
     let mut config = ClientConfig::new([address]);
     config.learn_nodes = false;
@@ -20,7 +20,7 @@ fn strict(address: String) -> Client {
     Client::new(config).unwrap()
 }
 
-/// The text in front of the padding.
+/// Parses the number that precedes the payload's padding.
 fn number(payload: &[u8]) -> u64 {
     let text = payload.split(|b| *b == b' ').next().unwrap();
     std::str::from_utf8(text).unwrap().parse().unwrap()
@@ -29,7 +29,7 @@ fn number(payload: &[u8]) -> u64 {
 async fn publish(client: &Client, range: std::ops::Range<u64>) {
     let publisher = client.publisher("s").open().await.unwrap();
     for n in range {
-        // No two are alike: what a replica has already does not travel.
+        // Use unique payloads, because snapshots skip data that the replica already has.
         let noise = (0..SIZE as u64 / 8).flat_map(|i| (n << 32 | i).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes());
         let mut payload = format!("{n} ").into_bytes();
         payload.extend(noise);
@@ -38,19 +38,19 @@ async fn publish(client: &Client, range: std::ops::Range<u64>) {
     publisher.close().await.unwrap();
 }
 
-/// Reads everything up to the end; `follow`: in a session that has none.
+/// Reads `count` messages. With `follow`, uses a session that does not stop at the tail.
 async fn read_all(client: &Client, follow: bool, count: u64) {
     let mut reader = client.reader("s").from(Start::Beginning).retry_for(Duration::ZERO);
     if !follow {
         reader = reader.stop_at_tail();
     }
-    let mut reader = reader.open().await.expect("latency, and no error");
+    let mut reader = reader.open().await.expect("the read must wait instead of failing");
     for n in 0..count {
         let message = reader
             .next()
             .await
-            .expect("latency, and no error")
-            .expect("it is there");
+            .expect("the read must wait instead of failing")
+            .expect("the message must exist");
         assert_eq!(number(&message.payload), n);
     }
     if !follow {
@@ -58,7 +58,7 @@ async fn read_all(client: &Client, follow: bool, count: u64) {
     }
 }
 
-/// A cluster in which a node that was away for a moment needs a snapshot, which takes some seconds; and a stream with ten messages.
+/// Starts a cluster that retains no log and sends snapshots slowly, and creates a stream with ten messages.
 async fn forgetful() -> (Cluster, Client) {
     let mut options = Options::plain();
     for (name, value) in [
@@ -76,8 +76,8 @@ async fn forgetful() -> (Cluster, Client) {
     (cluster, all)
 }
 
-/// Waits until the others have purged what they stored: from then on, the one that is away needs a snapshot. The figure is a
-/// second old at most.
+/// Waits until the other nodes have purged their logs, so that the offline node needs a snapshot. The metric is up to a
+/// second old.
 async fn purged(cluster: &Cluster, away: usize) {
     tokio::time::sleep(Duration::from_secs(2)).await;
     for other in (0..3).filter(|other| *other != away) {
@@ -86,7 +86,7 @@ async fn purged(cluster: &Cluster, away: usize) {
     }
 }
 
-/// Readers see latency, not errors, and everything that was acknowledged.
+/// Reads are slower but do not fail, and they return every acknowledged message.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
     let (mut cluster, all) = forgetful().await;
@@ -101,7 +101,7 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
         let replicas = report.groups[0].replicas.iter();
         let mut sent = replicas.filter(|r| r.snapshot_bytes.is_some()).peekable();
         if sent.peek().is_some() {
-            // No other node may be restarted now.
+            // The report must show that restarting another node is unsafe.
             let health = all.cluster_health().await.unwrap();
             assert!(
                 report.groups[0].under_replicated && !report.problems.is_empty(),
@@ -111,8 +111,8 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
         }
         sent.any(|r| r.state() != ReplicaState::Current)
     };
-    until("a snapshot is on its way", is_sent).await;
-    // One session that goes on through all of it.
+    until("a snapshot transfer is running", is_sent).await;
+    // Keep one session open for the whole transfer.
     let follower = tokio::spawn({
         let here = here.clone();
         async move { read_all(&here, true, MESSAGES + 10).await }
@@ -123,28 +123,31 @@ async fn a_node_serves_reads_while_its_replica_gets_a_snapshot() {
         let last = here
             .get_by_sequence("s", 0, MESSAGES)
             .await
-            .expect("latency, and no error");
+            .expect("the read must wait instead of failing");
         assert_eq!(number(&last.payload), MESSAGES - 1);
-        let last = here.get_last_by_subject("s", "s").await.expect("latency, and no error");
+        let last = here
+            .get_last_by_subject("s", "s")
+            .await
+            .expect("the read must wait instead of failing");
         assert_eq!(number(&last.payload), MESSAGES - 1);
         let page = here.fetch("s", Start::Sequence(MESSAGES), Vec::new(), 10).await;
-        assert_eq!(page.expect("latency, and no error").messages.len(), 1);
+        assert_eq!(page.expect("the read must wait instead of failing").messages.len(), 1);
         rounds += 1;
     }
-    assert!(rounds > 0, "it was over too soon");
+    assert!(rounds > 0, "the snapshot finished before any read");
     publish(&all, MESSAGES..MESSAGES + 10).await;
     tokio::time::timeout(TIMEOUT, follower).await.unwrap().unwrap();
     read_all(&here, false, MESSAGES + 10).await;
 }
 
-/// What a local read does not show is reported by its size: a replica that was away has only begun to get the entries.
+/// A local read on a lagging replica reports the size of the missing data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_read_tells_how_much_is_missing() {
     let (mut cluster, all) = forgetful().await;
     let away = (cluster.wait().leader("s").await + 1) % 3;
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
     let by = By::Sequence(proto::GetBySequence { shard: 0, sequence: 1 });
-    // It has the first message, and its state is written when it stops.
+    // Wait for the first message, which a clean shutdown then persists.
     until("it has a message", async || here.get("s", by.clone()).await.is_ok()).await;
     cluster[away].term();
     cluster[away].wait_exit().await;
@@ -154,21 +157,21 @@ async fn a_local_read_tells_how_much_is_missing() {
     let here = strict(cluster[away].client_addr()).with_consistency(Consistency::Local);
     let expected = (MESSAGES - 10) * SIZE as u64;
     let mut reported = 0;
-    until("it tells what it lacks", async || {
+    until("the replica reports missing bytes", async || {
         let fresh = here.get("s", by.clone()).await.unwrap().1.unwrap();
         reported = fresh.missing_bytes;
         reported > expected * 9 / 10
     })
     .await;
     assert!(reported < expected * 12 / 10, "{reported} of {expected}");
-    until("it lacks nothing", async || {
+    until("the replica has caught up", async || {
         let fresh = here.get("s", by.clone()).await.unwrap().1.unwrap();
         (fresh.missing_bytes, fresh.tail) == (0, MESSAGES + 1)
     })
     .await;
 }
 
-/// It keeps answering, so nothing times out.
+/// The replica keeps responding, so no timeout fires.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_is_too_slow_does_not_keep_the_log_from_being_purged() {
     let options = Options::plain()
@@ -182,8 +185,11 @@ async fn a_replica_that_is_too_slow_does_not_keep_the_log_from_being_purged() {
     let snapshots = || cluster[leader].log().matches("sending a snapshot").count();
     let (begun, before, mut sent) = (std::time::Instant::now(), snapshots(), 0);
     while snapshots() == before {
-        assert!(begun.elapsed() < TIMEOUT * 3, "it is still sent entries, after {sent}");
-        // Ever slower, so that it gains nothing.
+        assert!(
+            begun.elapsed() < TIMEOUT * 3,
+            "the replica still receives log entries after {sent} publishes"
+        );
+        // Keep increasing the delay, so that the replica never catches up.
         let slow = Link {
             delay: (Duration::from_millis(500) + begun.elapsed() / 15).min(Duration::from_secs(3)),
             ..Link::default()

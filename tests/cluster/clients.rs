@@ -1,5 +1,5 @@
-//! What the clients of a cluster see of it, over real processes: publishes go to the leader's node, and ride through the
-//! end of any node as a delay; reads are linearizable or say how old they are.
+//! Client behaviour during leader changes and node failures. Publishes follow the leader and are only delayed by a
+//! failure. Reads are linearizable or report their staleness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use mainstem::machine::CLUSTER_VERSION;
 
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 
-/// A client that was given these addresses and no more.
+/// Returns a client that starts with only these addresses.
 fn client(addresses: &[String]) -> Client {
     Client::new(ClientConfig::new(addresses.iter().cloned())).unwrap()
 }
@@ -33,11 +33,11 @@ async fn create(client: &Client, name: &str, replicas: u32) {
     client.create_stream(spec).await.unwrap();
 }
 
-/// The place of the node that leads the stream's only shard, as all but `not` see it.
+/// Returns the index of the node that leads the stream's only shard, ignoring the nodes in `not`.
 async fn leader(cluster: &Cluster, stream: &str, not: &[usize]) -> usize {
     let asked: Vec<_> = (0..cluster.nodes.len()).filter(|at| !not.contains(at)).collect();
     let mut found = None;
-    until("the shard is led by a node that is there", async || {
+    until("a live node leads the shard", async || {
         for at in &asked {
             let client = client(&[cluster[*at].client_addr()]);
             let Ok(report) = client.cluster_report(Some(stream), Vec::new()).await else {
@@ -55,7 +55,7 @@ async fn leader(cluster: &Cluster, stream: &str, not: &[usize]) -> usize {
     found.unwrap() - 1
 }
 
-/// Publishes one message after the other; every one must be acknowledged.
+/// Publishes messages one at a time in the background. Every publish must be acknowledged.
 struct Loop {
     stop: Arc<AtomicBool>,
     acked: Arc<AtomicU64>,
@@ -72,8 +72,8 @@ impl Loop {
             while !stop.load(Ordering::Relaxed) {
                 let message = Message::new(stream, acked.load(Ordering::Relaxed).to_string());
                 let begun = Instant::now();
-                let ack = publisher.publish(&message).await.expect("there is room");
-                ack.await.expect("a delay, and no error");
+                let ack = publisher.publish(&message).await.expect("the publisher has capacity");
+                ack.await.expect("the publish must be delayed instead of failing");
                 slowest_ms.fetch_max(begun.elapsed().as_millis() as u64, Ordering::Relaxed);
                 acked.fetch_add(1, Ordering::Relaxed);
             }
@@ -87,17 +87,17 @@ impl Loop {
         }
     }
 
-    /// Waits until so many more are acknowledged.
+    /// Waits until `messages` more publishes are acknowledged.
     async fn more(&self, messages: u64) {
         let goal = self.acked.load(Ordering::Relaxed) + messages;
-        until("publishes go on", async || {
+        until("publishing continues", async || {
             assert!(!self.task.is_finished(), "a publish has failed");
             self.acked.load(Ordering::Relaxed) >= goal
         })
         .await;
     }
 
-    /// Ends it; gives how many were acknowledged.
+    /// Stops the loop and returns the number of acknowledged messages.
     async fn end(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap().close().await.unwrap();
@@ -105,16 +105,16 @@ impl Loop {
     }
 }
 
-/// Makes another node lead the stream's only shard. The planner may think again, so that who leads is to be looked up.
+/// Transfers leadership of the stream's only shard. The planner may move it again, so callers must look up the leader.
 async fn hand_over(cluster: &Cluster, stream: &str) {
     let client = client(&cluster.addresses());
-    until("the shard is handed over", async || {
+    until("leadership is transferred", async || {
         client.step_down(shard(stream), "").await.is_ok()
     })
     .await;
 }
 
-/// Waits until the publisher's session is on the node that leads, and nowhere else; gives its place.
+/// Waits until the only publish session is on the leader's node, and returns that node's index.
 async fn session_follows(cluster: &Cluster, stream: &str) -> usize {
     let mut found = None;
     until("the session is on the leader's node", async || {
@@ -135,16 +135,16 @@ async fn sessions(node: &Node) -> f64 {
     node.metric("api_open_sessions{kind=\"publish\"}").await
 }
 
-/// Waits until every replica of the stream answers its leader.
+/// Waits until every replica of the stream responds to its leader.
 async fn all_there(client: &Client, stream: &str) {
-    until("all replicas are there", async || {
+    until("all replicas respond", async || {
         let report = client.cluster_report(Some(stream), Vec::new()).await;
         report.is_ok_and(|r| r.groups[0].quorum_have == 3)
     })
     .await;
 }
 
-/// Waits until every node knows where every other takes clients, and so has told its sessions.
+/// Waits until every node knows all client addresses, and has therefore announced them to its sessions.
 async fn all_known(cluster: &Cluster) {
     let all = cluster.addresses();
     until("every node knows all addresses", async || {
@@ -159,7 +159,7 @@ async fn all_known(cluster: &Cluster) {
     .await;
 }
 
-/// Everything that was acknowledged is there, once and in order.
+/// Asserts that the stream holds exactly the acknowledged messages, in order.
 async fn holds_exactly(client: &Client, stream: &str, count: u64) {
     let mut reader = client
         .reader(stream)
@@ -184,25 +184,25 @@ async fn holds_exactly(client: &Client, stream: &str, count: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publisher_goes_to_the_leader_and_survives_any_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
-    // One address is all that it knows.
+    // The client starts with a single address.
     let client = client(&[cluster[0].client_addr()]);
     create(&client, "s", 3).await;
     let publishing = Loop::start(client.publisher("s").open().await.unwrap(), "s");
     publishing.more(10).await;
     session_follows(&cluster, "s").await;
 
-    // Another one leads: the session follows.
+    // The session follows a leadership transfer.
     for _ in 0..2 {
         hand_over(&cluster, "s").await;
         publishing.more(10).await;
         session_follows(&cluster, "s").await;
     }
     println!(
-        "slowest publish while the leader was handed over twice: {} ms",
+        "slowest publish during two leadership transfers: {} ms",
         publishing.slowest_ms.load(Ordering::Relaxed)
     );
 
-    // The node that leads, and to which the client is connected, is gone.
+    // Kill the leader, which is also the node that the client is connected to.
     let at = session_follows(&cluster, "s").await;
     cluster[at].kill9().await;
     publishing.more(100).await;
@@ -210,12 +210,12 @@ async fn a_publisher_goes_to_the_leader_and_survives_any_node() {
         "slowest publish when the leader's node was killed: {} ms",
         publishing.slowest_ms.load(Ordering::Relaxed)
     );
-    // It comes back at another address; then those go, one after the other, that the client knew from the beginning.
+    // It restarts at a new address. Then restart the other nodes in turn.
     cluster[at].restart().await;
     for other in (0..3).filter(|i| *i != at) {
         all_there(&client, "s").await;
         all_known(&cluster).await;
-        // Now all addresses are others than those it was given and first learned: its session was told.
+        // Eventually all addresses differ from the original ones, so the client depends on updates from its session.
         cluster[other].kill9().await;
         publishing.more(100).await;
         cluster[other].restart().await;
@@ -224,11 +224,11 @@ async fn a_publisher_goes_to_the_leader_and_survives_any_node() {
     let acked = publishing.end().await;
     println!("{acked} messages");
     holds_exactly(&client, "s", acked).await;
-    // New sessions and calls find their way, too.
+    // New calls also find a node.
     create(&client, "later", 1).await;
 }
 
-/// Single calls are told who leads, and repeated where an id makes that safe.
+/// Unary publishes are redirected to the leader, and are retried when a message id makes that safe.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_calls_follow_the_leader_and_survive_it() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -240,7 +240,7 @@ async fn single_calls_follow_the_leader_and_survive_it() {
         client
             .publish("s", vec![message], None)
             .await
-            .expect("a delay, and no error");
+            .expect("the publish must be delayed instead of failing");
         begun.elapsed()
     };
     let calls = async |node: &Node| {
@@ -250,7 +250,7 @@ async fn single_calls_follow_the_leader_and_survive_it() {
     hand_over(&cluster, "s").await;
     let mut n = 0;
     let mut at = 0;
-    until("the leader's node takes the calls", async || {
+    until("the leader's node receives the calls", async || {
         at = leader(&cluster, "s", &[]).await;
         let before = calls(&cluster[at]).await;
         publish(n).await;
@@ -270,7 +270,7 @@ async fn single_calls_follow_the_leader_and_survive_it() {
     cluster[at].restart().await;
 }
 
-/// Orders, reads and lists at a node that has just been started again see what was there before.
+/// Every node advertises all client addresses, and clients use them unless `learn_nodes` is off.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_client_learns_every_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -285,7 +285,7 @@ async fn every_client_learns_every_node() {
         assert_eq!(advertised, is);
         assert_eq!(info.cluster_version, CLUSTER_VERSION);
     }
-    // Only what was given is used, if that is wanted.
+    // Without `learn_nodes`, the client uses only the configured address.
     let mut config = ClientConfig::new([cluster[0].client_addr()]);
     config.learn_nodes = false;
     config.retry_for = Duration::from_millis(200);
@@ -318,7 +318,7 @@ fn run(server: &str, line: &str) -> (Option<i32>, String, String) {
     (out.status.code(), text(out.stdout), text(out.stderr))
 }
 
-/// Without a quorum nothing linearizable is read; what a replica has is, and it says how old that may be.
+/// Without a quorum, linearizable reads fail. Local reads succeed and report how stale they may be.
 #[tokio::test(flavor = "multi_thread")]
 async fn local_reads_need_nobody_and_tell_their_age() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -330,23 +330,26 @@ async fn local_reads_need_nobody_and_tell_their_age() {
     for node in &cluster.nodes {
         let local = client(&[node.client_addr()]).with_consistency(Consistency::Local);
         let info = local.server_info().await.unwrap();
-        // A node whose replica does not run yet asks another one.
+        // A node whose replica has not started yet forwards the read.
         until("every replica has it", async || {
             let got = get(&local, "s").await;
             got.is_ok_and(|(text, fresh)| text == "first" && fresh.is_some_and(|fresh| fresh.node_id == info.node_id))
         })
         .await;
-        // The group may have an entry of its own behind the message.
+        // The log may have an internal entry after the message.
         let mut fresh = None;
         until("everything is applied", async || {
             fresh = get(&local, "s").await.unwrap().1;
             fresh.as_ref().is_some_and(|fresh| fresh.unapplied_entries == 0)
         })
         .await;
-        let fresh = fresh.expect("a local read tells its age");
+        let fresh = fresh.expect("a local read reports its freshness");
         assert_eq!((fresh.tail, fresh.unapplied_entries), (2, 0), "{fresh:?}");
-        assert_eq!(fresh.node_id, info.node_id, "of the replica on the node that was asked");
-        until("it hears from the leader", async || {
+        assert_eq!(
+            fresh.node_id, info.node_id,
+            "the queried node serves the read from its own replica"
+        );
+        until("the replica has contact with the leader", async || {
             let fresh = get(&local, "s").await.unwrap().1.unwrap();
             fresh.heard_ago_us.is_some_and(|ago| ago < 5_000_000)
         })
@@ -354,7 +357,7 @@ async fn local_reads_need_nobody_and_tell_their_age() {
         // A stream that has no replica on most nodes.
         let (text, fresh) = get(&local, "one").await.unwrap();
         assert_eq!((text.as_str(), fresh.unwrap().tail), ("only", 2));
-        // Linearizable is what nobody asks for.
+        // Reads are linearizable by default.
         let (text, fresh) = get(&client(&[node.client_addr()]), "s").await.unwrap();
         assert_eq!((text.as_str(), fresh), ("first", None));
     }
@@ -371,10 +374,13 @@ async fn local_reads_need_nobody_and_tell_their_age() {
     assert!(error.is_unavailable(), "{error}");
     let local = alone.clone().with_consistency(Consistency::Local);
     let mut before = 0;
-    until("the silence of the others is reported", async || {
+    until("the time since the last leader contact grows", async || {
         let (text, fresh) = get(&local, "s").await.unwrap();
         assert_eq!(text, "first");
-        let ago = fresh.unwrap().heard_ago_us.expect("it has heard before");
+        let ago = fresh
+            .unwrap()
+            .heard_ago_us
+            .expect("the replica had contact with a leader");
         let grows = ago > before;
         before = ago;
         grows && ago > 1_000_000
@@ -392,9 +398,9 @@ async fn local_reads_need_nobody_and_tell_their_age() {
             caught_up = Some(freshness);
         }
     }
-    assert_eq!(caught_up.expect("it has an end").len(), 1);
+    assert_eq!(caught_up.expect("the reader reaches the tail").len(), 1);
 
-    // The same by the command line.
+    // The CLI behaves the same way.
     let server = cluster[0].client_addr();
     let (code, out, stderr) = run(&server, "stream get s 1 --consistency local --no-learn");
     assert_eq!((code, out.trim_end()), (Some(0), "first"), "{stderr}");
@@ -414,8 +420,7 @@ async fn local_reads_need_nobody_and_tell_their_age() {
     cluster[1].restart().await;
 }
 
-/// A leader that slept while another took its place wakes up and believes that it leads. Whatever it is asked then, it
-/// does not answer from the past.
+/// A paused leader that was replaced still considers itself the leader when it resumes. It must not serve stale reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_slept_shows_nothing_old() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -428,7 +433,7 @@ async fn a_leader_that_slept_shows_nothing_old() {
         let mut config = ClientConfig::new([cluster[old].client_addr()]);
         config.learn_nodes = false;
         let narrow = Client::new(config).unwrap();
-        // Connections are made before, so that nothing lies between its waking and the questions.
+        // Connect in advance, so that the requests arrive as soon as the node resumes.
         sleeper.server_info().await.unwrap();
         narrow.server_info().await.unwrap();
         cluster[old].pause();
@@ -448,7 +453,7 @@ async fn a_leader_that_slept_shows_nothing_old() {
                 Err(e) => assert!(begun.elapsed() < TIMEOUT, "{e}"),
             }
         }
-        // All kinds of reads at once wait for it when it wakes.
+        // Queue every kind of read while the node is paused.
         let last = {
             let narrow = narrow.clone();
             tokio::spawn(async move { get(&narrow, "s").await.map(|(text, _)| text) })
@@ -472,8 +477,7 @@ async fn a_leader_that_slept_shows_nothing_old() {
                 Ok::<_, mainstem::client::ClientError>(newest)
             })
         };
-        // A process that sleeps cannot tell that it has been asked; whether all questions came before it wakes, or some
-        // right after, it must not matter.
+        // It does not matter whether a request arrives just before or just after the node resumes.
         tokio::task::yield_now().await;
         cluster[old].resume();
         assert_eq!(last.await.unwrap().unwrap(), value, "last by subject");
@@ -484,9 +488,9 @@ async fn a_leader_that_slept_shows_nothing_old() {
             .iter()
             .map(|m| String::from_utf8_lossy(&m.payload).into_owned())
             .collect();
-        assert_eq!(payloads, [value.as_str()], "the last of a page");
-        assert_eq!(session.await.unwrap().unwrap(), value, "a session's end");
-        until("it follows", async || {
+        assert_eq!(payloads, [value.as_str()], "the last message of a page");
+        assert_eq!(session.await.unwrap().unwrap(), value, "the last message of a session");
+        until("the resumed node follows the new leader", async || {
             client(&cluster.addresses())
                 .cluster_report(Some("s"), Vec::new())
                 .await
@@ -496,8 +500,7 @@ async fn a_leader_that_slept_shows_nothing_old() {
     }
 }
 
-/// A reader that follows a stream through the sleep of the leader that it reads from is not told that it has everything
-/// while it has not.
+/// A reader on a paused and replaced leader must not receive `CaughtUp` while it is missing messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_has_caught_up_with_a_leader_that_slept() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -522,7 +525,7 @@ async fn nobody_has_caught_up_with_a_leader_that_slept() {
         .collect();
     put(&client(&rest), "s", "1").await;
     cluster[old].resume();
-    // The next time that it is told, both are there.
+    // The next `CaughtUp` event must include both messages.
     let tails = tokio::time::timeout(TIMEOUT, caught_up(&mut reader))
         .await
         .expect("it catches up");

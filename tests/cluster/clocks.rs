@@ -1,4 +1,4 @@
-//! One clock of three is wrong, and its node leads: nothing goes that is not due, by anybody's clock.
+//! A leader whose clock differs from the other two nodes' must not expire anything early.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,7 +27,7 @@ async fn publish(api: &Api, stream: &str, n: u64) -> v1::MessageAck {
         subject: stream.into(),
         payload: n.to_le_bytes().to_vec().into(),
         message_id: Some(n.to_string()),
-        // Both the stream's limit and the message's own time are an hour.
+        // The stream's `max_age` and the message's TTL are both one hour.
         headers: vec![v1::Header {
             name: "Mainstem-TTL".into(),
             value: "1h".into(),
@@ -42,7 +42,7 @@ async fn is_alarmed(node: &Node) -> bool {
     info.alarms.iter().any(|alarm| alarm == "clock_off")
 }
 
-/// Has this node lead the shard of each of these streams.
+/// Transfers leadership of each stream's shard to this node.
 async fn lead(cluster: &mut Cluster, at: usize, streams: &[&str]) {
     let (server, name) = (cluster[at].client_addr(), format!("node-{}", at + 1));
     for stream in streams {
@@ -70,7 +70,7 @@ async fn a_wrong_clock_that_leads_ends_nothing_early() {
         last += 1;
         assert!(!publish(&cluster[0].api().await, "s", last).await.duplicate);
         cluster.kill(at).await;
-        // As of a node that knows nothing of its past: else the slow clock would be found out by that.
+        // Delete the clock file. Otherwise the node would detect a slow clock from its own history.
         std::fs::remove_file(cluster[at].data().join("clock")).unwrap();
         cluster[at].options = Options {
             run: vec![format!("clock-offset-us {offset}")],
@@ -86,16 +86,13 @@ async fn a_wrong_clock_that_leads_ends_nothing_early() {
         assert!(cluster[at].has_logged(&["clock_off", "2h"]));
         lead(&mut cluster, at, &["s", "short"]).await;
         let api = cluster[at].api().await;
-        // Long enough for expiry to have looked several times. There is no event to wait for: nothing happens.
+        // Wait for several expiry intervals. There is no event to wait for, because nothing should happen.
         publish(&api, "short", last).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        // Balance may have given its groups to others since, which do expire what is due.
+        // Check the metric, because balancing may have moved leadership to nodes that do expire messages.
         let runs = cluster[at].metric("broker_expiry_runs_total").await;
-        assert_eq!(runs, 0.0, "what it leads does not expire");
-        assert!(
-            publish(&api, "s", last).await.duplicate,
-            "a retry finds what was stored before"
-        );
+        assert_eq!(runs, 0.0, "the node must not run expiry");
+        assert!(publish(&api, "s", last).await.duplicate, "a retry is deduplicated");
         last += 1;
         let ack = publish(&api, "s", last).await;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros() as u64;
@@ -105,10 +102,10 @@ async fn a_wrong_clock_that_leads_ends_nothing_early() {
             ack.append_time_us
         );
         assert_eq!(api.read_all("s").await.unwrap().len() as u64, last);
-        // The clock is put right: no restart is needed.
+        // Correcting the clock clears the alarm without a restart.
         cluster[at].faults("clock-offset-us 0");
-        until("the end of the alarm", async || !is_alarmed(&cluster[at]).await).await;
-        until("expiry goes on", async || {
+        until("the alarm clears", async || !is_alarmed(&cluster[at]).await).await;
+        until("expiry resumes", async || {
             api.read_all("short").await.unwrap().is_empty()
         })
         .await;

@@ -1,4 +1,4 @@
-//! What operators do to consumers: nothing is skipped, forgotten or removed that they did not mean.
+//! Operator commands on consumers must not skip, lose or delete messages unintentionally.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::consumers::{client_of, number, publish, stream};
 use crate::harness::net::own_address;
 use crate::harness::{Node, Options, cli, until};
 
-/// How many messages the consumer has not handled.
+/// Returns the number of messages that the consumer has not acknowledged.
 async fn left(client: &Client) -> u64 {
     let consumer = client.get_consumer("jobs", "billing").await.unwrap();
     let left = consumer.shards.iter().map(|shard| shard.tail - shard.ack_floor.max(1));
@@ -36,10 +36,14 @@ async fn a_consumer_begins_again_where_it_began() {
     node.says("consumer reset jobs billing --from beginning --yes");
     assert_eq!(left(&client).await, 15);
     node.says("consumer reset jobs billing --yes");
-    assert_eq!(left(&client).await, 5, "where it was created");
+    assert_eq!(
+        left(&client).await,
+        5,
+        "the reset uses the start position from creation"
+    );
 }
 
-/// The answer to the first call was lost.
+/// Simulates a retry after a lost response.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_reset_skips_nothing() {
     let node = Node::start(Options::plain()).await;
@@ -66,10 +70,10 @@ async fn a_repeated_reset_skips_nothing() {
         ..request
     };
     let refused = calls.reset_consumer(late).await;
-    assert!(refused.is_err(), "the consumer was changed since");
+    assert!(refused.is_err(), "the consumer's revision has changed");
 }
 
-/// What a client has just returned when the consumer begins again is not returned for ever.
+/// A message that is nakked concurrently with a reset must not block its key permanently.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keyed_consumer_goes_on_after_a_reset() {
     let node = Node::start(Options::plain()).await;
@@ -98,14 +102,15 @@ async fn a_keyed_consumer_goes_on_after_a_reset() {
     let mut done = BTreeSet::new();
     while done.len() < 200 {
         let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
-        let message = next.expect("it gets messages").unwrap().unwrap();
+        let message = next.expect("the consumer delivers messages").unwrap().unwrap();
         done.insert(number(&message.payload));
         message.ack();
     }
     consumer.close().await.unwrap();
 }
 
-/// It is for all that the client has taken, also before its connection broke, and for nothing that others have.
+/// A cumulative ack covers everything that this client received, including before a reconnect. It does not cover other
+/// clients' messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_of_all_is_for_what_the_client_has_taken() {
     let mut node = Node::start(Options::plain()).await;
@@ -138,12 +143,12 @@ async fn an_ack_of_all_is_for_what_the_client_has_taken() {
     let known = client.get_consumer("jobs", "billing").await.unwrap();
     assert_eq!(
         known.shards[0].acknowledged, taken,
-        "without {first}, which another client has"
+        "the ack must not cover message {first}, which another client holds"
     );
     assert!(taken < 20);
 }
 
-/// Without a client library, which names the earlier messages itself.
+/// Uses raw gRPC, because the client libraries list the earlier messages explicitly.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_for_several_messages_over_plain_grpc_is_for_what_its_session_has_sent() {
     use mainstem::wire::v1::{
@@ -205,7 +210,7 @@ async fn an_ack_for_several_messages_over_plain_grpc_is_for_what_its_session_has
     assert_eq!((shard.acknowledged, shard.ack_floor), (4, 1), "3 to 6");
 }
 
-/// Nobody can use it meanwhile.
+/// A consumer cannot be used while its stream is removed, so that time must not count as inactivity.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_comes_back_with_its_consumers() {
     let node = Node::start(Options::plain()).await;
@@ -225,7 +230,7 @@ async fn a_stream_comes_back_with_its_consumers() {
     node.says("stream rm jobs --yes");
     tokio::time::sleep(Duration::from_secs(16)).await;
     node.says("stream undelete jobs");
-    until("it is back", async || {
+    until("the consumer is restored", async || {
         client.get_consumer("jobs", "billing").await.is_ok()
     })
     .await;
@@ -246,10 +251,10 @@ async fn a_message_that_was_in_hand_during_a_reset_comes_again() {
     assert_eq!(consumer.next().await.unwrap().unwrap().sequence, 1);
     assert!(in_hand.ack_confirmed().await.is_err());
     let again = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
-    assert_eq!(again.expect("it comes again").unwrap().unwrap().sequence, 2);
+    assert_eq!(again.expect("the message is redelivered").unwrap().unwrap().sequence, 2);
 }
 
-/// A client without credit does not hear of the reset before it acknowledges.
+/// A client without credit is not notified of the reset before it sends the ack.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_that_a_reset_has_overtaken_is_not_confirmed() {
     let node = Node::start(Options::plain()).await;
@@ -286,7 +291,7 @@ async fn large_dead_letters_are_listed_in_pages() {
     );
 }
 
-/// Its prefetch is full, so it asks for nothing.
+/// The client's prefetch buffer is full, so it requests no messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_hangs_hears_that_it_has_lost_an_exclusive_consumer() {
     let node = Node::start(Options::plain()).await;
@@ -301,7 +306,7 @@ async fn a_client_that_hangs_hears_that_it_has_lost_an_exclusive_consumer() {
     for _ in 0..20 {
         next.next().await.unwrap().unwrap().ack_confirmed().await.unwrap();
     }
-    // Its session calls the leader every three seconds.
+    // The session polls the leader every three seconds.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let late = tokio::time::timeout(Duration::from_millis(200), hanging.next()).await;
     assert!(late.is_err(), "{late:?}");
@@ -316,10 +321,10 @@ async fn a_rate_of_a_few_bytes_delivers_something() {
     publish(&client, 0..1).await;
     let mut consumer = client.consumer("jobs", "billing").open().await.unwrap();
     let first = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
-    assert_eq!(first.expect("it comes").unwrap().unwrap().sequence, 1);
+    assert_eq!(first.expect("the message is delivered").unwrap().unwrap().sequence, 1);
 }
 
-/// Every replica would go through the consumer's messages once for each of them.
+/// Each such ack would make every replica scan all of the consumer's pending messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn acks_that_name_everything_again_and_again_are_refused() {
     use mainstem::client::proto::{Ack, AckKind, ConsumeRequest};

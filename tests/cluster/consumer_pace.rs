@@ -1,4 +1,4 @@
-//! How fast consumers deliver.
+//! Consumer rate limits and replay pacing.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use mainstem::client::Consumer;
 use super::consumers::{client_of, publish, says, stream};
 use crate::harness::{Node, Options};
 
-/// Takes so many messages, and tells how long it took.
+/// Acknowledges `count` messages and returns the elapsed time.
 async fn take(consumer: &mut Consumer, count: usize) -> Duration {
     let begun = Instant::now();
     for _ in 0..count {
@@ -25,7 +25,7 @@ async fn a_rate_limit_is_for_all_clients_together() {
     client.create_stream(stream(1, 1)).await.unwrap();
     let publisher = client.publisher("jobs").open().await.unwrap();
     for n in 0..100 {
-        // Cannot be compressed.
+        // Use an incompressible payload.
         let payload: Vec<u8> = (0..10_000).map(|_| rand::random()).collect();
         let subject = if n % 2 == 0 { "jobs.even" } else { "jobs.odd" };
         publisher.send(subject, &payload).await.unwrap();
@@ -39,7 +39,7 @@ async fn a_rate_limit_is_for_all_clients_together() {
         (one, client.consumer("jobs", name).open().await.unwrap())
     };
     let ((mut one, mut two), (mut third, mut fourth)) = (clients("all").await, clients("half").await);
-    // Who gets how many is open: a client that gets none any more ends with the test.
+    // The split between the two clients is unspecified, so count their messages together.
     let both = async |one: &mut Consumer, two: &mut Consumer, count: usize| {
         let begun = Instant::now();
         for _ in 0..count {

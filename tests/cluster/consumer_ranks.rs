@@ -1,4 +1,4 @@
-//! Which of a consumer's clients gets the messages.
+//! Client priorities, overflow clients and exclusive consumers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use mainstem::client::{Client, Consumer};
 use super::consumers::{client_of, number, publish, says, stream};
 use crate::harness::{Cluster, Node, Options, until};
 
-/// What comes until nothing has come for so long. It is acknowledged.
+/// Acknowledges messages until none arrives for `quiet`, and returns their numbers.
 async fn drain(consumer: &mut Consumer, quiet: Duration) -> BTreeSet<u64> {
     let mut got = BTreeSet::new();
     while let Ok(next) = tokio::time::timeout(quiet, consumer.next()).await {
@@ -24,7 +24,7 @@ async fn open(client: &Client, name: &str, prefetch: u32, priority: u32) -> Cons
     consumer.open().await.unwrap()
 }
 
-/// Every session has called the shards' leaders.
+/// Waits long enough for every session to have contacted the shard leaders.
 async fn settle() {
     tokio::time::sleep(Duration::from_millis(500)).await;
 }
@@ -47,7 +47,7 @@ async fn a_client_waits_while_a_higher_priority_takes_messages() {
     publish(&client, 100..110).await;
     assert_eq!(drain(&mut second, QUIET).await, (100..110).collect());
 
-    // A client that is busy leaves the others what it does not take.
+    // Messages that a busy client has no credit for go to lower priorities.
     let mut busy = open(&client, "workers", 10, 0).await;
     settle().await;
     publish(&client, 110..150).await;
@@ -74,9 +74,9 @@ async fn a_client_helps_out_while_there_is_much_to_do() {
     while held.len() < 20 {
         held.push(worker.next().await.unwrap().unwrap());
     }
-    // The worker was given new credit, and may have got a few more.
+    // The worker has received new credit and may hold a few more messages.
     let helped = drain(&mut helper, QUIET).await.len();
-    assert!(helped > 0, "20 are not acknowledged");
+    assert!(helped > 0, "20 messages are unacknowledged");
     held.into_iter().for_each(mainstem::client::Delivered::ack);
     let rest = drain(&mut worker, QUIET).await.len();
     assert_eq!(rest + helped + 20 + 11, 60);
@@ -107,7 +107,7 @@ async fn an_exclusive_consumer_can_be_taken_away() {
     publish(&client, 50..100).await;
     let (of_first, of_second) = tokio::join!(drain(&mut first, 3 * QUIET), drain(&mut second, 3 * QUIET));
     assert_eq!((of_first.len(), of_second.len()), (0, 50));
-    until("the second one is named", async || {
+    until("the second client is the holder", async || {
         says(&node, "consumer info jobs one").contains("now second, at ")
     })
     .await;

@@ -1,4 +1,4 @@
-//! Consumers while some of a stream's leaders cannot be reached.
+//! Consumers while some of a stream's shard leaders are unreachable.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,7 +17,7 @@ fn spec(name: &str) -> ConsumerSpec {
     }
 }
 
-/// A stream of one shard, on every node, with a consumer. Also returns which node leads it.
+/// Creates a single-shard stream with three replicas and a consumer. Also returns the index of the leader's node.
 async fn on_every_node(cluster: &mut Cluster) -> (Client, usize) {
     let client = client_of(cluster.addresses());
     client.create_stream(stream(1, 3)).await.unwrap();
@@ -27,7 +27,8 @@ async fn on_every_node(cluster: &mut Cluster) -> (Client, usize) {
     (client, leader)
 }
 
-/// A stream whose shards are on one node each, with a consumer. Also returns the node of the first shard, and another one that has some.
+/// Creates a stream with unreplicated shards and a consumer. Also returns the node of the first shard, and another node
+/// that hosts a shard.
 async fn spread(cluster: &mut Cluster, stream: StreamSpec) -> (Client, usize, usize) {
     let client = client_of(cluster.addresses());
     client.create_stream(stream).await.unwrap();
@@ -36,7 +37,7 @@ async fn spread(cluster: &mut Cluster, stream: StreamSpec) -> (Client, usize, us
     let leaders: Vec<u64> = shards.iter().filter_map(|shard| shard.leader_node).collect();
     let other = leaders.iter().find(|leader| **leader != leaders[0]);
     client.create_consumer("jobs", spec("c")).await.unwrap();
-    let other = *other.expect("they are spread");
+    let other = *other.expect("the shards are on several nodes");
     (client, leaders[0] as usize - 1, other as usize - 1)
 }
 
@@ -55,12 +56,15 @@ async fn a_client_leaves_a_node_that_is_cut_off() {
     let others = client_of(vec![cluster.nodes[leader].client_addr()]);
     publish(&others, 1..2).await;
     let next = tokio::time::timeout(Duration::from_secs(40), consumer.next()).await;
-    let message = next.expect("it comes through another node").unwrap().unwrap();
+    let message = next
+        .expect("the message is delivered through another node")
+        .unwrap()
+        .unwrap();
     assert_eq!(number(&message.payload), 1);
     message.ack_confirmed().await.unwrap();
 }
 
-/// The leader itself is cut off, and its clients are not: it must not go on telling them that there is nothing.
+/// A partitioned leader that clients can still reach must not keep reporting that there are no messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_leaves_a_leader_that_is_cut_off() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -83,13 +87,13 @@ async fn a_client_leaves_a_leader_that_is_cut_off() {
         }
     };
     let next = tokio::time::timeout(Duration::from_secs(40), next).await;
-    next.expect("it comes through another node")
+    next.expect("the message is delivered through another node")
         .ack_confirmed()
         .await
         .unwrap();
 }
 
-/// What a client has asked for when it leaves is not given to it any more.
+/// A pending request of a closed client must not receive messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_leaves_takes_nothing_with_it() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -99,14 +103,14 @@ async fn a_client_that_leaves_takes_nothing_with_it() {
         let mut consumer = far.consumer("jobs", "c").open().await.unwrap();
         publish(&client, n..n + 1).await;
         let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
-        let message = next.expect("nobody else has it").unwrap().unwrap();
+        let message = next.expect("no closed client holds the message").unwrap().unwrap();
         assert_eq!(number(&message.payload), n);
         message.ack_confirmed().await.unwrap();
         consumer.close().await.unwrap();
     }
 }
 
-/// A shard that was not reached by a change gets it as soon as it can, not with some later one.
+/// A shard that missed a consumer update must apply it as soon as it is reachable, without waiting for another update.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -121,7 +125,7 @@ async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
     let missed = others.update_consumer("jobs", paused, paths).await.unwrap_err();
     assert_eq!(missed.reason, "NOT_SETTLED");
     cluster.resume(away);
-    until("no shard gives anything", async || {
+    until("all shards are paused", async || {
         publish(&client, 0..70).await;
         let wait = Duration::from_millis(200);
         let given = client.consume("jobs", "c", Vec::new(), 1_000, wait).await.unwrap();
@@ -130,7 +134,7 @@ async fn a_shard_that_was_away_hears_of_a_change_when_it_is_back() {
     .await;
 }
 
-/// A consumer is removed while a node that leads some of its shards does not answer.
+/// Removes a consumer while a node that leads some of the shards is paused.
 async fn removed_while_one_is_away() -> (Cluster, Client) {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let interest = StreamSpec {
@@ -174,10 +178,13 @@ async fn a_consumer_that_takes_the_name_of_a_removed_one_gets_everything() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_asks_whether_its_consumers_are_still_there() {
     let (_cluster, client) = removed_while_one_is_away().await;
-    until("nothing is kept for it", async || kept(&client).await == 0).await;
+    until("no messages are retained for the removed consumer", async || {
+        kept(&client).await == 0
+    })
+    .await;
 }
 
-/// What was sent counts as done, so the client must not drop it with its session.
+/// Without acks, delivered messages are complete, so the client must keep its buffer when its session ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exclusive_client_without_acks_keeps_what_it_has_when_its_session_ends() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -208,7 +215,7 @@ async fn an_exclusive_client_without_acks_keeps_what_it_has_when_its_session_end
     }
 }
 
-/// The ack is given in time, and cannot be sent before the message is overdue.
+/// The application acks in time, but the ack cannot be sent until after the ack wait has expired.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_that_is_acknowledged_during_an_outage_does_not_come_again() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -234,7 +241,7 @@ async fn a_message_that_is_acknowledged_during_an_outage_does_not_come_again() {
     assert_eq!(number(&consumer.next().await.unwrap().unwrap().payload), 1);
 }
 
-/// The first shard decides who has it. An error would have the client repeat the call, and take it from the next one.
+/// The first shard records the holder. An error would make the client retry and release the next holder too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_consumer_is_released_although_a_shard_is_away() {
     let mut cluster = Cluster::start(3, Options::plain()).await;

@@ -1,4 +1,4 @@
-//! Consumers while nodes end and start again: what is acknowledged never comes again, and everything else does.
+//! Consumers across node restarts. Confirmed acks are never redelivered, and all other messages are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +12,16 @@ use tokio_util::sync::CancellationToken;
 use crate::consumers::{client_of, number, publish, spec, stream};
 use crate::harness::{Cluster, Node, Options, until};
 
-/// What the clients of a consumer have seen.
+/// The observations of a consumer's clients.
 #[derive(Default)]
 struct Seen {
-    /// When, and how long after the worker got the message.
+    /// For each confirmed ack: when it was confirmed and how long that took.
     confirmed: BTreeMap<u64, (Instant, Duration)>,
     deliveries: BTreeMap<u64, u32>,
     wrong: Vec<String>,
 }
 
-/// Handles messages, with pauses now and then, until it is told to end.
+/// Processes messages until cancelled, and naks a few on their first attempt.
 async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) {
     let mut consumer = client.consumer("jobs", "workers").prefetch(20).open().await.unwrap();
     while let Some(next) = token.run_until_cancelled(consumer.next()).await {
@@ -32,8 +32,9 @@ async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) 
             *seen.deliveries.entry(n).or_default() += 1;
             if let Some((at, took)) = seen.confirmed.get(&n).copied() {
                 let (attempt, ago) = (message.attempt(), at.elapsed());
-                let wrong =
-                    format!("{n} came again, attempt {attempt}, {ago:?} after its ack was confirmed in {took:?}");
+                let wrong = format!(
+                    "{n} was redelivered as attempt {attempt}, {ago:?} after its ack was confirmed in {took:?}"
+                );
                 seen.wrong.push(wrong);
             }
         }
@@ -42,7 +43,7 @@ async fn work(client: Client, seen: Arc<Mutex<Seen>>, token: CancellationToken) 
             continue;
         }
         let begun = Instant::now();
-        // Without an answer it may come again.
+        // An unconfirmed ack may lead to a redelivery.
         if message.ack_confirmed().await.is_ok() {
             seen.lock().confirmed.insert(n, (Instant::now(), begun.elapsed()));
         }
@@ -55,8 +56,8 @@ async fn a_confirmed_ack_holds_while_nodes_die() {
     consume_through_restarts(Options::plain(), async |node| node.kill9().await).await;
 }
 
-/// The released program has no consumers. `MAINSTEM_FORMER` may name a later one to begin with; otherwise the nodes are only
-/// restarted, as for an upgrade.
+/// The first release has no consumers, so set `MAINSTEM_FORMER` to a later binary to test a real upgrade. Otherwise
+/// this is a rolling restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_are_upgraded_one_by_one_while_consumers_run() {
     let options = Options {
@@ -71,14 +72,14 @@ async fn nodes_are_upgraded_one_by_one_while_consumers_run() {
     consume_through_restarts(options, stop).await;
 }
 
-/// Ends each of three nodes in turn and starts it again, while messages are published and consumed.
+/// Stops and restarts each of three nodes in turn while messages are published and consumed.
 async fn consume_through_restarts(options: Options, end: impl AsyncFn(&mut Node)) {
-    // Its nodes keep their addresses.
+    // Nodes of a networked cluster keep their addresses across restarts.
     let mut cluster = Cluster::networked(3, options).await;
     let client = client_of(cluster.addresses());
     client.create_stream(stream(3, 3)).await.unwrap();
     let workers = ConsumerSpec {
-        // When an ack comes later, the message may be on its way to another client.
+        // Use a long ack wait. After a late ack, the message may already be in flight to another client.
         ack_wait_us: Some(10_000_000),
         ..spec("workers")
     };

@@ -1,4 +1,4 @@
-//! Where consumers begin, what they deliver, and the ways to use and list them.
+//! Consumer start positions, delivery options and listing, and direct message lookups.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::consumers::{client_of, number, publish, spec, stream};
 use crate::harness::{Node, Options, cli};
 
-/// A node whose stream `jobs` has the numbers 0 to 9.
+/// Starts a node whose stream `jobs` holds the numbers 0 to 9.
 async fn with_ten() -> (Node, Client) {
     let node = Node::start(Options::plain()).await;
     let client = client_of(vec![node.client_addr()]);
@@ -20,7 +20,7 @@ async fn with_ten() -> (Node, Client) {
     (node, client)
 }
 
-/// The sequences of the messages that a command prints as lines of JSON.
+/// Runs a command that prints JSON lines, and returns the sequences of the messages.
 fn sequences(node: &Node, line: &str) -> Vec<u64> {
     let out = cli(&node.client_addr(), node.place(), line).output().unwrap();
     assert!(out.status.success(), "{line}: {}", String::from_utf8_lossy(&out.stderr));

@@ -1,4 +1,5 @@
-//! Consumers: what is acknowledged never comes again, and everything else does, whatever happens to the nodes.
+//! Consumer tests and their shared helpers. Acknowledged messages are never redelivered, and all others are, regardless
+//! of node failures.
 
 mod delivery;
 mod lifecycle;
@@ -62,7 +63,7 @@ pub(super) fn says(node: &Node, line: &str) -> String {
 
 async fn next(consumer: &mut Consumer) -> (u64, u32) {
     let next = tokio::time::timeout(Duration::from_secs(10), consumer.next()).await;
-    let message = next.expect("a message in time").unwrap().unwrap();
+    let message = next.expect("a message arrives in time").unwrap().unwrap();
     let got = (number(&message.payload), message.attempt());
     message.ack();
     got
@@ -183,7 +184,7 @@ async fn an_exclusive_consumer_goes_to_the_next_client() {
         got.insert(next(&mut first).await.0);
     }
     let none = tokio::time::timeout(Duration::from_millis(700), second.next()).await;
-    assert!(none.is_err(), "one client has all");
+    assert!(none.is_err(), "only the first client receives messages");
     first.close().await.unwrap();
     publish(&client, 100..150).await;
     while got.len() < 150 {
@@ -205,15 +206,19 @@ async fn a_consumer_that_nobody_uses_goes_if_it_was_to() {
     client.create_consumer("jobs", spec("stays")).await.unwrap();
     let consumer = client.consumer("jobs", "short").open().await.unwrap();
     tokio::time::sleep(Duration::from_secs(16)).await;
-    assert_eq!(client.list_consumers("jobs").await.unwrap().len(), 2, "it is in use");
+    assert_eq!(
+        client.list_consumers("jobs").await.unwrap().len(),
+        2,
+        "the consumer is still in use"
+    );
     consumer.close().await.unwrap();
-    until("it is gone", async || {
+    until("the consumer is deleted", async || {
         client.list_consumers("jobs").await.unwrap().len() == 1
     })
     .await;
 }
 
-/// More runs of them than a shard's leader keeps at hand.
+/// Creates more dead-letter ranges than a shard's leader caches.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_dead_letters_are_listed_and_replayed() {
     let mut node = Node::start(Options::plain()).await;
@@ -240,7 +245,7 @@ async fn all_dead_letters_are_listed_and_replayed() {
     assert_eq!(listed.lines().count(), 1_300);
     for (line, at) in listed.lines().zip(0..) {
         let letter: Value = serde_json::from_str(line).unwrap();
-        // Those of the last ones are kept, cut between two characters.
+        // Only the most recent reasons are kept, truncated at a character boundary.
         let begin = format!("{} ", letter["sequence"]);
         let kept = (at >= 300).then(|| begin.clone() + &"ü".repeat((256 - begin.len()) / 2));
         assert_eq!(letter["reason"].as_str(), kept.as_deref());
@@ -250,7 +255,7 @@ async fn all_dead_letters_are_listed_and_replayed() {
         said.contains("1300 messages") || said.contains("1,300 messages"),
         "{said}"
     );
-    // A reason ends with its dead letter.
+    // A replay discards the reason.
     let client = client_of(vec![node.client_addr()]);
     let mut consumer = client.consumer("jobs", "workers").open().await.unwrap();
     for _ in 0..1_300 {
@@ -277,14 +282,14 @@ async fn what_waits_for_a_slow_client_is_not_counted_as_delivered() {
     while got.len() < 20 {
         let message = consumer.next().await.unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(150)).await;
-        assert!(got.insert(number(&message.payload)), "it came twice");
+        assert!(got.insert(number(&message.payload)), "a message was delivered twice");
         message.ack();
     }
     consumer.close().await.unwrap();
     let known = client.get_consumer("jobs", "slow").await.unwrap();
     assert_eq!((known.shards[0].dead_letters, known.shards[0].pending), (0, 0));
 
-    // An ack that comes too late still keeps the message from coming again here.
+    // A late ack still prevents redelivery to this client.
     publish(&client, 20..21).await;
     let late = ConsumerSpec {
         ack_wait_us: Some(300_000),
@@ -301,7 +306,7 @@ async fn what_waits_for_a_slow_client_is_not_counted_as_delivered() {
         rest.insert(number(&message.payload));
         message.ack();
     }
-    assert_eq!(rest, (1..21).collect(), "without the first");
+    assert_eq!(rest, (1..21).collect(), "the first message is not redelivered");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,12 +332,12 @@ async fn a_command_keeps_its_message_for_as_long_as_it_runs() {
     assert!(said.contains("would be lost"), "{said}");
 }
 
-/// What clients of a keyed consumer have handled.
+/// The progress of a keyed consumer's clients.
 #[derive(Default)]
 struct Handled {
-    /// Keys that a client is working on.
+    /// Keys that a client is currently processing.
     busy: BTreeSet<u64>,
-    /// By key: the last number.
+    /// The last processed number of each key.
     last: BTreeMap<u64, u64>,
     wrong: Vec<String>,
 }
@@ -344,7 +349,10 @@ async fn work_by_key(client: Client, handled: Arc<Mutex<Handled>>, token: Cancel
         let n = number(&message.payload);
         let key = n % 7;
         if !handled.lock().busy.insert(key) {
-            handled.lock().wrong.push(format!("{n}: another client has its key"));
+            handled
+                .lock()
+                .wrong
+                .push(format!("{n}: another client is processing its key"));
         }
         tokio::time::sleep(Duration::from_millis(n % 4)).await;
         let fails = n.is_multiple_of(61) && message.attempt() == 1;
@@ -353,7 +361,7 @@ async fn work_by_key(client: Client, handled: Arc<Mutex<Handled>>, token: Cancel
             handled.busy.remove(&key);
             let expected = handled.last.get(&key).map_or(key, |last| last + 7);
             if n > expected {
-                handled.wrong.push(format!("{n} came before {expected}"));
+                handled.wrong.push(format!("{n} was delivered before {expected}"));
             } else if n == expected && !fails {
                 handled.last.insert(key, n);
             }
@@ -412,7 +420,7 @@ async fn a_consumer_begins_with_the_last_message_of_each_subject() {
     let client = client_of(cluster.addresses());
     client.create_stream(stream(3, 1)).await.unwrap();
     publish(&client, 0..100).await;
-    // Through a node that does not have every shard.
+    // Use a node that does not host every shard.
     let node = &cluster[1];
     let subjects = says(node, "stream subjects jobs --format json");
     let subjects: Value = serde_json::from_str(&subjects).unwrap_or_else(|e| panic!("{e}: {subjects}"));
@@ -441,7 +449,7 @@ async fn a_consumer_begins_with_the_last_message_of_each_subject() {
     }
 }
 
-/// As fast as they can, which means several entries at a time.
+/// The clients ack as fast as possible, so several log entries are in flight at a time.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_ack_of_busy_clients_counts() {
     const MESSAGES: u64 = 40_000;
@@ -473,7 +481,8 @@ async fn every_ack_of_busy_clients_counts() {
     assert_eq!(shard.acknowledged, MESSAGES, "{shard:?}");
 }
 
-/// The client hears of a shorter ack wait: otherwise it would go on with messages that the server gives out again.
+/// A client must learn of a shorter ack wait. Otherwise it would process buffered messages that the server has already
+/// redelivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_hear_of_new_settings() {
     let node = Node::start(Options::plain()).await;
@@ -497,7 +506,7 @@ async fn clients_hear_of_new_settings() {
     let mut seen = BTreeSet::new();
     while let Ok(next) = tokio::time::timeout(Duration::from_secs(3), consumer.next()).await {
         let message = next.unwrap().unwrap();
-        assert!(seen.insert(message.sequence), "{} came again", message.sequence);
+        assert!(seen.insert(message.sequence), "{} was redelivered", message.sequence);
         message.ack_confirmed().await.unwrap();
     }
     assert_eq!(seen.len(), 10);

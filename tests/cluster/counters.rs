@@ -1,4 +1,4 @@
-//! Counters: what was acknowledged is counted, and once, while nodes die.
+//! Counters. Every acknowledged increment is counted exactly once, even when nodes crash.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
 }
 
-/// Counts until told to stop: the totals that came back, and how many calls ended as unknown.
+/// Increments until `ended` is set. Returns the totals received and the number of calls with an unknown outcome.
 async fn count(client: Client, ended: Arc<AtomicBool>) -> (Vec<i64>, i64) {
     let (mut totals, mut unknown) = (Vec::new(), 0);
     while !ended.load(Ordering::Relaxed) {
@@ -84,7 +84,7 @@ async fn counters_from_the_command_line() {
     says("counter add renamed renamed.a 3");
     assert_eq!(says("counter get renamed renamed.a"), "3\n");
 
-    // Publishers count, too.
+    // Publishers can also increment.
     let client = client_of(vec![node.client_addr()]);
     let publisher = client.publisher("hits").open().await.unwrap();
     let message = Message::new("hits.home", "").with_header("Mainstem-Increment", "1");

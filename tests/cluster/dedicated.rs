@@ -17,7 +17,7 @@ async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
     node.says("stream create kept --dedicated");
     node.says("pub kept hello");
     node.says("stream rm kept --yes");
-    // The meta group comes on top of the catalog's groups.
+    // Add one for the catalog's own group.
     let before = node.api().await.report().await.unwrap().summary.unwrap().groups as f64 + 1.0;
     node.says("stream create gone --dedicated --shards 20");
     holds_groups(&node, before + 20.0).await;
@@ -35,7 +35,7 @@ async fn dedicated_groups_end_with_their_stream_on_a_node_without_peers() {
 async fn a_stream_with_too_many_dedicated_groups_is_refused() {
     let node = Node::start(Options::plain()).await;
     let api = node.api().await;
-    until("the limit is in force", async || {
+    until("the cluster version that has the limit is active", async || {
         api.info().await.is_ok_and(|info| info.cluster_version >= 3)
     })
     .await;

@@ -30,7 +30,7 @@ async fn send(client: &Client, subject: &str, count: usize) {
 /// Acknowledges the next message, and returns its sequence.
 async fn take(consumer: &mut Consumer) -> u64 {
     let next = tokio::time::timeout(Duration::from_secs(30), consumer.next()).await;
-    let message = next.expect("a message in time").unwrap().unwrap();
+    let message = next.expect("a message arrives in time").unwrap().unwrap();
     let sequence = message.sequence;
     message.ack_confirmed().await.unwrap();
     sequence
@@ -140,7 +140,7 @@ async fn min_behind_goes_by_the_matching_messages() {
     send(&client, "jobs.b", 100).await;
     let mut overflow = client.consumer("jobs", "w").min_behind(50).open().await.unwrap();
     let early = tokio::time::timeout(Duration::from_secs(1), overflow.next()).await;
-    assert!(early.is_err(), "one matching message is no backlog of 50");
+    assert!(early.is_err(), "one matching message is below the threshold of 50");
 
     send(&client, "jobs.a", 50).await;
     assert_eq!([take(&mut overflow).await, take(&mut overflow).await], [101, 202]);

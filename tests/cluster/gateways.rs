@@ -1,4 +1,4 @@
-//! Clusters that are linked: what a client of one can do in the other, and what each side says when it cannot.
+//! Request forwarding between linked clusters, access rights, and the errors that each side reports.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::harness::net::{Proxy, own_address};
 use crate::harness::{Node, Options, cli, until};
 
-/// A cluster of one node that other clusters can call.
+/// A single-node cluster with a gateway listener.
 pub struct Region {
     pub node: Node,
     pub gateway: String,
@@ -19,7 +19,7 @@ pub struct Region {
 
 impl Region {
     pub async fn start(name: &str, flags: &[(&str, String)]) -> Self {
-        // The address stays when the node is started again. Certificates name this one.
+        // Reserve a fixed address that survives restarts. The certificates are issued for 127.0.0.1.
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let gateway = free.local_addr().unwrap().to_string();
         drop(free);
@@ -37,7 +37,7 @@ impl Region {
         }
     }
 
-    /// Other clusters reach it only through the proxy.
+    /// Starts a region that other clusters can reach only through the returned proxy.
     pub async fn behind_proxy(name: &str) -> (Self, Proxy) {
         let gateway = own_address();
         let proxy = Proxy::new(gateway.clone()).await;
@@ -61,7 +61,7 @@ impl Region {
         String::from_utf8([out.stdout, out.stderr].concat()).unwrap()
     }
 
-    /// The state of the link, and why it is not up.
+    /// Returns the link's state and the reason why it is not up.
     pub fn link(&self, remote: &str) -> (String, String) {
         let said = self.says(&format!("gateway info {remote} --format json"));
         let status: Value = serde_json::from_str(&said).unwrap_or_else(|e| panic!("{e}: {said}"));
@@ -70,7 +70,7 @@ impl Region {
     }
 }
 
-/// The second command closes the circle, and waits until the first link is up as well.
+/// Links two regions in both directions and waits until both links are up.
 pub async fn link(eu: &Region, us: &Region, allow: &str) {
     link_named((eu, "eu"), (us, "us"), allow).await;
 }
@@ -112,7 +112,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
     far.create_stream(spec("orders")).await.unwrap();
     assert!(
         here.list_streams("").await.unwrap().is_empty(),
-        "it is in the other cluster only"
+        "the stream exists only in the other cluster"
     );
     assert_eq!(there.list_streams("").await.unwrap().len(), 1);
     let publisher = far.publisher("orders").open().await.unwrap();
@@ -139,7 +139,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
     }
     assert_eq!(read, 1_000);
 
-    // The command line, and the cluster's own name.
+    // The CLI forwards too, and a cluster accepts its own name.
     assert!(eu.says("pub orders from-eu --cluster us").contains("1001"));
     assert!(eu.says("sub orders --from last-1 --cluster us").contains("from-eu"));
     assert!(us.says("stream info orders --cluster us").contains("orders"));
@@ -156,7 +156,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
         );
     }
 
-    // A link, and who uses it, do not hold up a node that is to stop.
+    // An open link with a forwarded session does not delay shutdown.
     let _following = far.reader("orders").from(Start::New).open().await.unwrap();
     let begun = Instant::now();
     eu.node.term();
@@ -167,7 +167,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_cluster_decides_what_others_may_do_there() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
-    // Only one side knows of the other.
+    // Add the link on one side only.
     let said = eu.says(&format!("gateway add us --url {} --allow read", us.gateway));
     assert!(
         said.contains("refused") && said.contains("has no link to \"eu\""),
@@ -190,12 +190,12 @@ async fn each_cluster_decides_what_others_may_do_there() {
     assert_eq!(refused.reason, "REMOTE_DENIED", "{refused}");
     assert!(eu.says("pub orders hello --cluster us").contains("REMOTE_DENIED"));
     us.says("gateway add eu --allow read,publish");
-    until("it may publish", async || {
+    until("publishing is allowed", async || {
         eu.says("pub orders hello --cluster us").contains('2')
     })
     .await;
 
-    // What is open waits for the end of a pause, and nothing new is opened.
+    // During a pause, open sessions wait and new ones are rejected.
     let mut following = far.reader("orders").from(Start::New).open().await.unwrap();
     us.says("gateway pause eu");
     us.says("pub orders during-the-pause");
@@ -210,7 +210,7 @@ async fn each_cluster_decides_what_others_may_do_there() {
     assert!(us.says("gateway ls").contains("linked to no other"));
 }
 
-/// What is lost is the other cluster, and nothing here.
+/// Losing a remote cluster does not affect local streams.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_gone_costs_the_others_nothing() {
     let (eu, mut us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
@@ -220,7 +220,7 @@ async fn a_cluster_that_is_gone_costs_the_others_nothing() {
     far.create_stream(spec("orders")).await.unwrap();
     here.create_stream(spec("local")).await.unwrap();
     us.node.kill9().await;
-    until("it is noticed", async || eu.link("us").0 == "down").await;
+    until("the link is down", async || eu.link("us").0 == "down").await;
     let begun = Instant::now();
     let error = far.list_streams("").await.unwrap_err();
     assert_eq!(error.reason, "CLUSTER_UNREACHABLE", "{error}");
@@ -233,11 +233,11 @@ async fn a_cluster_that_is_gone_costs_the_others_nothing() {
         .await
         .unwrap();
     us.node.restart().await;
-    until("it is linked again", async || eu.link("us").0 == "up").await;
+    until("the link is up again", async || eu.link("us").0 == "up").await;
     assert_eq!(far.list_streams("").await.unwrap().len(), 1);
 }
 
-/// A cluster is what its certificate says.
+/// A cluster's identity comes from its certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_name_the_clusters() {
     let place = tempfile::tempdir().unwrap();
@@ -268,13 +268,13 @@ async fn certificates_name_the_clusters() {
         .await
         .unwrap();
 
-    // It calls itself ap, and has the certificate of eu.
+    // This cluster is named ap but presents the certificate of eu.
     let ap = Region::start("ap", &files(&dir, "eu")).await;
     let said = ap.says(&format!("gateway add us --url {}", us.gateway));
     assert!(said.contains("refused") && said.contains("mainstem://ap"), "{said}");
     let said = us.says("gateway report");
     assert!(said.contains("mainstem://ap"), "{said}");
-    // Nor is it believed when it is called.
+    // Outbound connections to it are rejected too.
     let said = us.says(&format!("gateway add ap --url {}", ap.gateway));
     assert!(said.contains("mainstem://ap"), "{said}");
     assert_ne!(us.link("ap").0, "up");

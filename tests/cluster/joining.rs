@@ -1,5 +1,4 @@
-//! Clusters of real processes: they form, their nodes come, go and come back, and the catalog goes on while most of them
-//! are there.
+//! Founding and joining clusters, node restarts, and catalog availability.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +17,7 @@ fn spec(name: &str, replicas: u32, shards: u32) -> v1::StreamSpec {
     }
 }
 
-/// Creates a stream through a node; what did not happen is tried again.
+/// Creates a stream through a node, retrying temporary failures.
 async fn create(node: &Node, name: &str, replicas: u32) -> v1::Stream {
     let begun = Instant::now();
     loop {
@@ -34,7 +33,11 @@ async fn create(node: &Node, name: &str, replicas: u32) -> v1::Stream {
 }
 
 async fn refused(node: &Node, spec: v1::StreamSpec) -> Failure {
-    node.api().await.create(spec).await.expect_err("refused")
+    node.api()
+        .await
+        .create(spec)
+        .await
+        .expect_err("the request must be rejected")
 }
 
 fn write(node: &Node, name: &str, text: &str) -> String {
@@ -48,7 +51,7 @@ async fn three_nodes_form_a_cluster_and_hold_a_stream() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let stream = create(&cluster[1], "three", 3).await;
     assert_eq!(stream.shards[0].replicas.len(), 3, "{stream:?}");
-    // Every node has its own replica of the group, and knows who leads it.
+    // Every node has a replica of the group and knows its leader.
     for node in &cluster.nodes {
         until("the group runs on every node", async || {
             let stream = node.api().await.stream("three").await.expect("found");
@@ -57,12 +60,17 @@ async fn three_nodes_form_a_cluster_and_hold_a_stream() {
         })
         .await;
     }
-    // What is not there is not there on any node.
+    // Every node reports a missing stream as not found.
     for node in &cluster.nodes {
-        let failure = node.api().await.stream("nothing").await.expect_err("not there");
+        let failure = node
+            .api()
+            .await
+            .stream("nothing")
+            .await
+            .expect_err("the stream does not exist");
         assert_eq!(failure.code, Code::NotFound, "{failure:?}");
     }
-    // Each one restarts; the cluster goes on meanwhile and afterwards.
+    // Restart each node in turn. The cluster stays available.
     for at in 0..3 {
         cluster[at].term();
         cluster[at].wait_exit().await;
@@ -85,7 +93,7 @@ async fn three_nodes_form_a_cluster_and_hold_a_stream() {
         .await
         .unwrap();
     assert_eq!(all.into_inner().streams.len(), 7);
-    // All at once: nobody is there to ask.
+    // Restart all nodes together, so that none has a running peer at startup.
     for node in &mut cluster.nodes {
         node.kill9().await;
     }
@@ -102,7 +110,7 @@ async fn three_nodes_form_a_cluster_and_hold_a_stream() {
 async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     create(&cluster[0], "before", 3).await;
-    // The founder leads the meta group until it goes.
+    // The founder leads the catalog until it is killed.
     cluster[0].kill9().await;
     let begun = Instant::now();
     create(&cluster[1], "after", 1).await;
@@ -114,7 +122,7 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
         "{failure:?}"
     );
     cluster[1].kill9().await;
-    // A leader that is left alone notices it after a while, and what it had begun until then is not known.
+    // An isolated leader needs a moment to detect the lost quorum. Until then, its proposals have an unknown outcome.
     until("the quorum is known to be lost", async || {
         refused(&cluster[2], spec("alone", 1, 1)).await.reason == "NO_QUORUM"
     })
@@ -122,7 +130,7 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let begun = Instant::now();
     let failure = refused(&cluster[2], spec("still-alone", 1, 1)).await;
     let took = begun.elapsed();
-    println!("refused after {took:?}: {}", failure.message);
+    println!("rejected after {took:?}: {}", failure.message);
     assert_eq!(
         (failure.reason.as_str(), failure.retry.as_str()),
         ("NO_QUORUM", "did_not_happen")
@@ -151,7 +159,7 @@ async fn a_node_joins_while_the_one_it_asks_restarts() {
         .await
         .expect("the joiner knows the cluster's streams");
     create(&joiner, "two", 2).await;
-    // Asked to found or join again, it just starts.
+    // A member ignores `--join` when it restarts.
     joiner.kill9().await;
     joiner.restart().await;
     joiner.api().await.stream("two").await.expect("found");
@@ -167,13 +175,13 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
     let mut cluster = Cluster::found(Options::plain().flag("--token-file", &right)).await;
     let refused = async |mut node: Node, words: &[&str]| {
         node.launch();
-        let status = node.try_ready().await.expect_err("refused");
+        let status = node.try_ready().await.expect_err("the node must be rejected");
         assert_eq!(status.code(), Some(1), "{}", node.log());
         assert!(node.has_logged(words), "{words:?}\n{}", node.log());
     };
     let with = |cluster: &Cluster, flag: &str, value: &str| {
         let mut node = cluster.joiner(0);
-        // The last one of a flag would be an error: replace it.
+        // A repeated flag is an error, so replace the existing value.
         let flags = &mut node.options.flags;
         match flags.iter().position(|known| known == flag) {
             Some(at) => flags[at + 1] = value.into(),
@@ -187,7 +195,7 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
         &["a node of cluster \"mainstem\""],
     )
     .await;
-    // The one that has its name may be the one to go: it is told how, and asks on.
+    // A name conflict is retryable, because the other node may be removed. The log explains how.
     let mut same = with(&cluster, "--name", "node-1");
     same.launch();
     let words = [
@@ -195,14 +203,14 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
         "--name",
         "mainstem node remove node-1 --force",
     ];
-    until("it is told what to do", async || same.has_logged(&words)).await;
+    until("the log explains the next step", async || same.has_logged(&words)).await;
     assert!(same.runs(), "{}", same.log());
     same.kill9().await;
     let mut lost = Node::new("lost", Options::plain());
     lost.set_peer_listen("127.0.0.1:0");
     refused(lost, &["--bootstrap", "--join"]).await;
     cluster.join().await;
-    // Its data directory is of this cluster: not for a node without peers.
+    // A member's data directory cannot be used by a standalone node.
     let mut node = cluster.nodes.pop().unwrap();
     node.kill9().await;
     let mut alone = Node::new("alone", Options::plain());
@@ -223,10 +231,14 @@ async fn a_second_machine_from_one_image_does_not_take_the_place_of_the_first() 
     let mut second = cluster.joiner(0);
     harness::copy_dir(image.path(), second.data());
     second.launch();
-    let is_refused =
-        async |node: &Node| until("it is refused", async || node.has_logged(&["this disk is a copy"])).await;
+    let is_refused = async |node: &Node| {
+        until("the node is rejected", async || {
+            node.has_logged(&["this disk is a copy"])
+        })
+        .await
+    };
     is_refused(&second).await;
-    // Nor after a restart, while the first one is away.
+    // The clone is also rejected after a restart, while the original is offline.
     cluster.wait().settled().await;
     second.kill9().await;
     cluster.kill(1).await;
@@ -236,7 +248,7 @@ async fn a_second_machine_from_one_image_does_not_take_the_place_of_the_first() 
     is_refused(&third).await;
 }
 
-/// The id of the cluster that a node is in.
+/// Returns the id of the node's cluster.
 async fn id_of(node: &Node) -> String {
     node.api().await.info().await.unwrap().cluster_id
 }
@@ -257,7 +269,7 @@ async fn a_founder_that_names_others_waits_until_each_has_said_that_there_is_no_
         cluster[0].has_logged(&[WAITS, &one])
     })
     .await;
-    until("the other one knows that it is early", async || {
+    until("the second node logs that there is no cluster yet", async || {
         cluster[1].has_logged(&["not joined yet", &first, "it is in no cluster itself yet"])
     })
     .await;
@@ -286,16 +298,16 @@ async fn a_founder_whose_disk_was_emptied_comes_back_into_its_cluster() {
     }
     cluster.wipe(0);
     cluster[0].launch();
-    // Nobody is there who could tell it of its cluster.
+    // No running node can report the existing cluster.
     until("it waits", async || cluster[0].has_logged(&[WAITS])).await;
     for at in [1, 2] {
         cluster[at].restart().await;
     }
     let words = ["is called \"node-1\" already", "mainstem node remove node-1 --force"];
-    until("it is told what to do", async || cluster[0].has_logged(&words)).await;
+    until("the log explains the next step", async || cluster[0].has_logged(&words)).await;
     let address = cluster[1].client_addr();
-    until("its former self is removed", async || {
-        // By its id: asked twice, it would otherwise be the new one that goes.
+    until("the previous identity is removed", async || {
+        // Remove by id. A retry by name could remove the new node.
         let mut command = cli(&address, env!("CARGO_TARGET_TMPDIR"), "node remove n1 --force --yes");
         let done = command.output().unwrap();
         println!("{}", String::from_utf8_lossy(&done.stderr));
@@ -309,7 +321,7 @@ async fn a_founder_whose_disk_was_emptied_comes_back_into_its_cluster() {
     cluster.wait().healthy().await;
 }
 
-/// A machine that came later has the same file, with the names of the first ones. They do not ask it.
+/// A node that was added later has the same configuration, which lists only the original nodes. They never contact it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_no_other_names_founds_nothing() {
     let mut cluster = Cluster::planned(3, &[2], Options::plain());
@@ -320,7 +332,7 @@ async fn a_node_that_no_other_names_founds_nothing() {
         flags[at + 1].clone_from(&named);
         node.launch();
     }
-    until("it says why it waits", async || {
+    until("the log explains why it waits", async || {
         cluster[2].has_logged(&[WAITS, "does not name this node"])
     })
     .await;
@@ -356,13 +368,13 @@ async fn an_address_for_clients_is_distinguished_from_one_for_peers() {
     let mut node = Node::new("misled", Options::plain().flag("--join", &cluster[0].client_addr()));
     node.set_peer_listen("127.0.0.1:0");
     node.launch();
-    until("it is told which one is wanted", async || {
+    until("the log names the peer port", async || {
         node.has_logged(&["not joined yet", "that is an address for clients", "7412"])
     })
     .await;
 }
 
-/// Nobody is where the others remember it, and without a quorum nobody can tell the cluster.
+/// All stored addresses are stale, and the catalog cannot be updated without a quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_that_have_all_moved_find_each_other_by_join() {
     let mut cluster = Cluster::planned(3, &[0], Options::plain());
@@ -377,7 +389,7 @@ async fn nodes_that_have_all_moved_find_each_other_by_join() {
     create(&cluster[1], "moved", 3).await;
     cluster.wait().healthy().await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Node::peer_addr).collect();
-    until("the cluster knows where they are", async || {
+    until("the catalog has the new addresses", async || {
         let asked = cluster[2]
             .api()
             .await
@@ -388,7 +400,7 @@ async fn nodes_that_have_all_moved_find_each_other_by_join() {
         nodes.len() == 3 && nodes.iter().all(|node| addresses.contains(&node.peer_address))
     })
     .await;
-    // Nothing else is needed from now on.
+    // From now on the nodes start without `--join`.
     for node in &mut cluster.nodes {
         node.kill9().await;
         let flags = &mut node.options.flags;

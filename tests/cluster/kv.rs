@@ -1,4 +1,4 @@
-//! Buckets: the last value that was acknowledged is the one that is read, whatever happens to the nodes.
+//! Key-value buckets. Reads return the last acknowledged value, regardless of node failures.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
@@ -16,7 +16,7 @@ fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
 }
 
-/// Writes its own keys, one after the other. Returns the last value of each.
+/// Writes a private set of keys sequentially, and returns the last value of each.
 async fn write(client: Client, writer: u64) -> BTreeMap<String, String> {
     let bucket = client.bucket("state");
     let mut rng = StdRng::seed_from_u64(writer);
@@ -56,7 +56,7 @@ async fn the_last_value_holds_while_nodes_die() {
     for writer in writers {
         expected.extend(writer.await.unwrap());
     }
-    // Through each node, also those that were away.
+    // Read through every node, including the restarted ones.
     for address in cluster.addresses() {
         let bucket = client_of(vec![address]).bucket("state");
         assert_eq!(
@@ -73,7 +73,7 @@ async fn the_last_value_holds_while_nodes_die() {
     assert_eq!(messages, expected.len() as u64);
 }
 
-/// Values are replaced before the watcher has read them.
+/// Values are overwritten before the watcher reads them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_follows_a_key_that_never_rests() {
     let node = Node::start(Options::plain()).await;
@@ -94,7 +94,7 @@ async fn a_watcher_follows_a_key_that_never_rests() {
     while watch.next().await.unwrap().unwrap().revision < last {}
 }
 
-/// Through a node that has no replica: what was deleted there is known before what has replaced it.
+/// A node without a replica may see a value's deletion before the value that replaced it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_never_rests_is_listed_everywhere() {
     let cluster = Cluster::networked(3, Options::plain()).await;
@@ -152,7 +152,7 @@ async fn snapshots_wildcards_and_expired_markers_are_the_same_at_every_node() {
         let too_broad = client.get_last_by_subject("KV_b", "$KV.b.many.*").await;
         assert_eq!(too_broad.unwrap_err().reason, "BAD_REQUEST");
 
-        // A watch that had read up to the marker.
+        // Resume a watch from just before the expired marker.
         let open = proto::ReadOpen {
             stream: "KV_b".into(),
             start: Some(Start::Sequence(5).into()),
@@ -163,7 +163,7 @@ async fn snapshots_wildcards_and_expired_markers_are_the_same_at_every_node() {
         let mut reader = node.api().await.read(open).await.unwrap();
         let failure = loop {
             match reader.next().await {
-                Ok(event) => assert!(event.is_some(), "the watch has passed the gap"),
+                Ok(event) => assert!(event.is_some(), "the watch skipped the gap without an error"),
                 Err(failure) => break failure,
             }
         };
@@ -203,7 +203,7 @@ async fn a_watch_on_a_mirror_drops_a_key_that_was_deleted_while_the_link_was_dow
 async fn a_bucket_from_the_command_line() {
     let node = Node::start(Options::plain()).await;
     let says = |line: &str| node.says(line);
-    // Too small for marks of expired keys, which it has only if they are asked for.
+    // The value limit is too small for delete markers. That is an error only if `marker_ttl` is set.
     let client = client_of(vec![node.client_addr()]);
     let small = BucketSettings {
         max_value_bytes: Some(100),
@@ -219,7 +219,7 @@ async fn a_bucket_from_the_command_line() {
         "BAD_SPEC"
     );
     client.delete_bucket("small").await.unwrap();
-    until("the small one is gone", async || says("kv ls").is_empty()).await;
+    until("the small bucket is deleted", async || says("kv ls").is_empty()).await;
     says("kv create settings --history 3");
     assert_eq!(says("kv put settings a.b one"), "1\n");
     assert_eq!(says("kv get settings a.b"), "one");
@@ -244,7 +244,7 @@ async fn a_bucket_from_the_command_line() {
     says("kv put settings a.c stays");
     says("kv put settings a.c goes --ttl 500ms");
     assert_eq!(says("kv get settings a.c"), "goes");
-    until("it has gone, and no older value is back", async || {
+    until("the value expires and no older value reappears", async || {
         let value = says("kv get settings a.c");
         assert!(!value.contains("stays"), "{value}");
         value.contains("has no value")
@@ -254,7 +254,7 @@ async fn a_bucket_from_the_command_line() {
     assert_eq!(says("kv history settings a.b").lines().count(), 1);
     assert_eq!(says("kv ls"), "settings\n");
     says("kv rm settings --yes");
-    until("the bucket is gone", async || says("kv ls").is_empty()).await;
+    until("the bucket is deleted", async || says("kv ls").is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -263,14 +263,14 @@ async fn a_lock_goes_to_the_next_when_its_holder_dies() {
     let client = client_of(cluster.addresses());
     let node = &cluster[0];
     let lock = |line: &str| cli(&node.client_addr(), node.place(), &format!("lock {line}"));
-    // The token, and the exit code of the command.
+    // The command receives the fencing token, and its exit code is passed through.
     let script = "echo $MAINSTEM_LOCK_TOKEN; exit 7";
     let out = lock("nightly --").args(["sh", "-c", script]).output().unwrap();
     let first: u64 = String::from_utf8_lossy(&out.stdout).trim().parse().unwrap();
     assert_eq!(out.status.code(), Some(7));
     assert_eq!(client.get_stream("KV_locks").await.unwrap().spec.unwrap().replicas, 3);
 
-    // What the command has started ends with it.
+    // The command's child processes are terminated with it.
     let beat = node.place().join("beat");
     let script = format!("while :; do date >> {}; sleep 0.1; done & wait", beat.display());
     let mut busy = lock("busy --").args(["sh", "-c", &script]).spawn().unwrap();
@@ -291,7 +291,7 @@ async fn a_lock_goes_to_the_next_when_its_holder_dies() {
         lock("nightly --wait 0s -- true").output().unwrap().status.code(),
         Some(5)
     );
-    // It is renewed for longer than its lease.
+    // Renewal keeps the lock beyond its lease.
     let wait = Duration::from_secs(3);
     assert!(bucket.try_lock("nightly", wait, wait).await.unwrap().is_none());
     holder.kill().unwrap();
@@ -302,7 +302,7 @@ async fn a_lock_goes_to_the_next_when_its_holder_dies() {
     let again = bucket.lock("nightly", wait);
     let again = tokio::time::timeout(wait / 2, again)
         .await
-        .expect("it was released at once");
+        .expect("dropping the lock releases it immediately");
     again.unwrap().release().await.unwrap();
     assert!(bucket.get("nightly").await.unwrap().is_none());
 }

@@ -1,4 +1,4 @@
-//! Links between clusters: from the configuration, and what both sides say when something is wrong.
+//! Links from the configuration file, and the diagnostics on both sides of a failing link.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,9 +11,10 @@ use crate::gateways::{Region, link, spec};
 use crate::harness::net::Link;
 use crate::harness::{cli, until};
 
-/// Waits until the caller's link is refused, and the other side lists that, each with these words.
+/// Waits until the caller's link is rejected with the text `here`, and the callee lists the rejection with the text
+/// `there`.
 async fn both_say((caller, remote): (&Region, &str), here: &str, (callee, there): (&Region, &str)) {
-    until("both sides say why", async || {
+    until("both sides report the reason", async || {
         let ((state, reason), report) = (caller.link(remote), callee.says("gateway report --format json"));
         println!("{state}: {reason}\n{report}");
         let report: Value = serde_json::from_str(&report).unwrap();
@@ -39,7 +40,7 @@ async fn the_configuration_adds_a_link_once() {
     eu.says("gateway rm us");
     eu.node.kill9().await;
     eu.node.restart().await;
-    until("it says that the configuration does not hold", async || {
+    until("the log reports that the configuration differs", async || {
         eu.node.has_logged(&["gateway.remotes differs"])
     })
     .await;
@@ -61,7 +62,7 @@ async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
     us.node.restart().await;
     let renew = "mainstem gateway add us --renew";
     both_say((&eu, "us"), renew, (&us, renew)).await;
-    // The pause between attempts doubles, from a second on.
+    // The retry delay starts at one second and doubles.
     let connections = || proxy.connections.load(Ordering::Relaxed);
     let before = connections();
     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -71,7 +72,7 @@ async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
     us.node.kill9().await;
 }
 
-/// Replaces the certificate of eu by one that ends in this year.
+/// Replaces the certificate of eu with one that expires in `until_year`.
 fn sign(dir: &Path, until_year: i32) {
     let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap();
     let authority = Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca-key.pem")).unwrap()).unwrap();
@@ -142,7 +143,7 @@ async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up
     link(&eu, &us, "read,mirror,take-over").await;
     eu.client().create_stream(spec("orders")).await.unwrap();
     eu.says("bench pub --stream orders --count 5000 --size 10000");
-    // It takes a few megabytes a second.
+    // The delay limits the link to a few megabytes per second.
     line.set(Link {
         delay: Duration::from_millis(500),
         ..Link::default()
@@ -193,7 +194,7 @@ async fn a_region_that_starts_again_takes_nothing_that_it_would_have_to_set_asid
     .await;
 }
 
-/// Entries that are in flight under the former settings are refused, and stored again.
+/// In-flight entries with the previous settings are rejected and stored again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_whose_settings_change_while_it_catches_up_misses_nothing() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
@@ -208,7 +209,7 @@ async fn a_mirror_whose_settings_change_while_it_catches_up_misses_nothing() {
     let all = held(&eu).await;
     assert_eq!(all.1, 10_000);
     let edits = AtomicU64::new(0);
-    until("it has everything", async || {
+    until("the mirror has caught up", async || {
         let edit = edits.fetch_add(1, Ordering::Relaxed);
         eu.says(&format!("stream edit orders --max-messages {}", 20_000 + edit));
         held(&us).await == all

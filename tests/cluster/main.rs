@@ -1,4 +1,4 @@
-//! Clusters of real processes.
+//! Integration tests that run clusters of real server processes.
 #![allow(clippy::unwrap_used)]
 
 use mainstem_harness as harness;

@@ -1,5 +1,4 @@
-//! What operators do to a cluster while it goes on: a node is put in maintenance, restarted, and used again; one cannot be
-//! emptied; settings of the whole are changed. Over real processes.
+//! Maintenance on a running cluster: draining, restarting and removing nodes, and changing cluster settings.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,14 +14,14 @@ use tokio_util::sync::CancellationToken;
 use crate::harness::{Cluster, Node, Options, TIMEOUT, cli, until};
 
 const STREAMS: usize = 8;
-/// Between two messages of a stream.
+/// Delay between messages of one stream.
 const PACE: Duration = Duration::from_millis(5);
 
 fn client(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
 }
 
-/// A line of an operator, while the test goes on: exit code, output, and what was said.
+/// Runs a CLI command without blocking the runtime. Returns the exit code, stdout and stderr.
 async fn run(server: &str, line: &str) -> (Option<i32>, String, String) {
     let mut command = cli(server, env!("CARGO_TARGET_TMPDIR"), line);
     let out = tokio::task::spawn_blocking(move || command.output().unwrap());
@@ -31,7 +30,7 @@ async fn run(server: &str, line: &str) -> (Option<i32>, String, String) {
     (out.status.code(), text(out.stdout), text(out.stderr))
 }
 
-/// The same of one that must work; gives all that it wrote.
+/// Runs a CLI command that must succeed, and returns stdout followed by stderr.
 async fn well(server: &str, line: &str) -> String {
     let (code, out, said) = run(server, line).await;
     assert_eq!(code, Some(0), "{line}: {said}");
@@ -39,7 +38,7 @@ async fn well(server: &str, line: &str) -> String {
     out + &said
 }
 
-/// A stream of three replicas with a group of its own.
+/// Creates a stream with three replicas in a dedicated group.
 async fn create(client: &Client, name: &str) {
     let spec = StreamSpec {
         name: name.into(),
@@ -50,7 +49,7 @@ async fn create(client: &Client, name: &str) {
     super::ops::create(client, spec).await;
 }
 
-/// The groups of the streams.
+/// Returns the groups that hold shards.
 async fn groups(client: &Client) -> Vec<GroupReport> {
     let report = client.cluster_report(None, Vec::new()).await.unwrap();
     report.groups.into_iter().filter(|g| g.shards > 0).collect()
@@ -60,11 +59,11 @@ fn led_by(groups: &[GroupReport], node: u64) -> usize {
     groups.iter().filter(|g| g.leader_node == Some(node)).count()
 }
 
-/// Publishes one message after the other; every one must be acknowledged.
+/// Publishes messages one at a time in the background. Every publish must be acknowledged.
 struct Loop {
     stop: CancellationToken,
     acked: Arc<AtomicU64>,
-    /// For each change of leaders: the time from the last ack of the one to the first of the next.
+    /// For each leader change, the time between the old leader's last ack and the new leader's first.
     task: JoinHandle<Vec<Duration>>,
 }
 
@@ -78,8 +77,8 @@ impl Loop {
             let mut last: Option<(u64, Instant)> = None;
             while !stopped.is_cancelled() {
                 let message = Message::new(subject.clone(), "x");
-                let ack = publisher.publish(&message).await.expect("there is room");
-                let ack = ack.await.expect("a delay, and no error");
+                let ack = publisher.publish(&message).await.expect("the publisher has capacity");
+                let ack = ack.await.expect("the publish must be delayed instead of failing");
                 let now = Instant::now();
                 if let Some((term, at)) = last
                     && ack.term > term
@@ -96,10 +95,10 @@ impl Loop {
         Self { stop, acked, task }
     }
 
-    /// Waits until so many more are acknowledged.
+    /// Waits until `messages` more publishes are acknowledged.
     async fn more(&self, messages: u64) {
         let goal = self.acked.load(Ordering::Relaxed) + messages;
-        until("publishes go on", async || {
+        until("publishing continues", async || {
             assert!(!self.task.is_finished(), "a publish has failed");
             self.acked.load(Ordering::Relaxed) >= goal
         })
@@ -112,8 +111,8 @@ impl Loop {
     }
 }
 
-/// Each leader is handed over as quickly as one alone, nobody who publishes sees more of it than a short delay, and the node
-/// leads again when it is used again.
+/// Draining leadership only delays publishes briefly. The node keeps its replicas, can be restarted, and leads again
+/// after it is undrained.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -144,10 +143,10 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
         took.extend(publishing.end().await);
     }
     took.sort();
-    println!("{led} leaders were handed over; from the last ack of the one to the first of the next: {took:?}");
+    println!("{led} leadership transfers; gaps between acks: {took:?}");
     assert!(took.len() >= led, "{took:?}");
 
-    // It keeps its replicas, and they take part.
+    // The node keeps its replicas, and they still count towards the quorum.
     until("every replica is current", async || {
         let groups = groups(&here).await;
         let is_current = |g: &GroupReport| {
@@ -161,7 +160,7 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     assert_eq!(led_by(&groups(&here).await, node), 0);
     let page = well(&server, "cluster nodes").await;
     assert!(page.contains("maintenance"), "{page}");
-    // Who wants a stream meanwhile need not wait; nobody else may be put in maintenance.
+    // Streams can still be created, but a second node cannot enter maintenance.
     well(&server, "stream create meanwhile --replicas 3").await;
     let other = node % 3 + 1;
     let (code, _, said) = run(&server, &format!("node drain n{other} --leaders-only")).await;
@@ -178,13 +177,13 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     assert_eq!(
         nodes[at].state(),
         NodeState::Maintenance,
-        "a restart does not end it: {nodes:?}"
+        "maintenance survives a restart: {nodes:?}"
     );
     well(&server, &format!("node undrain n{node}")).await;
     until("it leads again", async || led_by(&groups(&here).await, node) > 0).await;
 }
 
-/// However long a node in maintenance is away, nothing is copied for it; as soon as it is undrained it counts as any other.
+/// Replicas of an offline node in maintenance are never rebuilt elsewhere. They are once the node is undrained.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
     let mut cluster = Cluster::start(4, Options::plain()).await;
@@ -195,7 +194,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
     let before = groups(&here).await.remove(0);
     let ids = |group: &GroupReport| -> BTreeSet<u64> { group.replicas.iter().map(|r| r.replica_id).collect() };
     let holds = |group: &GroupReport, node: u64| group.replicas.iter().any(|r| r.node_id == node);
-    // One that votes on the catalog: its vote is given to another node when it is away for too long.
+    // Pick a catalog voter. Its demotion shows that `replace_after` has passed.
     let nodes = here.nodes(false).await.unwrap();
     let found = nodes
         .iter()
@@ -213,13 +212,13 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
     others.remove(at);
     let server = others.join(",");
     let here = client(others);
-    until("it was away for too long", async || {
+    until("the node has been offline for longer than replace_after", async || {
         let report = here.cluster_report(None, Vec::new()).await.unwrap();
         let meta = report.meta.unwrap();
         meta.leader_node.is_some() && !meta.replicas.iter().any(|r| r.node_id == node && r.voter)
     })
     .await;
-    until("the plan says what it does not do", async || {
+    until("the plan reports the withheld replacement", async || {
         let plan = here.plan().await.unwrap();
         plan.actions.iter().any(|a| a.blocked_by.contains("is in maintenance"))
     })
@@ -241,7 +240,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
     .await;
 }
 
-/// On three nodes a stream of three replicas leaves none of them.
+/// With three nodes and three replicas, a drain has no node to move a replica to.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -255,7 +254,7 @@ async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
         said.contains("no other node can take") && said.contains("--leaders-only") && said.contains("add a node"),
         "{said}"
     );
-    // Who says how long waits for one.
+    // With `--within`, the command waits for a new node.
     let waiting = tokio::spawn(async move { run(&server, "node drain node-3 --within 120s").await });
     cluster.join().await;
     let (code, _, said) = waiting.await.unwrap();
@@ -313,7 +312,9 @@ async fn settings_are_shown_changed_and_announced() {
             }
         }
     };
-    let (settings, text) = tokio::time::timeout(TIMEOUT, announced).await.expect("it is told");
+    let (settings, text) = tokio::time::timeout(TIMEOUT, announced)
+        .await
+        .expect("the change is announced");
     assert_eq!(settings, Some(wanted));
     assert!(
         text.contains("replace_after is 10m, was 5m") && text.contains("moves_per_node_max is 4, was 2"),
@@ -321,7 +322,7 @@ async fn settings_are_shown_changed_and_announced() {
     );
 }
 
-/// The vote of the last but one goes before the node does: afterwards nobody could take it.
+/// The second-to-last voter must be demoted before it is removed. Afterwards there would be no quorum to demote it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_may_shrink_to_one_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -339,7 +340,7 @@ async fn a_cluster_may_shrink_to_one_node() {
     }
 }
 
-/// It may go on for as long as it likes: nobody hears it, and what it led is led by another.
+/// The other nodes ignore a removed node that keeps running, and elect new leaders for its groups.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_removed_while_it_runs_leads_nothing_more() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -355,15 +356,15 @@ async fn a_node_that_is_removed_while_it_runs_leads_nothing_more() {
     let removed = others.remove(at);
     let server = others.join(",");
     let line = format!("node remove n{node} --force --yes");
-    until("the others are known to have everything", async || {
+    until("the other replicas are reported as caught up", async || {
         run(&server, &line).await.0 == Some(0)
     })
     .await;
     for n in 0..3 {
         let publishing = async || run(&server, &format!("pub s{n} x --no-learn")).await.0 == Some(0);
-        until("it is published to", publishing).await;
+        until("the stream accepts a publish", publishing).await;
     }
-    until("the node hears of it", async || {
+    until("the node learns of its removal", async || {
         cluster[at].has_logged(&["was removed from the cluster, for good"])
     })
     .await;

@@ -1,4 +1,5 @@
-//! Mirrors in unusual places: not caught up, beside streams with the same subjects, detached, or with a floor inside a batch.
+//! Mirror edge cases: a start position beyond the tail, conflicting subjects, detached streams, and a floor inside a
+//! batch.
 
 use mainstem::client::Message;
 

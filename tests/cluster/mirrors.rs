@@ -1,4 +1,4 @@
-//! Streams that another cluster mirrors, takes over, and gives back.
+//! Mirroring, promotion, rejoin and failback between single-node regions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::harness::until;
 
 pub(super) const ALL: &str = "read,publish,admin,mirror,take-over";
 
-/// Two linked regions, each of which may do everything in the other.
+/// Starts two linked regions that grant each other all rights.
 pub(super) async fn two() -> (Region, Region) {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     link(&eu, &us, ALL).await;
@@ -29,16 +29,16 @@ impl Region {
         serde_json::from_str(&said).unwrap_or_else(|e| panic!("{e}: {said}"))
     }
 
-    /// Waits until the mirror has as many messages as that.
+    /// Waits until the stream holds exactly `messages` messages.
     pub(super) async fn has(&self, stream: &str, messages: u64) {
-        until("the mirror has everything", async || {
+        until("the stream has the expected message count", async || {
             let stream = self.client().get_stream(stream).await.unwrap();
             stream.shards.iter().map(|shard| shard.messages).sum::<u64>() == messages
         })
         .await;
     }
 
-    /// The payloads of all messages, by shard and sequence.
+    /// Returns the shard, sequence and payload of every message, sorted.
     pub(super) async fn read(&self, stream: &str) -> Vec<(u32, u64, String)> {
         let client = self.client();
         let mut reader = (client.reader(stream).from(Start::Beginning).stop_at_tail().open())
@@ -84,7 +84,7 @@ async fn a_mirror_is_what_its_origin_is() {
     us.has("orders", 500).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
 
-    // What is removed there goes here, too.
+    // Deletions are mirrored.
     eu.says("stream purge orders --filter orders.2 --yes");
     let left = eu.client().get_stream("orders").await.unwrap();
     let left = left.shards.iter().map(|shard| shard.messages).sum::<u64>();
@@ -92,15 +92,15 @@ async fn a_mirror_is_what_its_origin_is() {
     us.has("orders", left).await;
     assert_eq!(us.read("orders").await, eu.read("orders").await);
     eu.says("stream edit orders --max-messages 20");
-    until("the limit is the mirror's, too", async || {
+    until("the mirror has the new limit", async || {
         let stream = us.client().get_stream("orders").await.unwrap();
         stream.spec.unwrap().limits.unwrap().max_messages == Some(20)
     })
     .await;
 
-    // A client here publishes there, without saying so.
+    // A publish to the mirror is redirected to the origin.
     publish(&us.client(), "orders", ["from us".to_owned()].into_iter()).await;
-    until("it comes back", async || {
+    until("the message is mirrored back", async || {
         us.read("orders")
             .await
             .iter()
@@ -110,9 +110,9 @@ async fn a_mirror_is_what_its_origin_is() {
     let said = us.says("stream purge orders --yes");
     assert!(said.contains("STREAM_IS_MIRROR"), "{said}");
 
-    // A stream that is only there is found, too, and nothing is removed by mistake.
+    // A stream that exists only in the other cluster is found by name, but destructive commands are not forwarded.
     eu.client().create_stream(spec("invoices")).await.unwrap();
-    until("its name is known", async || {
+    until("the remote stream name is known", async || {
         us.says("pub invoices hello").contains('1')
     })
     .await;
@@ -122,8 +122,8 @@ async fn a_mirror_is_what_its_origin_is() {
     assert_eq!(eu.client().list_streams("").await.unwrap().len(), 2);
 }
 
-/// Publishes numbers one after the other, until it is stopped, and tells how many were acknowledged. Returns how many of them took
-/// longer than a hand-over should.
+/// Publishes consecutive numbers until `until` has elapsed, and stores the acknowledged count in `upto`. Returns the
+/// number of publishes that took longer than a failover should.
 async fn publish_on(client: Client, upto: Arc<AtomicU64>, until: Duration) -> usize {
     let publisher = client.publisher("orders").open().await.unwrap();
     let begun = std::time::Instant::now();
@@ -147,21 +147,21 @@ async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
     us.says("mirror create orders --from eu");
     let acknowledged = Arc::new(AtomicU64::new(0));
     let publishing = tokio::spawn(publish_on(eu.client(), acknowledged.clone(), Duration::from_secs(8)));
-    until("it publishes", async || acknowledged.load(Ordering::Relaxed) > 100).await;
+    until("publishing has started", async || {
+        acknowledged.load(Ordering::Relaxed) > 100
+    })
+    .await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here, epoch 2"), "{said}");
     let at_once = acknowledged.load(Ordering::Relaxed);
-    until("it publishes there", async || {
+    until("publishing continues in the new region", async || {
         acknowledged.load(Ordering::Relaxed) > at_once + 50
     })
     .await;
     let said = eu.says("mirror failback orders --yes");
     assert!(said.contains("written here, epoch 3"), "{said}");
     let late = publishing.await.unwrap();
-    assert!(
-        late < 2,
-        "a mirror stood still while it asked for the stream, both times"
-    );
+    assert!(late < 2, "both failovers delayed a publish for too long");
     let all = acknowledged.load(Ordering::Relaxed);
     eu.has("orders", all).await;
     us.has("orders", all).await;
@@ -172,7 +172,7 @@ async fn a_stream_is_handed_over_under_load_and_nothing_is_lost() {
         .map(|(_, _, payload)| payload)
         .collect();
     let expected: Vec<_> = (0..all).map(|n| n.to_string()).collect();
-    assert_eq!(payloads, expected, "each once, in order");
+    assert_eq!(payloads, expected, "each message is stored once, in order");
     assert_eq!(us.read("orders").await, eu.read("orders").await);
     assert_eq!(us.mirror("orders")["role"], "mirror");
 }
@@ -184,20 +184,23 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
     publish(&eu.client(), "orders", (0..100).map(|n| format!("old {n}"))).await;
     us.says("mirror create orders --from eu");
     us.has("orders", 100).await;
-    // The link breaks, eu goes on for a moment, and is gone.
+    // The link breaks, eu accepts more messages, and then it crashes.
     us.says("gateway pause eu");
     publish(&eu.client(), "orders", (0..19).map(|n| format!("only eu {n}"))).await;
     eu.node.kill9().await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("use force") || said.contains("MIRROR_FAILED"), "{said}");
     let said = us.says("mirror promote orders --force --yes");
-    // The second one may have been granted to another cluster before eu was lost.
+    // Epoch 2 is skipped, because eu may have granted it to another cluster.
     assert!(said.contains("written here, epoch 3"), "{said}");
     publish(&us.client(), "orders", (0..50).map(|n| format!("new {n}"))).await;
 
     us.says("gateway resume eu");
     eu.node.restart().await;
-    until("eu hears of it", async || eu.mirror("orders")["role"] == "taken over").await;
+    until("eu detects the failover", async || {
+        eu.mirror("orders")["role"] == "taken over"
+    })
+    .await;
     let fenced = eu
         .client()
         .reader("orders")
@@ -205,7 +208,7 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
         .stop_at_tail()
         .open()
         .await;
-    assert!(fenced.is_ok(), "it can still be read there");
+    assert!(fenced.is_ok(), "a fenced copy is still readable");
     let said = eu.says("mirror promote orders");
     assert!(
         said.contains("let it rejoin first") && !said.contains("force"),
@@ -227,7 +230,7 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
     for n in 0..19 {
         assert!(kept.contains(&format!("only eu {n}")), "{kept:?}");
     }
-    // Without what was set aside, it follows as before.
+    // Mirroring continues after the quarantined stream is removed.
     eu.says("stream rm orders-aside-1 --yes");
     us.says("gateway pause eu");
     us.says("gateway resume eu");
@@ -253,23 +256,27 @@ async fn a_third_region_follows_the_one_that_goes_on() {
     ap.has("orders", 10).await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here"), "{said}");
-    until("ap knows of it", async || ap.mirror("orders")["epoch"] == 2).await;
-    assert_eq!(ap.mirror("orders")["cluster"], "eu", "us may not take over there");
+    until("ap learns the new epoch", async || ap.mirror("orders")["epoch"] == 2).await;
+    assert_eq!(
+        ap.mirror("orders")["cluster"],
+        "eu",
+        "us does not have the take-over right in ap"
+    );
     let said = ap.says("mirror create orders --from us");
     assert!(said.contains("orders follows us"), "{said}");
     ap.says("gateway add us --allow mirror,take-over");
     let said = eu.says("mirror failback orders --yes");
     assert!(said.contains("written here"), "{said}");
-    until("ap goes over to eu", async || ap.mirror("orders")["cluster"] == "eu").await;
+    until("ap switches to eu", async || ap.mirror("orders")["cluster"] == "eu").await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("written here"), "{said}");
-    until("ap goes over to us", async || ap.mirror("orders")["cluster"] == "us").await;
+    until("ap switches to us", async || ap.mirror("orders")["cluster"] == "us").await;
     eu.node.kill9().await;
     publish(&us.client(), "orders", ["without eu".to_owned()].into_iter()).await;
     ap.has("orders", 11).await;
 }
 
-/// It has read more in eu than us has, and waits for that in us when us goes on with the stream.
+/// The reader's cursor from eu is ahead of the mirror. It is waiting in us when us is promoted without those messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_that_waits_is_told_when_a_region_goes_on_without_what_it_has_read() {
     let (mut eu, us) = two().await;
@@ -300,12 +307,12 @@ async fn a_reader_that_waits_is_told_when_a_region_goes_on_without_what_it_has_r
         .unwrap();
     let reading = tokio::spawn(async move { reader.next().await });
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(!reading.is_finished(), "us may still get what it has read");
+    assert!(!reading.is_finished(), "the mirror may still catch up with the cursor");
     let said = us.says("mirror promote orders --force --yes");
     assert!(said.contains("written here"), "{said}");
     publish(&us.client(), "orders", (0..20).map(|n| format!("new {n}"))).await;
     let ended = reading.await.unwrap();
-    let error = ended.expect_err("it goes on behind messages that it has not seen");
+    let error = ended.expect_err("the reader must not skip messages that it has not seen");
     assert_eq!(error.reason, "BAD_CURSOR", "{error}");
 }
 
@@ -331,7 +338,8 @@ async fn what_consumers_need_outlives_a_promotion() {
     assert_eq!(us.read("orders").await, eu.read("orders").await);
 }
 
-/// Whoever has no answer sends a message again, maybe to another region. What was purged is new there as well.
+/// A publish without a response may be retried in another region, so message ids must be mirrored. Purged ids must be
+/// forgotten in both regions.
 #[tokio::test(flavor = "multi_thread")]
 async fn message_ids_outlive_a_promotion() {
     let (eu, us) = two().await;
@@ -395,11 +403,11 @@ async fn a_message_replaces_the_same_ones_in_a_mirror() {
     assert_eq!(eu.read("stock").await, [(0, 43, "all".to_owned())]);
 }
 
-/// The value that replaced it is set aside, so the earlier one counts again.
+/// The newer value is quarantined on rejoin, so the value that it replaced must be restored.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
     let (eu, us) = two().await;
-    // The one leaves a hole, the other raises the floor.
+    // One replacement leaves a gap, and the other raises the floor.
     let replaced = [("hole", "tea"), ("floor", "rice")];
     for (stream, _) in replaced {
         eu.says(&format!(
@@ -417,15 +425,18 @@ async fn a_region_that_rejoins_has_the_values_that_it_alone_had_replaced() {
     }
     us.says("gateway resume eu");
     for (stream, _) in replaced {
-        until("eu hears of it", async || eu.mirror(stream)["role"] == "taken over").await;
+        until("eu detects the failover", async || {
+            eu.mirror(stream)["role"] == "taken over"
+        })
+        .await;
         eu.says(&format!("mirror rejoin {stream} --yes"));
         eu.has(stream, 2).await;
         assert_eq!(eu.read(stream).await, us.read(stream).await);
     }
 }
 
-/// A mirror that is far behind hears early that a message is gone, and late which one has replaced it. If it had to go on alone in
-/// between, it would have neither.
+/// A lagging mirror must not delete a message before it has the one that replaces it. If it were promoted in between,
+/// it would have neither.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
     let (eu, us) = two().await;
@@ -448,7 +459,7 @@ async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
     for _ in 0..60 {
         put("photo", vec![0; 300_000], None).await;
     }
-    // One is the first message of the stream, the other is not.
+    // Replace the stream's first message and one from the middle.
     put("tea", b"11".to_vec(), Some(Rollup::Subject)).await;
     put("salt", b"31".to_vec(), Some(Rollup::Subject)).await;
     us.says("gateway resume eu");
@@ -467,7 +478,7 @@ async fn a_mirror_keeps_a_message_until_it_has_the_one_that_replaces_it() {
     assert_eq!(us.read("stock").await, eu.read("stock").await);
 }
 
-/// Who may take a stream over is decided where it is written.
+/// The writer's cluster controls which clusters may take over its streams.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_takes_a_stream_over_without_the_right_to() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
@@ -478,7 +489,7 @@ async fn nobody_takes_a_stream_over_without_the_right_to() {
     us.has("orders", 1).await;
     let said = us.says("mirror promote orders");
     assert!(said.contains("does not allow \"us\" to take over"), "{said}");
-    // It can only become a stream of its own.
+    // Detaching needs no permission.
     let said = us.says("mirror detach orders --yes");
     assert!(said.contains("a stream of its own"), "{said}");
     publish(&us.client(), "orders", ["of us".to_owned()].into_iter()).await;
@@ -489,7 +500,8 @@ async fn nobody_takes_a_stream_over_without_the_right_to() {
     assert_eq!(us.read("orders").await.len(), 2);
 }
 
-/// Lines of 40 and 150 ms that lose packets, stand still, and break, while a stream is mirrored and handed over both ways.
+/// Mirrors a stream and fails over in both directions across links with 40 to 150 ms of delay, packet loss, stalls and
+/// disconnects.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
     let (eu, to_eu) = Region::behind_proxy("eu").await;
@@ -515,14 +527,14 @@ async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
         Flow::Broken.into(),
     ];
     for (turn, line) in lines.into_iter().enumerate() {
-        // Now and then only one direction is bad.
+        // Sometimes degrade only one direction.
         to_eu.set(line);
         to_us.set(if turn % 3 == 0 { Link::default() } else { line });
         tokio::time::sleep(Duration::from_millis(800)).await;
     }
     to_eu.set(slow(40, 0.0));
     to_us.set(slow(40, 0.0));
-    until("us has the stream", async || {
+    until("us is promoted", async || {
         us.says("mirror promote orders").contains("written here")
     })
     .await;
@@ -537,7 +549,7 @@ async fn a_bad_line_between_regions_loses_and_doubles_nothing() {
     assert_eq!(
         payloads,
         (0..all).map(|n| n.to_string()).collect::<Vec<_>>(),
-        "each once, in order"
+        "each message is stored once, in order"
     );
     assert_eq!(us.read("orders").await, read);
 }

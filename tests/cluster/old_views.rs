@@ -1,5 +1,5 @@
-//! A node whose copy of the catalog is behind, because the catalog's leader does not reach it. Clients that publish and read
-//! through it must not be served by a stream that was removed, or that has lost the subject.
+//! A node with a stale catalog, because it is partitioned from the catalog leader. Its clients must never be served by
+//! a stream that was removed or no longer owns the subject.
 
 use mainstem::wire::v1;
 
@@ -8,18 +8,18 @@ use crate::harness::batch::{Codec, Record, encode};
 use crate::harness::net::Flow;
 use crate::harness::{Cluster, Options, until};
 
-/// Enough that several are led neither by the node that leads the catalog nor by the one that is behind.
+/// Enough streams that several are led by the node that is neither the catalog leader nor the stale node.
 const STREAMS: usize = 6;
 
 struct Nodes {
     cluster: Cluster,
-    /// Which leads the catalog, and which is cut off from it.
+    /// Indexes of the catalog leader and of the node that is partitioned from it.
     meta: usize,
     late: usize,
-    /// Of the two.
+    /// Clients of the catalog leader and of the stale node.
     first: Api,
     behind: Api,
-    /// Streams whose leaders the late node reaches.
+    /// Streams whose leaders the stale node can reach.
     streams: Vec<String>,
 }
 
@@ -38,14 +38,14 @@ fn texts(read: Vec<Read>) -> Vec<String> {
 
 #[track_caller]
 fn assert_not_done<T: std::fmt::Debug>(answer: Result<T, Failure>) {
-    let failure = answer.expect_err("it was served by a stream that is not meant");
+    let failure = answer.expect_err("the request was served by the wrong stream");
     assert_eq!(failure.retry, "did_not_happen", "{failure:?}");
 }
 
-/// Again while it did not happen.
+/// Retries a call for as long as it fails with `did_not_happen`.
 async fn in_the_end<T>(mut call: impl AsyncFnMut() -> Result<T, Failure>) -> T {
     let mut done = None;
-    until("the call is answered", async || match call().await {
+    until("the call succeeds", async || match call().await {
         Ok(answer) => {
             done = Some(answer);
             true
@@ -56,11 +56,11 @@ async fn in_the_end<T>(mut call: impl AsyncFnMut() -> Result<T, Failure>) -> T {
         }
     })
     .await;
-    done.expect("an answer")
+    done.expect("a response")
 }
 
 impl Nodes {
-    /// Three nodes with streams `NAME` that take `NAME` and `NAME.>`.
+    /// Starts three nodes and creates streams that each own the subjects `NAME` and `NAME.>`.
     async fn start() -> Self {
         let mut cluster = Cluster::networked(3, Options::plain()).await;
         let api = cluster[0].api().await;
@@ -73,7 +73,7 @@ impl Nodes {
             };
             in_the_end(async || api.create(spec.clone()).await).await;
         }
-        until("every node knows closed shards", async || {
+        until("the cluster version supports closed shards", async || {
             api.info().await.is_ok_and(|info| info.cluster_version >= 2)
         })
         .await;
@@ -82,7 +82,7 @@ impl Nodes {
         let meta = report.meta.and_then(|meta| meta.leader_node).expect("a leader") as usize - 1;
         let late = (0..3).find(|at| *at != meta).expect("another node");
         let first = cluster[meta].api().await;
-        // Else what it leads waits for it.
+        // Drain leadership from the stale node. Otherwise changes would wait for the shards that it leads.
         let drain = v1::DrainNodeRequest {
             node: format!("n{}", late + 1),
             leaders_only: true,
@@ -90,7 +90,7 @@ impl Nodes {
         };
         first.cluster().drain_node(drain).await.unwrap();
         let mut streams = Vec::new();
-        until("the others lead, each some", async || {
+        until("the other two nodes lead all streams", async || {
             let Ok(report) = first.report().await else { return false };
             let led = report.groups.iter().filter(|group| group.shards > 0);
             let leaders: Vec<_> = led
@@ -125,7 +125,7 @@ impl Nodes {
         self.cluster.partition(&[&[self.meta], &[self.late]], Flow::Held);
     }
 
-    /// On the nodes that hear of it.
+    /// Removes and recreates a stream through the catalog leader, and returns the new id.
     async fn make_again(&self, name: &str) -> String {
         let before = self.behind.stream(name).await.unwrap().stream_id;
         let remove = v1::DeleteStreamRequest {
@@ -142,7 +142,7 @@ impl Nodes {
         let known = self.behind.stream(name).await.unwrap().stream_id;
         assert!(
             before != now && before == known,
-            "the late node knows it: nothing is tested"
+            "the stale node saw the change, so the test proves nothing"
         );
         now
     }
@@ -162,7 +162,7 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
     assert_not_done(nodes.behind.publish(s, vec![message(s, "early")]).await);
     assert_not_done(nodes.behind.get(s, 0, 1).await);
     assert_not_done(nodes.behind.read_all(s).await);
-    // Nor is a cursor of the new one called wrong.
+    // A cursor of the new stream must not be rejected as invalid either.
     let page = v1::FetchRequest {
         stream: s.into(),
         ..v1::FetchRequest::default()
@@ -184,10 +184,10 @@ async fn a_removed_stream_does_not_stand_in_for_the_new_one() {
     assert_eq!(ack.stream_id, new);
     assert_eq!(texts(nodes.first.read_all(s).await.unwrap()), ["new"]);
     assert_eq!(texts(nodes.behind.read_all(s).await.unwrap()), ["new"]);
-    // A session is of one stream, not of a name.
+    // A session is bound to a stream id, not to a name.
     let mut last = None;
-    until("the session hears that its stream is gone", async || {
-        let failure = session.ask(1, batch.clone()).await.expect_err("it is removed");
+    until("the session learns that its stream was removed", async || {
+        let failure = session.ask(1, batch.clone()).await.expect_err("the stream was removed");
         let is_over = failure.retry == "cannot_work";
         assert!(is_over || failure.retry == "did_not_happen", "{failure:?}");
         last = Some(failure.reason);
@@ -222,9 +222,13 @@ async fn a_subject_goes_to_the_stream_that_takes_it() {
     edit(a, &["x"]).await;
     edit(b, &["y", "z"]).await;
     let known = nodes.behind.stream(a).await.unwrap().spec.unwrap().subjects;
-    assert_eq!(known, ["x", "y"], "the late node knows it: nothing is tested");
+    assert_eq!(
+        known,
+        ["x", "y"],
+        "the stale node saw the change, so the test proves nothing"
+    );
     assert_not_done(nodes.behind.publish("", vec![message("y", "2")]).await);
-    // What is still its own is taken as soon as the late node knows that it is.
+    // Publishes succeed again once the stale node has caught up.
     nodes.cluster.reconnect();
     in_the_end(async || nodes.behind.publish("", vec![message("y", "3")]).await).await;
     in_the_end(async || nodes.behind.publish("", vec![message("x", "4")]).await).await;
@@ -232,7 +236,8 @@ async fn a_subject_goes_to_the_stream_that_takes_it() {
     assert_eq!(texts(nodes.first.read_all(b).await.unwrap()), ["3"]);
 }
 
-/// The leader that has not heard of it goes on removing what the new limit keeps: nobody may be told that it is in effect.
+/// A leader that has missed the update still deletes messages that the new limit retains, so the update must not report
+/// success.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_looser_limit_is_in_effect_when_that_is_answered() {
     let nodes = Nodes::start().await;
@@ -266,10 +271,12 @@ async fn a_looser_limit_is_in_effect_when_that_is_answered() {
     })
     .await;
     nodes.cluster.partition(&[&[nodes.meta], &[leader]], Flow::Held);
-    let late = edit(None).await.expect_err("its leader does not hear of it");
+    let late = edit(None)
+        .await
+        .expect_err("the shard's leader cannot receive the update");
     assert!(late.message().contains("former settings"), "{late}");
     nodes.cluster.reconnect();
-    until("it is answered", async || edit(None).await.is_ok()).await;
+    until("the update succeeds", async || edit(None).await.is_ok()).await;
     let before = texts(nodes.first.read_all(name).await.unwrap());
     publish("last").await;
     let after = texts(nodes.first.read_all(name).await.unwrap());

@@ -1,5 +1,5 @@
-//! What the operators of a cluster see and do, over real processes: reports of what lags and what is on its way, health,
-//! metrics, zones and tags, certificates between nodes, addresses, and the log.
+//! Operator-facing behaviour: lag reports, health checks, metrics, zones and tags, peer certificates, advertised
+//! addresses and cluster versions.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn ok(server: &str, line: &str) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// A node that has just joined may not be counted yet.
+/// Creates a stream, retrying while newly joined nodes are not counted as live yet.
 pub async fn create(client: &Client, spec: StreamSpec) {
     until("the stream is created", async || {
         match client.create_stream(spec.clone()).await {
@@ -44,7 +44,7 @@ pub async fn create(client: &Client, spec: StreamSpec) {
     .await;
 }
 
-/// The stream `s` with three replicas.
+/// Creates the stream `s` with three replicas.
 pub async fn create_replicated(client: &Client) {
     let spec = StreamSpec {
         name: "s".into(),
@@ -54,7 +54,7 @@ pub async fn create_replicated(client: &Client) {
     client.create_stream(spec).await.unwrap();
 }
 
-/// As [`create`], by the command line.
+/// Like [`create`], but through the CLI.
 async fn create_by(server: &str, line: &str) {
     until("the stream is created", async || run(server, line).status.success()).await;
 }
@@ -67,13 +67,13 @@ fn spec(name: &str, replicas: u32) -> StreamSpec {
     }
 }
 
-/// A replica that sleeps is reported with what it lacks, in entries, bytes and time; health says so, and when it is over.
+/// A paused replica's lag is reported in entries, bytes and time. The health check fails until it recovers.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_lags_is_reported_in_entries_bytes_and_time() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let all = client(&cluster.addresses());
     create(&all, spec("s", 3)).await;
-    // A leader that comes after the pause has never heard of the sleeper.
+    // Wait for stable leaders. A leader elected after the pause would have no data on the paused replica.
     cluster.wait().settled().await;
     let report = all.cluster_report(Some("s"), Vec::new()).await.unwrap();
     let sleeper = report.groups[0].replicas.iter().find(|r| !r.leader).unwrap();
@@ -109,7 +109,7 @@ async fn what_lags_is_reported_in_entries_bytes_and_time() {
     );
     let details = format!("{lagging:?}");
     assert_eq!(lagging.state(), ReplicaState::Offline, "{details}");
-    // A few may be on their way to it, taken by its kernel.
+    // A few entries may already be in the paused node's socket buffer.
     let least = (messages - 64) as u64;
     assert!(entries >= least && entries <= 2 * messages as u64, "{details}");
     assert!(
@@ -118,7 +118,10 @@ async fn what_lags_is_reported_in_entries_bytes_and_time() {
     );
     assert!(us > 0 && lagging.last_ack_us.is_some(), "{details}");
     let later = replica().await;
-    assert!(later.lag_us.unwrap() > us, "time goes on: {details} {later:?}");
+    assert!(
+        later.lag_us.unwrap() > us,
+        "the lag grows with time: {details} {later:?}"
+    );
 
     let out = run(&server, "cluster health");
     let said = String::from_utf8(out.stdout).unwrap();
@@ -157,14 +160,14 @@ async fn what_lags_is_reported_in_entries_bytes_and_time() {
 
     cluster[at].resume();
     ok(&server, "cluster health --exit-when-healthy --nodes 3 --within 60s");
-    until("it has everything again", async || {
+    until("the replica has caught up", async || {
         let now = replica().await;
         now.state() == ReplicaState::Current && now.lag_bytes == Some(0) && now.lag_us == Some(0)
     })
     .await;
 }
 
-/// One that counts as current may lack a little.
+/// A replica that counts as current can still lag slightly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_little_lag_is_reported_too() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -196,7 +199,7 @@ async fn a_little_lag_is_reported_too() {
     publishing.abort();
 }
 
-/// What nodes say to each other is counted.
+/// Traffic between nodes is reported in metrics.
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_are_counted() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -209,7 +212,7 @@ async fn peers_are_counted() {
         .await;
         assert!(node.metric("raft_peer_sent_bytes_total").await > 0.0);
         assert!(node.metric("raft_peer_received_bytes_total").await > 0.0);
-        until("calls are answered", async || {
+        until("peer calls succeed", async || {
             node.metric("raft_peer_calls_total{outcome=\"answered\"}").await > 0.0
         })
         .await;
@@ -222,27 +225,27 @@ async fn peers_are_counted() {
         measured > 0.0
     })
     .await;
-    // Everything that this one led is led by another one.
+    // Kill the catalog leader to force a leader change.
     let meta = all.cluster().await.unwrap().meta.unwrap();
     let at = meta.leader_node.unwrap() as usize - 1;
     let other = (at + 1) % 3;
     let before = cluster[other].metric("raft_leader_changes_total").await;
     cluster[at].kill9().await;
-    until("it is counted when it happens", async || {
+    until("the leader change is counted", async || {
         cluster[other].metric("raft_leader_changes_total").await > before
     })
     .await;
-    until("the session is gone", async || {
+    until("the session is closed", async || {
         cluster[other].metric("raft_peer_sessions").await == 1.0
     })
     .await;
     cluster[at].restart().await;
 }
 
-/// Replicas are where zones and tags say.
+/// Replica placement follows zones and tags.
 #[tokio::test(flavor = "multi_thread")]
 async fn zones_and_tags_are_honoured() {
-    // The flags of a node are those of all, and its own.
+    // Joining nodes inherit the founder's flags, so override the values.
     let mut cluster = Cluster::found(Options::plain().flag("--zone", "a").flag("--tags", "disk=ssd")).await;
     for (zone, disk) in [("b", "ssd"), ("c", "hdd"), ("d", "ssd")] {
         let mut node = cluster.joiner(0);
@@ -294,7 +297,7 @@ fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
-/// A node is joined through any of several addresses, and found where it says, which need not be where it listens.
+/// A node can join through any of several addresses, and is contacted at its advertised address.
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_to_join_and_to_be_found_at() {
     let first = free_port();
@@ -332,12 +335,12 @@ async fn addresses_to_join_and_to_be_found_at() {
     let nodes = here.nodes(false).await.unwrap();
     assert_eq!(nodes[1].peer_address, format!("localhost:{port}"));
     create(&here, spec("s", 2)).await;
-    until("both serve it", async || {
+    until("both replicas respond", async || {
         let report = here.cluster_report(Some("s"), Vec::new()).await.unwrap();
         report.groups[0].quorum_have == 2
     })
     .await;
-    // Where others can reach it, neither is done in silence.
+    // Listening on a public address without TLS requires `--insecure`.
     for (flag, value, word) in [
         ("--listen", "0.0.0.0:0", "--insecure"),
         ("--peer-listen", "0.0.0.0:0", "--insecure"),
@@ -355,7 +358,7 @@ async fn addresses_to_join_and_to_be_found_at() {
     assert!(member.wait_exit().await.success());
 }
 
-/// An authority.
+/// A certificate authority.
 struct Authority(rcgen::CertifiedIssuer<'static, rcgen::KeyPair>);
 
 impl Authority {
@@ -367,7 +370,7 @@ impl Authority {
         Self(rcgen::CertifiedIssuer::self_signed(params, key).unwrap())
     }
 
-    /// The flags of a node with a certificate of this authority that trusts `trusted`.
+    /// Returns the flags for a node whose certificate is signed by this authority and that trusts `trusted`.
     fn flags(&self, trusted: &Authority, dir: &Path) -> Vec<String> {
         std::fs::create_dir_all(dir).unwrap();
         let write = |name: &str, pem: String| {
@@ -391,7 +394,7 @@ impl Authority {
     }
 }
 
-/// Nodes speak TLS to each other, and only with those that their authority has signed.
+/// Nodes use mutual TLS and accept only certificates from their authority.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_show_each_other_certificates() {
     let (ours, other) = (Authority::new("ours"), Authority::new("other"));
@@ -423,14 +426,14 @@ async fn nodes_show_each_other_certificates() {
     config.tls = Some(tls);
     let here = Client::new(config).unwrap();
     create(&here, spec("s", 3)).await;
-    until("all three replicas answer", async || {
+    until("all three replicas respond", async || {
         let report = here.cluster_report(Some("s"), Vec::new()).await.unwrap();
         report.groups[0].quorum_have == 3
     })
     .await;
     here.publish("s", vec![Message::new("s", "x")], None).await.unwrap();
 
-    // One with a certificate of another authority; one that trusts another; one without any.
+    // Try a certificate from another authority, a node that trusts another authority, and no TLS.
     for (name, flags, words) in [
         (
             "signed-by-another",
@@ -446,7 +449,7 @@ async fn nodes_show_each_other_certificates() {
     ] {
         let mut stranger = node(name, &["--join", &join], flags);
         stranger.launch();
-        until("it is told why", async || {
+        until("the log explains the failure", async || {
             stranger.has_logged(&["not joined yet", words])
         })
         .await;
@@ -454,10 +457,14 @@ async fn nodes_show_each_other_certificates() {
         stranger.term();
         stranger.wait_exit().await;
     }
-    assert_eq!(here.nodes(false).await.unwrap().len(), 3, "none of them was let in");
+    assert_eq!(
+        here.nodes(false).await.unwrap().len(),
+        3,
+        "no untrusted node was admitted"
+    );
 }
 
-/// What the next version waits for is reported.
+/// The cluster reports which nodes prevent the next cluster version.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_knows_more_waits_for_the_others() {
     let cluster = Cluster::found(Options::plain()).await;
@@ -468,7 +475,7 @@ async fn a_node_that_knows_more_waits_for_the_others() {
         (CLUSTER_VERSION, CLUSTER_VERSION)
     );
     assert!(before.held_back_by.is_empty());
-    // A later version of the program, so far as the cluster can tell.
+    // Simulate a node that runs a later version.
     let joining = Joining {
         addresses: vec![cluster[0].peer_addr()],
         token: Vec::new(),

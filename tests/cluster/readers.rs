@@ -1,4 +1,4 @@
-//! Readers that follow a stream while what they read it from changes: the replica, or the connections of their node.
+//! Tailing readers while replicas move and nodes are partitioned or removed.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::harness::api::Event;
 use crate::harness::net::Flow;
 use crate::harness::{Cluster, Options, TIMEOUT, cli, until};
 
-/// A client of this node alone.
+/// Returns a client that uses only this node.
 fn client(address: String) -> Client {
     let mut config = ClientConfig::new([address]);
     config.learn_nodes = false;
@@ -32,7 +32,7 @@ async fn put(client: &Client, text: &str) {
     client.publish("s", vec![message], None).await.unwrap();
 }
 
-/// Reads on until it is caught up, and gives the tail.
+/// Reads until the next `CaughtUp` event and returns the tail.
 async fn caught_up(reader: &mut Reader) -> u64 {
     let tail = async {
         loop {
@@ -41,16 +41,18 @@ async fn caught_up(reader: &mut Reader) -> u64 {
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, tail).await.expect("it is caught up")
+    tokio::time::timeout(TIMEOUT, tail)
+        .await
+        .expect("the reader catches up")
 }
 
-/// The nodes that have the stream's replicas.
+/// Returns the nodes that host the stream's replicas.
 async fn hosts(client: &Client) -> Vec<u64> {
     let report = client.cluster_report(Some("s"), Vec::new()).await.unwrap();
     report.groups[0].replicas.iter().map(|r| r.node_id).collect()
 }
 
-/// In the session that it had before, of which nothing has broken.
+/// The same session continues, without a reconnect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -79,7 +81,7 @@ async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
     let server = cluster[at].client_addr();
     let moved = cli(&server, cluster[at].place(), &line).output().unwrap();
     assert!(moved.status.success(), "{}", String::from_utf8_lossy(&moved.stderr));
-    until("the replica is on the other node alone", async || {
+    until("only the target node has a replica", async || {
         hosts(&all).await == [ids[to]]
     })
     .await;
@@ -95,10 +97,16 @@ async fn a_follower_is_caught_up_again_after_its_replica_has_moved() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(TIMEOUT, tail).await.expect("it is caught up"), 3);
+    assert_eq!(
+        tokio::time::timeout(TIMEOUT, tail)
+            .await
+            .expect("the reader catches up"),
+        3
+    );
 }
 
-/// What it is told of the tails would be old for as long as its node is cut off. A local reader wants just that.
+/// A partitioned node can only report stale tails, so linearizable readers are redirected. Local readers accept stale
+/// data and stay.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_at_a_node_that_is_cut_off_is_sent_to_another_one() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -145,25 +153,27 @@ async fn a_follower_at_a_node_that_is_cut_off_is_sent_to_another_one() {
             }
         };
         let away = tokio::time::timeout(Duration::from_secs(60), away).await;
-        let mut named = away.expect("it is told").addresses;
+        let mut named = away.expect("the reader receives GoAway").addresses;
         named.sort();
         assert_eq!(named, others);
     }
-    // One that knows other nodes goes there by itself.
+    // A client that knows other nodes reconnects automatically.
     let publisher = client(others[0].clone());
     put(&publisher, "2").await;
     let next = tokio::time::timeout(TIMEOUT, reader.next())
         .await
-        .expect("it goes on elsewhere");
+        .expect("the reader continues on another node");
     assert_eq!(next.unwrap().unwrap().sequence, 2);
     for _ in 0..2 {
-        let event = tokio::time::timeout(TIMEOUT, local.next()).await.expect("it goes on");
+        let event = tokio::time::timeout(TIMEOUT, local.next())
+            .await
+            .expect("the local reader still receives heartbeats");
         assert!(matches!(event.unwrap(), Some(Event::Heartbeat(_))));
     }
     cluster.reconnect();
 }
 
-/// It gets no heartbeats, for which the leaders would be asked.
+/// A busy session sends no heartbeats, which would otherwise detect the unreachable leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_one_shard_keeps_busy_is_sent_away_when_another_is_out_of_reach() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -206,12 +216,12 @@ async fn a_follower_that_one_shard_keeps_busy_is_sent_away_when_another_is_out_o
     let away = async { while !matches!(follower.next().await.unwrap().unwrap(), Event::GoAway(_)) {} };
     tokio::select! {
         _ = busy => {}
-        away = tokio::time::timeout(Duration::from_secs(60), away) => away.expect("it is told"),
+        away = tokio::time::timeout(Duration::from_secs(60), away) => away.expect("the reader receives GoAway"),
     }
     cluster.reconnect();
 }
 
-/// As a read through any other node does.
+/// A read on a partitioned leader waits, just like a read on any other node.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_at_the_leader_waits_for_its_quorum_or_for_the_next_leader() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
@@ -233,7 +243,7 @@ async fn a_read_at_the_leader_waits_for_its_quorum_or_for_the_next_leader() {
     assert_eq!(read.await.unwrap().unwrap().sequence, 1);
 }
 
-/// A node that was removed serves nobody: it says so at once, and is not waited for.
+/// A removed node redirects its readers immediately, so they do not wait for a timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_leave_a_node_that_is_removed() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -246,7 +256,7 @@ async fn readers_leave_a_node_that_is_removed() {
     assert_eq!(caught_up(&mut reader).await, 2);
     let id = client(cluster[2].client_addr()).server_info().await.unwrap().node_id;
     all.drain_node(&id.to_string()).await.unwrap();
-    until("it is empty", async || {
+    until("the node is empty", async || {
         let nodes = all.nodes(false).await.unwrap();
         nodes.iter().any(|node| node.node_id == id && node.replicas == 0)
     })
@@ -261,5 +271,5 @@ async fn readers_leave_a_node_that_is_removed() {
         }
     };
     let read = tokio::time::timeout(Duration::from_secs(4), read).await;
-    assert_eq!(read.expect("another node serves it"), 2);
+    assert_eq!(read.expect("another node serves the reader"), 2);
 }

@@ -1,4 +1,5 @@
-//! Nodes and replicas that go all at once, some of them dead already: what has a majority left goes on. Over real processes.
+//! Concurrent removal of nodes and replicas, some of which have already failed. Every group that still has a majority
+//! must stay available.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use mainstem::client::{Client, ClientConfig, Message};
 
 use crate::harness::{Cluster, Options, cli, until};
 
-/// A line of an operator: whether it was done, and what was said.
+/// Runs a CLI command, and returns whether it succeeded and its stderr.
 async fn run(server: &str, line: &str) -> (bool, String) {
     let mut command = cli(server, env!("CARGO_TARGET_TMPDIR"), line);
     let out = tokio::task::spawn_blocking(move || command.output().unwrap());
@@ -25,7 +26,8 @@ fn spec(name: &str, replicas: u32) -> StreamSpec {
     }
 }
 
-/// Each removal alone leaves a majority of the catalog's five voters; all three do not, before it has changed its members.
+/// Each removal alone leaves a majority of the catalog's five voters. All three together do not, unless the membership
+/// changes in between.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_of_five_nodes_removed_at_once_leave_a_catalog() {
     let mut cluster = Cluster::start(5, Options::faulty().run("sync-delay-us 50000")).await;
@@ -37,7 +39,7 @@ async fn three_of_five_nodes_removed_at_once_leave_a_catalog() {
     let client = Client::new(ClientConfig::new([server])).unwrap();
     let created = client.create_stream(spec("after", 1)).await;
     assert!(created.is_ok(), "{created:?}; {removed:?}");
-    // Whatever was refused for the moment is done when it is asked for again.
+    // Temporarily rejected removals succeed on retry.
     for (line, (done, said)) in lines.iter().zip(&removed) {
         if !done {
             let again = run(&cluster[0].client_addr(), line).await;
@@ -47,7 +49,7 @@ async fn three_of_five_nodes_removed_at_once_leave_a_catalog() {
     client.create_stream(spec("last", 2)).await.unwrap();
 }
 
-/// Whoever died a moment ago is no voter to rely on: the streams keep the two replicas that live.
+/// When a stream shrinks just after a node has crashed, it must keep the two live replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_shrink_while_a_node_dies_go_on() {
     const STREAMS: usize = 9;
@@ -68,7 +70,7 @@ async fn streams_that_shrink_while_a_node_dies_go_on() {
     for (done, said) in join_all(edits).await {
         assert!(done, "{said}");
     }
-    // By now each change was made, or given up and planned again.
+    // Each change either completes, or is aborted and planned again.
     let waits = (0..STREAMS).map(|n| {
         let line = format!("stream edit s{n} --replicas 2 --within 60s");
         let server = server.clone();
@@ -94,8 +96,8 @@ async fn streams_that_shrink_while_a_node_dies_go_on() {
     }
 }
 
-/// Two of three disks are gone. What the third has of the catalog becomes the cluster's, where it is asked for, and only if nothing
-/// else helps.
+/// Two of three disks are lost. A rescue rebuilds the catalog from the third, and is rejected if a majority could still
+/// be restored.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -106,7 +108,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
         .publish("before", vec![Message::new("before", b"x".to_vec())], None)
         .await;
     assert!(sent.is_ok(), "{sent:?}");
-    // Everywhere, before the others go.
+    // Wait for all replicas to have the message before the other nodes are lost.
     cluster.wait().settled().await;
     let data = cluster[0].data().display().to_string();
     let rescue = |gone: &str| format!("rescue --data-dir {data} --gone {gone}");
@@ -131,7 +133,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
     cluster[0].ready().await;
     let server = cluster[0].client_addr();
     for node in ["n2", "n3"] {
-        // What the lost ones should vote on is taken from them first.
+        // Retry, because the lost nodes must first lose their catalog votes.
         until("a lost node is removed", async || {
             let (done, said) = run(&server, &format!("node remove {node} --force --accept-loss --yes")).await;
             assert!(done || said.contains("WOULD_BREAK_QUORUM"), "{said}");
@@ -145,7 +147,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
         .publish("after", vec![Message::new("after", b"y".to_vec())], None)
         .await;
     assert!(sent.is_ok(), "{sent:?}");
-    // The lost nodes may have given the next ids.
+    // New ids skip ahead, because the lost nodes may have assigned the next ones.
     let after = client.get_stream("after").await.unwrap();
     assert!(after.shards[0].group_id > 1_000_000, "{after:?}");
     let known = client.list_streams("").await.unwrap();
@@ -153,7 +155,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
     assert_eq!(names, ["after", "before"]);
 }
 
-/// Its node answers, but the catalog would be left with one replica of three that works.
+/// The node still responds to pings, but the removal would leave only one of three catalog replicas working.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_voter_whose_disk_hangs_does_not_count_for_a_removal() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;

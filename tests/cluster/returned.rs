@@ -1,4 +1,4 @@
-//! Sessions of keyed consumers by the protocol alone: what clients return, while more is on its way to them.
+//! Naks on keyed consumers while more messages are in flight to the client, tested over raw gRPC.
 #![allow(clippy::wildcard_enum_match_arm)]
 
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tonic::transport::Endpoint;
 
 use crate::harness::{Node, Options};
 
-/// A client's window: much less than a message of this test.
+/// The client's HTTP/2 window, which is much smaller than one test message.
 const WINDOW: u32 = 65_535;
 const MESSAGE: usize = 700_000;
 
@@ -55,13 +55,13 @@ impl Session {
             number: 0,
         };
         let Out::Opened(opened) = session.next().await else {
-            panic!("it is not open")
+            panic!("the session did not open")
         };
         session.name = opened.session;
         session
     }
 
-    /// The next frame that is no heartbeat.
+    /// Returns the next frame, skipping heartbeats and node lists.
     async fn next(&mut self) -> Out {
         loop {
             match self.frames.message().await.unwrap().unwrap().frame.unwrap() {
@@ -71,7 +71,7 @@ impl Session {
         }
     }
 
-    /// The sequence of the next message, and its attempt. Each comes by itself.
+    /// Returns the sequence and attempt of the next message. Each batch holds one message.
     async fn message(&mut self) -> (u64, u32) {
         match self.next().await {
             Out::Batch(batch) => sequence_of(&batch),
@@ -136,7 +136,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
     for _ in 0..6 {
         publish(&client, MESSAGE).await;
     }
-    // The shard's leader looks at them: their key has a client.
+    // Let the leader scan the new messages while their key is still assigned.
     tokio::time::sleep(Duration::from_secs(1)).await;
     session.says(v1::AckKind::Done, &[(1, 1)]).await;
     let first = loop {
@@ -148,7 +148,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
     };
     assert_eq!(first, (2, 1));
     session.says(v1::AckKind::Return, &[first]).await;
-    // More is on its way, and waits for the client, while the shard takes the message back.
+    // Later messages are blocked by flow control while the shard processes the nak.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let mut after = Vec::new();
     loop {
@@ -159,7 +159,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(after.len() < 5, "everything had come: {after:?}");
+    assert!(after.len() < 5, "all messages were delivered before the nak: {after:?}");
     session.says(v1::AckKind::Unused, &after).await;
     let again = loop {
         match session.next().await {
@@ -175,7 +175,7 @@ async fn nothing_comes_before_a_message_that_was_returned() {
 async fn who_returns_a_message_twice_takes_it_from_nobody() {
     let (node, client) = start().await;
     publish(&client, 1).await;
-    // Its credit is for one message.
+    // The first session has credit for only one message.
     let mut first = Session::open(&node, 1).await;
     assert_eq!(first.message().await, (1, 1));
     let mut second = Session::open(&node, 10).await;
@@ -184,5 +184,5 @@ async fn who_returns_a_message_twice_takes_it_from_nobody() {
     let mut third = Session::open(&node, 10).await;
     first.says(v1::AckKind::Return, &[(1, 1)]).await;
     let stolen = tokio::time::timeout(Duration::from_secs(2), third.message()).await;
-    assert!(stolen.is_err(), "two clients have it: {stolen:?}");
+    assert!(stolen.is_err(), "two clients hold the message: {stolen:?}");
 }

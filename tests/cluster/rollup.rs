@@ -1,4 +1,4 @@
-//! Messages that replace earlier ones: whoever reads finds the one or the others, whatever happens to the nodes.
+//! Rollups. A reader sees either a rollup message or the messages that it replaces, regardless of node failures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use crate::harness::{Cluster, Node, Options, until};
 use crate::timed::replica;
 
 const ACCOUNTS: usize = 4;
-/// Every so many messages of an account, one replaces the others.
+/// Every Nth message of an account is a rollup.
 const EVERY: u64 = 7;
 
 fn client_of(address: String) -> Client {
     Client::new(ClientConfig::new(vec![address])).unwrap()
 }
 
-/// Counts the messages of an account: each says which one it is, and those that replace others stand for them.
+/// Publishes the numbers 1 to `upto` for an account, with periodic rollups.
 async fn count(client: Client, account: usize, upto: u64) {
     let publisher = client.publisher("accounts").open().await.unwrap();
     for n in 1..=upto {
@@ -32,7 +32,7 @@ async fn count(client: Client, account: usize, upto: u64) {
     publisher.close().await.unwrap();
 }
 
-/// Reads everything, and checks that no message of an account is missing behind the one that stands for those before it.
+/// Reads the whole stream and checks that an account's numbers skip only at a rollup.
 async fn check(client: &Client) {
     let reader = client.reader("accounts").from(Start::Beginning).stop_at_tail();
     let mut reader = reader.open().await.unwrap();
@@ -41,7 +41,7 @@ async fn check(client: &Client) {
         let message = match reader.next().await {
             Ok(Some(message)) => message,
             Ok(None) => break,
-            // What it would have read next was replaced meanwhile.
+            // A concurrent rollup deleted the next messages.
             Err(error) if error.reason == "TRUNCATED" => continue,
             Err(error) => panic!("{error}"),
         };
@@ -93,9 +93,13 @@ async fn readers_find_a_sum_or_its_parts_while_nodes_die() {
     assert!(reader.await.unwrap() > 0);
     cluster.wait().healthy().await;
     let expected = replica(&cluster.addresses()[0], "accounts").await;
-    assert_eq!(expected.len(), ACCOUNTS * 4, "a sum and three more of each");
+    assert_eq!(
+        expected.len(),
+        ACCOUNTS * 4,
+        "each account has one rollup and three later messages"
+    );
     for address in &cluster.addresses()[1..] {
-        until("the replicas are alike", async || {
+        until("the replicas are identical", async || {
             replica(address, "accounts").await == expected
         })
         .await;
@@ -152,7 +156,8 @@ async fn roll_ups_from_the_command_line() {
     assert!(!says("pub several x --rollup subject").contains("BAD_MESSAGE"));
 }
 
-/// What one message would replace is bounded. Where a batch has several such messages, the publisher divides it.
+/// One batch may replace only a limited number of messages. The publisher splits a batch whose rollups exceed that
+/// limit together.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publisher_divides_what_would_replace_too_much() {
     const MANY: usize = 5_000;

@@ -1,4 +1,4 @@
-//! What streams do not allow: it holds from the answer to the command on, through every node.
+//! Stream restrictions such as sealing. They apply on every node as soon as the command returns.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ fn client_of(address: String) -> Client {
     Client::new(ClientConfig::new(vec![address])).unwrap()
 }
 
-/// Publishes until that is refused for good. Returns how many messages were stored.
+/// Publishes until a permanent rejection. Returns the number of stored messages and the error.
 async fn fill(client: Client, subject: String) -> (u64, ClientError) {
     let mut stored = 0;
     loop {
@@ -64,7 +64,7 @@ async fn nothing_changes_in_a_sealed_stream() {
     assert_eq!(there, stored);
     assert!(stored > 0);
 
-    // Every message is older than the limit was.
+    // Wait until every message is older than `max_age`.
     tokio::time::sleep(Duration::from_secs(5)).await;
     cluster.kill(0).await;
     cluster.nodes[0].restart().await;
@@ -100,7 +100,7 @@ async fn nothing_changes_in_a_sealed_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_subject_does_not_keep_others_out() {
-    // A batch that was under way while the leader changed is not divided, so there is one node.
+    // Use one node, because a batch that is in flight during a leader change is not split.
     let node = Node::start(Options::plain()).await;
     let client = client_of(node.client_addr());
     let spec = StreamSpec {
@@ -119,7 +119,7 @@ async fn a_full_subject_does_not_keep_others_out() {
         let publisher = publisher.stop_at_failure(strict).open().await.unwrap();
         let mut acks = Vec::new();
         for n in 0..200 {
-            // Each subject comes twice.
+            // Publish to each subject twice.
             let message = Message::new(format!("s.{strict}.{}", n / 2), "x");
             acks.push(publisher.publish(&message).await);
         }
@@ -132,7 +132,7 @@ async fn a_full_subject_does_not_keep_others_out() {
                 (0, false) => outcome.unwrap(),
                 (1, false) => assert_eq!(outcome.unwrap_err().reason, "SUBJECT_FULL"),
                 _ if n == 0 => outcome.unwrap(),
-                // It takes nothing behind the first failure.
+                // With `stop_at_failure`, everything after the first failure is rejected.
                 _ => assert!(outcome.is_err()),
             }
         }

@@ -1,4 +1,4 @@
-//! Messages that wait for their time: each is delivered once, whatever happens to the nodes.
+//! Scheduled messages. Each is delivered exactly once, regardless of node failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
 }
 
-/// What is stored under each subject now, with how often; waiting messages have their own count.
+/// Returns the stored payloads, grouped by subject and by whether the message is still scheduled.
 async fn stored(client: &Client, stream: &str) -> BTreeMap<(String, bool), Vec<String>> {
     let reader = client.reader(stream).from(Start::Beginning).stop_at_tail();
     let mut reader = reader.open().await.unwrap();
@@ -43,7 +43,7 @@ async fn each_is_delivered_once_while_leaders_die() {
     let publisher = client.publisher("jobs").open().await.unwrap();
     let mut acks = Vec::new();
     for n in 0..count {
-        // They become due one after the other, while the leaders die.
+        // Spread the due times over the period in which leaders are killed.
         let delay = Duration::from_millis(3_000 + 20 * n);
         let message = Message::new(format!("jobs.{}", n % 7), n.to_string()).with_delay(delay);
         acks.push(publisher.publish(&message).await.unwrap());
@@ -65,12 +65,12 @@ async fn each_is_delivered_once_while_leaders_die() {
         let delivered = found.iter().filter(|((_, waits), _)| !waits);
         let delivered: Vec<&String> = delivered.flat_map(|(_, payloads)| payloads).collect();
         let distinct: BTreeSet<String> = delivered.iter().map(|payload| payload.to_string()).collect();
-        assert_eq!(delivered.len(), distinct.len(), "one was delivered twice");
+        assert_eq!(delivered.len(), distinct.len(), "a message was delivered twice");
         distinct == expected
     })
     .await;
     let found = stored(&client, "jobs").await;
-    assert!(found.keys().all(|(_, waits)| !waits), "nothing waits any more");
+    assert!(found.keys().all(|(_, waits)| !waits), "no message is still scheduled");
     assert!(begun.elapsed() >= Duration::from_millis(3_000 + 20 * (count - 1)));
 }
 
@@ -91,7 +91,7 @@ async fn workers_get_a_job_when_its_time_has_come() {
         ..ConsumerSpec::default()
     };
     client.create_consumer("jobs", workers).await.unwrap();
-    // Through every node, also one that does not have the shard, and with sessions that were open before.
+    // Open a session on every node, including those without the shard, before schedules are enabled.
     let mut consumers = Vec::new();
     for address in cluster.addresses() {
         consumers.push(
@@ -118,11 +118,11 @@ async fn workers_get_a_job_when_its_time_has_come() {
             let payload = String::from_utf8(message.payload.to_vec()).unwrap();
             assert!(
                 payload.starts_with("now") || begun.elapsed() >= delay,
-                "{payload} came early"
+                "{payload} was delivered early"
             );
             assert_eq!(message.attempt(), 1);
             message.ack_confirmed().await.unwrap();
-            assert!(got.insert(payload), "it came again");
+            assert!(got.insert(payload), "a message was redelivered");
         }
         assert!(begun.elapsed() < Duration::from_secs(60), "{got:?}");
     }
@@ -137,7 +137,7 @@ async fn another_region_delivers_what_is_left() {
     let (eu, us) = two().await;
     eu.client().create_stream(spec("jobs")).await.unwrap();
     us.says("mirror create jobs --from eu");
-    // The mirror gets the messages before it hears of the setting.
+    // The mirror receives the messages before it receives the new setting.
     eu.says("stream edit jobs --allow-schedules");
     let delay = |n: u64| Duration::from_secs(if n < 10 { 1 } else { 8 });
     let all = (0..20).map(|n| Message::new("jobs", n.to_string()).with_delay(delay(n)));
@@ -149,7 +149,7 @@ async fn another_region_delivers_what_is_left() {
         let found = stored(&region.client(), "jobs").await;
         found.get(&("jobs".to_owned(), false)).cloned().unwrap_or_default()
     };
-    until("the mirror has what is delivered", async || {
+    until("the mirror has the delivered messages", async || {
         delivered(&us).await.len() == 10
     })
     .await;
@@ -157,11 +157,15 @@ async fn another_region_delivers_what_is_left() {
     assert!(said.contains("written here, epoch 2"), "{said}");
     until("the rest is delivered", async || delivered(&us).await.len() >= 20).await;
     let expected: Vec<String> = (0..20).map(|n| n.to_string()).collect();
-    assert_eq!(delivered(&us).await, expected, "each once");
-    until("eu has it, too", async || delivered(&eu).await == expected).await;
+    assert_eq!(delivered(&us).await, expected, "each message is delivered once");
+    until("eu has mirrored the deliveries", async || {
+        delivered(&eu).await == expected
+    })
+    .await;
 }
 
-/// A region that was lost takes what both have from its own old copy. What waits there goes on waiting.
+/// A rejoining region copies the common prefix from its quarantined stream. Scheduled messages in that prefix must stay
+/// scheduled.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_that_was_away_delivers_what_is_left() {
     let (eu, us) = two().await;
@@ -186,7 +190,7 @@ async fn a_region_that_was_away_delivers_what_is_left() {
     let said = us.says("mirror promote jobs --force --yes");
     assert!(said.contains("written here, epoch 3"), "{said}");
     us.says("gateway resume eu");
-    until("eu takes part again", async || {
+    until("eu rejoins", async || {
         eu.says("mirror rejoin jobs --yes").contains("jobs-aside-1")
     })
     .await;
@@ -237,7 +241,7 @@ async fn schedules_from_the_command_line() {
     says("pub jobs tick --subject jobs.clock --every 1s --target jobs.ticks");
     until("all are delivered", async || {
         let all = says("sub jobs --jsonl");
-        assert!(!all.contains("old"), "it was replaced: {all}");
+        assert!(!all.contains("old"), "the schedule was replaced: {all}");
         let has = |subject: &str| {
             all.lines()
                 .filter(|line| line.contains(&format!("{subject:?}")))
@@ -250,7 +254,7 @@ async fn schedules_from_the_command_line() {
     let ticks = || says("sub jobs --jsonl").matches("jobs.ticks").count();
     let before = ticks();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
-    assert_eq!(ticks(), before, "it is removed");
+    assert_eq!(ticks(), before, "the purge removed the schedule");
 }
 
 #[tokio::test(flavor = "multi_thread")]

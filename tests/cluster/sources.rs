@@ -1,4 +1,4 @@
-//! Streams that gather the messages of others.
+//! Streams that copy messages from sources.
 
 use mainstem::client::proto::{StreamSource, StreamSpec};
 use mainstem::client::{Message, Start};
@@ -30,7 +30,7 @@ async fn publish(region: &Region, stream: &str, from: u64, count: u64) {
     publisher.close().await.unwrap();
 }
 
-/// Subjects and payloads, in order.
+/// Returns all subjects and payloads, sorted.
 async fn read(region: &Region, stream: &str) -> Vec<(String, String)> {
     let client = region.client();
     let reader = client.reader(stream).from(Start::Beginning).stop_at_tail().open();
@@ -45,7 +45,7 @@ async fn read(region: &Region, stream: &str) -> Vec<(String, String)> {
 }
 
 async fn wait_for(region: &Region, stream: &str, messages: usize) -> Vec<(String, String)> {
-    until("everything is gathered", async || {
+    until("all source messages are copied", async || {
         let stream = region.client().get_stream(stream).await.unwrap();
         stream.shards.iter().map(|shard| shard.messages).sum::<u64>() >= messages as u64
     })
@@ -53,7 +53,7 @@ async fn wait_for(region: &Region, stream: &str, messages: usize) -> Vec<(String
     read(region, stream).await
 }
 
-/// The stream `orders` of a region as a source.
+/// Describes a region's `orders` stream for the source checker.
 async fn orders_of(region: &Region, subject: fn(&str) -> Option<String>) -> Source {
     let api = region.node.api().await;
     Source {
@@ -85,7 +85,7 @@ async fn a_stream_gathers_each_message_once() {
     };
     eu.client().create_stream(all).await.unwrap();
     let gathered = wait_for(&eu, "all", 150).await;
-    assert_eq!(gathered.len(), 150, "ids of two sources are not the same");
+    assert_eq!(gathered.len(), 150, "message ids of different sources do not collide");
     assert_eq!(gathered.iter().filter(|(subject, _)| subject == "eu.even").count(), 50);
     assert_eq!(
         gathered
@@ -95,7 +95,7 @@ async fn a_stream_gathers_each_message_once() {
         50
     );
 
-    // Nothing comes twice or is missing when the gathering node starts again.
+    // A restart of the reading node neither loses nor duplicates messages.
     let more = publish(&us, "orders", 100, 1_000);
     let restart = async {
         eu.node.kill9().await;

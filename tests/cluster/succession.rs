@@ -1,4 +1,4 @@
-//! Changes of leaders.
+//! Leader elections and leadership transfers.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,8 @@ use mainstem::wire::v1;
 use crate::harness::net::Flow;
 use crate::harness::{self, Cluster, Options};
 
-/// The timings of these clusters: nobody asks for votes by time before a leader was silent for the lease (800 ms) and the
-/// shortest election timeout (400 ms); its last heartbeat is at most 150 ms old when it is killed.
+/// Lower bound for a timeout-driven election in these clusters. A follower waits for the lease (800 ms) and the minimum
+/// election timeout (400 ms), and the last heartbeat is at most 150 ms old when the leader is killed.
 const BY_TIME: Duration = Duration::from_millis(1_000);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,7 +24,8 @@ async fn a_killed_leader_is_replaced_before_its_lease_ends() {
     };
     client.create_stream(spec).await.unwrap();
     let mut sent = 0;
-    // The machine may be busy, and a replica that has less of the log is not voted for: by time, all would be late.
+    // Try several times, because load or a lagging candidate can slow one election. Timeout-driven elections would all
+    // be slow.
     let mut taken = Vec::new();
     for _ in 0..4 {
         let publisher = client.publisher("s").open().await.unwrap();
@@ -32,7 +33,7 @@ async fn a_killed_leader_is_replaced_before_its_lease_ends() {
             sent += 1;
             let message = Message::new("s.a", format!("{sent}"));
             let ack = publisher.publish(&message).await.unwrap().await.unwrap();
-            assert_eq!(ack.sequence, Some(sent), "one place for each message");
+            assert_eq!(ack.sequence, Some(sent), "each message is stored exactly once");
             ack
         };
         let before = publish().await;
@@ -51,7 +52,7 @@ async fn a_killed_leader_is_replaced_before_its_lease_ends() {
         publisher.close().await.unwrap();
         cluster[at].launch();
         cluster[at].ready().await;
-        // It listens at another port now.
+        // The restarted node listens on a new port.
         client = Client::connect(&cluster.addresses().join(",")).await.unwrap();
         harness::until("all replicas are current again", async || {
             let report = client.cluster_report(None, Vec::new()).await;

@@ -1,4 +1,4 @@
-//! Messages with a time of their own: they go when they are due, on every replica alike, whatever happens to the nodes.
+//! Per-message TTLs. Messages expire identically on every replica, regardless of node failures.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ fn client_of(addresses: Vec<String>) -> Client {
     Client::new(ClientConfig::new(addresses)).unwrap()
 }
 
-/// Everything that one node's replicas have: shard, sequence and subject.
+/// Returns the shard, sequence and subject of every message in one node's replicas.
 pub async fn replica(address: &str, stream: &str) -> Vec<(u32, u64, String)> {
     let client = client_of(vec![address.to_owned()]).with_consistency(Consistency::Local);
     let reader = client.reader(stream).from(Start::Beginning).stop_at_tail();
@@ -36,7 +36,7 @@ async fn keys_expire_everywhere_while_nodes_die() {
     };
     client.create_bucket("state", settings).await.unwrap();
     let mut watch = client.bucket("state").watch(">", false).await.unwrap();
-    // Long enough for a machine that is busy with other tests.
+    // Use a TTL that is long enough for a heavily loaded machine.
     let (ttl, begun) = (Duration::from_secs(15), Instant::now());
     let clients: Vec<_> = cluster.addresses().into_iter().map(|at| client_of(vec![at])).collect();
     for (n, client) in (0..30).zip(clients.iter().cycle()) {
@@ -46,14 +46,14 @@ async fn keys_expire_everywhere_while_nodes_die() {
     }
     let keys = client.bucket("state").keys().await.unwrap().len();
     assert!(keys == 30 || begun.elapsed() > ttl, "{keys}");
-    // Set again without a time to live, it stays.
+    // Overwriting a key without a TTL cancels its expiry.
     client.bucket("state").put("k.0", "for good").await.unwrap();
     let leader = cluster.wait().leader("KV_state").await;
     cluster.kill(leader).await;
-    // Away while the keys expire.
+    // Keep the node offline while the keys expire.
     tokio::time::sleep(ttl).await;
     cluster.nodes[leader].restart().await;
-    until("what is due is gone", async || {
+    until("the expired keys are deleted", async || {
         client.bucket("state").keys().await.is_ok_and(|keys| keys.len() == 11)
     })
     .await;
@@ -61,12 +61,12 @@ async fn keys_expire_everywhere_while_nodes_die() {
     let expected = replica(&cluster.addresses()[0], "KV_state").await;
     assert_eq!(expected.len(), 30, "11 values and 19 markers");
     for address in &cluster.addresses()[1..] {
-        until("the replicas are alike", async || {
+        until("the replicas are identical", async || {
             replica(address, "KV_state").await == expected
         })
         .await;
     }
-    // Whoever watches has learnt of each key once.
+    // The watcher sees each expiry exactly once.
     let mut ended: BTreeMap<String, u32> = BTreeMap::new();
     while let Ok(Ok(Some(entry))) = tokio::time::timeout(Duration::from_secs(2), watch.next()).await {
         if entry.value.is_none() {
@@ -101,7 +101,7 @@ async fn a_time_to_live_from_the_command_line() {
     assert!(wrong.contains("BAD_MESSAGE") && wrong.contains("90s"), "{wrong}");
     says("pub news first --ttl 500ms");
     says("pub news second");
-    until("the first message is gone", async || {
+    until("the first message expires", async || {
         let all = says("sub news");
         assert!(all.contains("second"), "{all}");
         !all.contains("first")
@@ -109,7 +109,7 @@ async fn a_time_to_live_from_the_command_line() {
     .await;
     says("kv create sessions");
     says("kv put sessions user.1 online --ttl 500ms");
-    until("the key is gone", async || {
+    until("the key expires", async || {
         says("kv get sessions user.1").contains("has no value")
     })
     .await;

@@ -1,4 +1,4 @@
-//! Streams that store messages under other subjects than those that they were published with.
+//! Streams that transform the subjects of published messages.
 
 use std::time::Duration;
 
@@ -26,12 +26,12 @@ async fn the_new_subject_decides_the_shard() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     let client = Client::new(ClientConfig::new(cluster.addresses())).unwrap();
     let refused = client.create_stream(spec(4)).await.unwrap_err();
-    assert_eq!(refused.reason, "BAD_SPEC", "a wildcard is a whole token");
+    assert_eq!(refused.reason, "BAD_SPEC", "a wildcard must be a whole token");
     let mut spec = spec(4);
     spec.transform.as_mut().unwrap().subject = "out.all.*.*".into();
     client.create_stream(spec).await.unwrap();
 
-    // Batches are sent again under their numbers, and are known by what was sent.
+    // Retried batches are deduplicated by their content before the transform.
     let publisher = client
         .publisher("s")
         .linger(Duration::from_millis(5))
@@ -74,7 +74,7 @@ async fn the_new_subject_decides_the_shard() {
     let shards: std::collections::BTreeSet<_> = last.values().map(|(shard, _)| shard).collect();
     assert_eq!(shards.len(), 4);
 
-    // Single messages go the same way. What is expected is the subject that they get.
+    // Unary publishes are transformed too. A condition can name the transformed subject.
     let last = client.get_last_by_subject("s", "out.all.3.3").await.unwrap();
     let expect = |sequence| Some(Expect::subject_last_sequence("out.all.3.3", sequence));
     let message = || vec![Message::new("in.3.3", "x")];
@@ -85,7 +85,7 @@ async fn the_new_subject_decides_the_shard() {
     assert_eq!(error.actual, Some(last.sequence));
     let ack = client.publish("", message(), expect(last.sequence)).await.unwrap();
     assert_eq!(ack[0].shard, last.shard);
-    // As it was sent is right, too, also in a session.
+    // A condition can also name the original subject.
     let last = client.get_last_by_subject("s", "out.all.3.3").await.unwrap();
     let expect = |sequence| Some(Expect::subject_last_sequence("in.3.3", sequence));
     let error = client.publish("s", message(), expect(0)).await.unwrap_err();
@@ -100,7 +100,7 @@ async fn the_new_subject_decides_the_shard() {
         .get_by_sequence("s", plain[0].shard, plain[0].sequence.unwrap())
         .await
         .unwrap();
-    assert_eq!(stored.subject, "in.3", "it does not match");
+    assert_eq!(stored.subject, "in.3", "a subject that does not match is unchanged");
     let long = format!("in.{}.a", "x".repeat(246));
     let error = client
         .publish("s", vec![Message::new(long, "x")], None)

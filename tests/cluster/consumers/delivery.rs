@@ -1,4 +1,4 @@
-//! Which client gets which message next.
+//! Delivery order, and the distribution of messages between clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(super) async fn node_with_stream() -> (Node, Client) {
     (node, client)
 }
 
-/// No ack wait expires during a test.
+/// Returns a consumer spec whose ack wait never expires during a test.
 pub(super) fn patient(name: &str) -> ConsumerSpec {
     ConsumerSpec {
         ack_wait_us: Some(600_000_000),
@@ -34,7 +34,7 @@ fn keyed(name: &str) -> ConsumerSpec {
 
 pub(super) async fn take(consumer: &mut Consumer) -> Delivered {
     let next = tokio::time::timeout(Duration::from_secs(60), consumer.next()).await;
-    next.expect("a message in time").unwrap().unwrap()
+    next.expect("a message arrives in time").unwrap().unwrap()
 }
 
 fn messages(subject: &str, numbers: std::ops::Range<u64>) -> Vec<Message> {
@@ -77,7 +77,7 @@ async fn a_nak_without_a_delay_follows_the_backoff() {
     for step in steps {
         let message = take(&mut consumer).await;
         assert_eq!(message.backoff(), step);
-        // An explicit zero overrides the back-off.
+        // An explicit zero delay overrides the backoff.
         message.nak(Duration::ZERO);
     }
     take(&mut consumer).await.retry();

@@ -195,7 +195,7 @@ async fn an_unavailable_shard_neither_delays_other_confirmations_nor_loses_cumul
         _ = &mut stuck => panic!("the confirmation waited for the unavailable shard"),
         confirmed = by_shard[0].remove(0).ack_confirmed() => confirmed.unwrap(),
     }
-    assert!(stuck.await.is_err(), "the client gives the ack up");
+    assert!(stuck.await.is_err(), "the ack times out");
 
     cluster.nodes[victim].restart().await;
     cluster.wait().healthy().await;

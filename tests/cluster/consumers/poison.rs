@@ -19,7 +19,7 @@ fn limited(name: &str, max_deliver: u32) -> ConsumerSpec {
     }
 }
 
-/// Runs `work` on a runtime of its own. Dropping that runtime closes the connections as the end of a process would.
+/// Runs `work` on a separate runtime. Dropping the runtime closes its connections, which simulates a process exit.
 async fn in_process<T: Send + 'static>(work: impl AsyncFnOnce() -> T + Send + 'static) -> T {
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

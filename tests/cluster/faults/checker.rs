@@ -1,4 +1,4 @@
-//! The checker itself: histories that are wrong in one way each, and must be found out.
+//! Tests of the history checker. Each history has one defect, which the checker must detect.
 
 use crate::harness::History;
 use crate::harness::api::Read;
@@ -8,7 +8,7 @@ use crate::harness::history::{Expect, same};
 
 const STREAM: &str = "s";
 
-/// A history of three acknowledged batches of one producer, of two records each, and what is therefore stored.
+/// Returns a history of three acknowledged two-record batches from one producer, and the matching stored messages.
 fn three() -> (History, Vec<Read>) {
     let history = History::default();
     let line = history.producer();
@@ -40,7 +40,7 @@ fn store(stored: &mut Vec<Read>, records: &[Record]) {
     }
 }
 
-/// Gives everything its sequence by its place.
+/// Assigns sequences and append times by position.
 fn renumber(stored: &mut [Read]) {
     for (m, sequence) in stored.iter_mut().zip(1..) {
         m.sequence = sequence;
@@ -51,7 +51,7 @@ fn renumber(stored: &mut [Read]) {
 #[track_caller]
 fn finds(history: &History, stored: &[Read], what: &str) {
     match history.check(STREAM, stored) {
-        Ok(tally) => panic!("nothing was found: {tally:?}"),
+        Ok(tally) => panic!("the checker found no defect: {tally:?}"),
         Err(wrong) => assert!(
             wrong.iter().any(|w| w.contains(what)),
             "{what:?} is not among {wrong:#?}"
@@ -160,7 +160,7 @@ fn two_answers_for_one_batch_are_found() {
     finds(&history, &stored, "was at 1, and is now acknowledged at 3");
 }
 
-/// What a check has found is not forgotten: an unknown outcome is decided once.
+/// The first check resolves an unknown outcome, and later checks must agree with it.
 #[test]
 fn an_unknown_outcome_that_changes_is_found() {
     let (history, mut stored) = three();
@@ -215,10 +215,10 @@ fn a_stale_read_is_found() {
     assert_eq!(before, 7);
     history.read_to("node 1", STREAM, 0, before, 7);
     history.check(STREAM, &stored).unwrap();
-    // What was acknowledged before it began.
+    // The read misses a message that was acknowledged before it started.
     history.read_to("node 1", STREAM, 0, before, 6);
     finds(&history, &stored, "came to tail 6, after 7 was known: stale");
-    // What another read has seen, though nobody has acknowledged it.
+    // The read misses an unacknowledged message that an earlier read has returned.
     let (number, records) = send(&history, 0, 1);
     history.gave_up(number);
     store(&mut stored, &records);
@@ -315,7 +315,7 @@ fn an_expectation_that_was_refused_wrongly_is_found() {
 
 #[track_caller]
 fn tells<T: std::fmt::Debug>(checked: Result<T, Vec<String>>, what: &str) {
-    let wrong = checked.expect_err("nothing was found");
+    let wrong = checked.expect_err("the checker found no defect");
     assert!(
         wrong.iter().any(|w| w.contains(what)),
         "{what:?} is not among {wrong:#?}"
@@ -328,7 +328,7 @@ fn every_prefix_of_an_origin_passes_as_its_mirror() {
     for n in 0..=origin.len() {
         assert_eq!(is_prefix(&origin[..n], &origin), Ok(()));
     }
-    // Each shard is as far as it is.
+    // Shards are checked independently.
     origin[3..].iter_mut().for_each(|m| m.shard = 1);
     assert_eq!(is_prefix(&[origin[3].clone(), origin[0].clone()], &origin), Ok(()));
 }
@@ -384,7 +384,8 @@ fn a_mirror_that_was_wrong_only_for_a_while_is_found() {
     tells(ahead.check(&origin), "which the origin lacks");
 }
 
-/// Two sources with the same messages, of which `s.a` is gathered as `all.a`, and what is therefore stored.
+/// Returns two sources with identical messages, whose subject `s.a` is copied as `all.a`, and the matching stored
+/// messages.
 fn two_sources() -> ([Source; 2], Vec<Read>) {
     let mut messages = Vec::new();
     let records = [("s.a", "1"), ("s.b", "2"), ("s.a", "3")].map(|(subject, id)| Record::new(subject, "x").id(id));
@@ -414,7 +415,7 @@ fn a_source_message_that_is_not_gathered_exactly_once_is_found() {
     tells(gathered_once(&sources, &stored[..3]), missing);
     let twice = [&stored[..], &stored[..1]].concat();
     tells(gathered_once(&sources, &twice), "gathered once too often");
-    // The count is right.
+    // The total count is correct, but one message is duplicated and one is missing.
     let instead = [&stored[..3], &stored[2..3]].concat();
     tells(gathered_once(&sources, &instead), missing);
     tells(gathered_once(&sources, &instead), "gathered once too often");
@@ -426,7 +427,7 @@ fn a_gathered_message_that_no_source_has_is_found() {
         |record| record.payload.push(0),
         |record| record.subject = "s.a".into(),
         |record| record.headers[0].1 = "three".into(),
-        // The filter leaves this one out.
+        // The filter excludes this message.
         |record| record.headers[1].1 = "2".into(),
     ];
     for change in changes {
@@ -436,7 +437,8 @@ fn a_gathered_message_that_no_source_has_is_found() {
     }
 }
 
-/// The mirror had four of six messages when it was promoted, and took three more: the stream, and what was set aside.
+/// Simulates a mirror that was promoted with four of six messages and then accepted three more. Returns the history,
+/// the stream's messages and the quarantined messages.
 fn promoted() -> (History, Vec<Read>, Vec<Read>) {
     let (history, aside) = three();
     let mut stored = aside[..4].to_vec();
@@ -471,7 +473,7 @@ fn what_a_promotion_has_lost_is_found() {
     let mut merged = [&stored[..], &aside[4..]].concat();
     renumber(&mut merged);
     tells(check(&merged, &[]), "batch 3, acknowledged at 5, is neither");
-    // What was set aside does not excuse a gap in the stream.
+    // Quarantined messages do not excuse a gap in the stream.
     tells(check(&stored[2..], &aside), "sequence 3: expected 1");
 }
 

@@ -1,5 +1,5 @@
-//! Disks that are emptied, or are older than what their node has said: such a node is not let in as its old self, and
-//! the others lose nothing by it.
+//! Wiped, rolled-back and corrupt disks. Such a node must not rejoin under its old identity, and the cluster must lose
+//! no data.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::verify;
 use crate::harness::damage::{Part, flip_bit, flip_blob_bit};
 use crate::harness::{Cluster, Crowd, History, Options, copy_dir, seed, until};
 
-/// A cluster of three that clients publish to.
+/// A three-node cluster under publish load.
 struct Busy {
     seed: u64,
     rng: StdRng,
@@ -39,12 +39,12 @@ impl Busy {
         }
     }
 
-    /// So many more batches are acknowledged.
+    /// Waits until `batches` more batches are acknowledged.
     async fn goes_on(&self, batches: u64) {
         self.history.wait_acked(self.history.acked_batches() + batches).await;
     }
 
-    /// Flips bits in files that only readers look at, of a node that has ended.
+    /// Flips bits in a stopped node's blob files, which are read only by readers and not at startup.
     fn damage_what_is_read(&mut self, victim: usize) {
         let data = self.cluster[victim].data().to_path_buf();
         for _ in 0..8 {
@@ -58,7 +58,7 @@ impl Busy {
         }
     }
 
-    /// Ends the clients, and holds what they have seen against what each node has.
+    /// Stops the clients and checks their history against every node.
     async fn verified(self) -> Cluster {
         let counts = self.crowd.stop().await;
         let tally = verify::at_every_node(&self.cluster, &self.history, &self.names).await;
@@ -68,24 +68,24 @@ impl Busy {
     }
 }
 
-/// Starts node `i` on its unusable disk: it must end, saying these words, or never serve as a member; then it is
-/// replaced, and all that was acknowledged is there.
+/// Starts node 1 on a disk that `prepare` has made unusable, and expects it to be rejected with `words` in its log.
+/// Then replaces the node and checks that no acknowledged message was lost.
 async fn refused(seed: u64, prepare: impl AsyncFnOnce(&mut Busy), words: &[&str]) {
     const VICTIM: usize = 1;
     let mut busy = Busy::start(seed).await;
     busy.goes_on(100).await;
     prepare(&mut busy).await;
-    // Being started again does not make it any newer.
+    // Repeated restarts must not make the disk appear newer.
     for _ in 0..3 {
         let node = &mut busy.cluster[VICTIM];
         node.launch();
-        until("it says why it is not let in", async || node.has_logged(words)).await;
+        until("the log explains the rejection", async || node.has_logged(words)).await;
         println!("{}", node.last_words());
         if node.ended().await.is_none() {
             node.kill9().await;
         }
     }
-    // The others go on without it.
+    // The cluster stays available without the node.
     busy.goes_on(200).await;
     replace(&mut busy.cluster, VICTIM).await;
     let well = get_well(&mut busy.cluster, &Victims::default()).await;
@@ -95,7 +95,7 @@ async fn refused(seed: u64, prepare: impl AsyncFnOnce(&mut Busy), words: &[&str]
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_emptied_disk_is_not_let_in_as_the_old_node() {
-    let seed = seed("an_emptied_disk_is_not_let_in_as_the_old_node");
+    let seed = seed("wiped_disk_cannot_rejoin_as_the_old_node");
     let prepare = async |busy: &mut Busy| {
         busy.cluster.kill(1).await;
         busy.cluster.wipe(1);
@@ -104,9 +104,9 @@ async fn an_emptied_disk_is_not_let_in_as_the_old_node() {
     refused(seed, prepare, &["is called \"node-2\" already"]).await;
 }
 
-/// A copy from so many starts ago.
+/// Restores a copy of the disk that was taken `starts` restarts earlier.
 async fn an_older_disk(starts: usize) {
-    let seed = seed("an_older_disk");
+    let seed = seed("restore_older_disk");
     let prepare = async |busy: &mut Busy| {
         busy.cluster.kill(1).await;
         let (data, older) = (
@@ -136,18 +136,18 @@ async fn a_disk_from_two_starts_ago_is_not_let_in() {
     an_older_disk(2).await;
 }
 
-/// A node whose log or state is damaged does not go on with it: its replicas are rebuilt from the others, without help.
+/// A node with a corrupt log or state quarantines its data and is rebuilt from the other nodes automatically.
 async fn rebuilt(part: Part) {
     const VICTIM: usize = 1;
-    let seed = seed("rebuilt");
+    let seed = seed("assert_rebuilt");
     let mut busy = Busy::start(seed).await;
     busy.goes_on(300).await;
     busy.cluster.kill(VICTIM).await;
     busy.goes_on(100).await;
     let words = "the damaged data was set aside";
-    // Not every bit is one that a start looks at.
+    // Retry, because startup does not read every bit.
     for attempt in 0.. {
-        assert!(attempt < 20, "SEED={seed}: no damage was found by a start");
+        assert!(attempt < 20, "SEED={seed}: startup never detected the corruption");
         let data = busy.cluster[VICTIM].data().to_path_buf();
         for _ in 0..8 {
             println!("{:?}", flip_bit(&data, part, &mut busy.rng));
@@ -163,7 +163,7 @@ async fn rebuilt(part: Part) {
     let mut cluster = busy.verified().await;
     let info = cluster[0].api().await.stream("own").await.unwrap();
     assert_eq!(info.spec.unwrap().replicas, 3);
-    // It is another node to the cluster, and stays it.
+    // The node keeps its new identity across a restart.
     cluster.kill(VICTIM).await;
     cluster[VICTIM].restart().await;
     cluster.wait().healthy().await;
@@ -179,11 +179,12 @@ async fn a_node_with_damaged_state_is_rebuilt() {
     rebuilt(Part::State).await;
 }
 
-/// What it has is set aside and received again beside it: without room for both its members are not asked to give it up.
+/// A rebuild needs space for both the quarantined data and the new copy. Without it, the node must not ask the cluster
+/// to remove its identity.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_node_without_space_is_not_given_up() {
     const VICTIM: usize = 1;
-    let mut busy = Busy::start(seed("a_damaged_node_without_space_is_not_given_up")).await;
+    let mut busy = Busy::start(seed("corrupt_node_without_space_keeps_its_identity")).await;
     busy.goes_on(100).await;
     busy.cluster.kill(VICTIM).await;
     let node = &mut busy.cluster[VICTIM];
@@ -201,7 +202,7 @@ async fn a_damaged_node_without_space_is_not_given_up() {
     busy.verified().await;
 }
 
-/// Starting again does not help, and the node cannot say who it was.
+/// A restart cannot help, and without the hints file the node cannot identify itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_list_of_peers_ends_the_node_as_damage_does() {
     let mut cluster = crate::harness::Cluster::start(3, crate::harness::Options::plain()).await;
@@ -213,17 +214,18 @@ async fn a_damaged_list_of_peers_ends_the_node_as_damage_does() {
     assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
 }
 
-/// What no start looks at, readers find: they get it from another node, and the node is rebuilt while it runs.
+/// Readers find corruption that startup does not. Another node serves them, and the corrupt node is rebuilt
+/// automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_readers_find_damage_is_rebuilt() {
     const VICTIM: usize = 1;
-    let seed = seed("a_node_whose_readers_find_damage_is_rebuilt");
+    let seed = seed("corruption_found_by_readers_triggers_a_rebuild");
     let mut busy = Busy::start(seed).await;
     busy.goes_on(300).await;
     let found = ["damaged data found"];
     for attempt in 0.. {
-        assert!(attempt < 20, "SEED={seed}: no damage was found by a reader");
-        // Told to stop: everything is in files then.
+        assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
+        // Shut down cleanly, so that all data is flushed to files.
         busy.cluster[VICTIM].term();
         busy.cluster[VICTIM].wait_exit().await;
         busy.damage_what_is_read(VICTIM);
@@ -234,7 +236,7 @@ async fn a_node_whose_readers_find_damage_is_rebuilt() {
         }
     }
     let node = &busy.cluster[VICTIM];
-    until("it starts again, without help", async || {
+    until("the node restarts automatically", async || {
         node.has_logged(&["the damaged data was set aside"])
     })
     .await;
@@ -249,16 +251,16 @@ async fn a_node_whose_readers_find_damage_is_rebuilt() {
     println!("{compared} pairs of batches on disk");
 }
 
-/// A damaged node that is needed for a quorum goes on, through a start of its own as well, and is rebuilt when the others
-/// can do without.
+/// A corrupt node keeps running while a quorum depends on it, even across a restart. It is rebuilt once the quorum no
+/// longer does.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_node_goes_on_while_it_is_needed() {
     const VICTIM: usize = 1;
     const AWAY: usize = 2;
-    let seed = seed("a_damaged_node_goes_on_while_it_is_needed");
+    let seed = seed("corrupt_node_keeps_running_while_needed_for_quorum");
     let mut busy = Busy::start(seed).await;
     for attempt in 0.. {
-        assert!(attempt < 20, "SEED={seed}: no damage was found by a reader");
+        assert!(attempt < 20, "SEED={seed}: no reader detected the corruption");
         busy.goes_on(300).await;
         for i in [VICTIM, AWAY] {
             busy.cluster[i].term();
@@ -273,7 +275,7 @@ async fn a_damaged_node_goes_on_while_it_is_needed() {
         busy.cluster[AWAY].restart().await;
     }
     let refused = ["cannot be given up while"];
-    until("the others do not agree", async || {
+    until("the cluster rejects the rebuild", async || {
         busy.cluster[VICTIM].has_logged(&refused)
     })
     .await;
@@ -291,20 +293,21 @@ async fn a_damaged_node_goes_on_while_it_is_needed() {
     busy.verified().await;
 }
 
-/// What only the damaged disk has is not given up by itself.
+/// Data that exists only on the corrupt disk is never discarded automatically.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_copy_is_not_given_up() {
-    let seed = seed("the_only_copy_is_not_given_up");
+    let seed = seed("only_copy_is_never_discarded");
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..5 {
         if is_mended_from_a_copy(&mut rng).await {
             return;
         }
     }
-    panic!("SEED={seed}: no damage was found by a first start");
+    panic!("SEED={seed}: the first start never detected the corruption");
 }
 
-/// False: the node served in spite of the damage. Then the others know of that start, and refuse the older copy of its disk.
+/// Returns false if the node started despite the corruption. Its peers have then recorded that start and would reject
+/// the backup.
 async fn is_mended_from_a_copy(rng: &mut StdRng) -> bool {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
@@ -320,7 +323,7 @@ async fn is_mended_from_a_copy(rng: &mut StdRng) -> bool {
     cluster[victim].launch();
     let node = &mut cluster[victim];
     let mut refused = false;
-    until("it serves, or is not let in", async || {
+    until("the node starts or is rejected", async || {
         refused = node.has_logged(&[words]);
         refused || node.has_logged(&["ready client="])
     })
@@ -329,7 +332,7 @@ async fn is_mended_from_a_copy(rng: &mut StdRng) -> bool {
     if !refused {
         return false;
     }
-    // Nothing was touched: what is mended can be used.
+    // The cluster has not removed the node, so a restored backup works.
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&copy, &data).unwrap();
     cluster[victim].restart().await;

@@ -1,4 +1,4 @@
-//! A disk without space: others take over what its node leads.
+//! A node with a full disk transfers its leadership to other nodes.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use mainstem::client::{Client, ClientConfig, Message};
 use crate::harness::{Cluster, Options, until};
 use crate::ops::create_replicated;
 
-/// One full disk of three is nothing that a publisher hears of, whichever node it speaks to.
+/// Publishers see no errors from one full disk out of three, whichever node they use.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_full_disk_stops_nobody() {
     let options = Options::faulty().flag("--storage-min-free", "64MiB");
@@ -16,7 +16,7 @@ async fn one_full_disk_stops_nobody() {
     create_replicated(&all).await;
     cluster.wait().settled().await;
     let leader = cluster.wait().leader("s").await;
-    // Each call is made once, at the node whose disk is full.
+    // Publish through the full node, without retries.
     let mut config = ClientConfig::new([cluster[leader].client_addr()]);
     config.learn_nodes = false;
     config.retry_for = Duration::ZERO;
@@ -25,7 +25,7 @@ async fn one_full_disk_stops_nobody() {
         let sent = here
             .publish("s", vec![Message::new("s", vec![b'x'; 1_000])], None)
             .await;
-        sent.expect("others take it");
+        sent.expect("another node stores the message");
     };
     cluster[leader].faults("space 60000000");
     until("another node leads", async || {
@@ -36,7 +36,7 @@ async fn one_full_disk_stops_nobody() {
     for _ in 0..20 {
         publish().await;
     }
-    until("others lead what they can", async || {
+    until("the full node leads no replicated group", async || {
         let nodes = all.nodes(false).await.unwrap();
         let full = nodes.iter().find(|node| node.node_id == leader as u64 + 1).unwrap();
         let report = all.cluster_report(None, Vec::new()).await.unwrap();

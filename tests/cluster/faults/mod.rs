@@ -1,4 +1,4 @@
-//! Clusters of real processes to which things happen while clients are at work, and what must hold all the same.
+//! Fault injection against clusters under load, with checks of the resulting histories.
 
 mod checker;
 mod disks;

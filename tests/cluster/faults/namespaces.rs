@@ -1,5 +1,5 @@
-//! A cluster over real networks: each node in a network namespace of its own, with one wire to its peers and one to its
-//! clients. What is cut here is cut in the kernel: packets vanish, and nobody is told.
+//! Network faults injected in the kernel, so that packets are dropped silently. Each node runs in its own network
+//! namespace, with separate interfaces for peers and clients.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -21,18 +21,18 @@ fn ip(line: &str) -> Result<(), String> {
     }
 }
 
-/// Namespaces and bridges, taken down in the end.
+/// The test's namespaces and bridges, which are deleted on drop.
 struct Networks {
-    /// Part of every name.
+    /// Makes all names unique to this process.
     id: u32,
     nodes: usize,
 }
 
 impl Networks {
-    /// Why not, where it is not allowed.
+    /// Fails with the reason if namespaces cannot be created.
     fn new(nodes: usize) -> Result<Self, String> {
         let id = std::process::id() % 10_000;
-        // What an earlier run with the same number has left is taken down by dropping this.
+        // Clean up after any earlier run with the same id.
         drop(Self { id, nodes });
         let networks = Self { id, nodes };
         networks.make().map(|()| networks)
@@ -40,8 +40,8 @@ impl Networks {
 
     fn make(&self) -> Result<(), String> {
         let id = self.id;
-        // The peers' bridge has a namespace of its own: what this machine's firewall forwards (nothing between bridge
-        // ports, where a container engine has set it up) does not count there.
+        // Put the peer bridge in its own namespace, out of reach of the host's firewall. Container engines configure
+        // that firewall to drop traffic between bridge ports.
         let hub = self.hub();
         ip(&format!("netns add {hub}"))?;
         ip(&format!("-n {hub} link add msp{id} type bridge"))?;
@@ -96,13 +96,13 @@ impl Networks {
         (0..self.nodes).map(place).collect()
     }
 
-    /// The wire to the peers is unplugged, or plugged in again. The node itself does not see it: it is the other end.
+    /// Sets the bridge side of a node's peer link up or down. The node's own interface stays up.
     fn plug(&self, i: usize, up: bool) {
         let state = if up { "up" } else { "down" };
         ip(&format!("-n {} link set msp{}n{i} {state}", self.hub(), self.id)).unwrap();
     }
 
-    /// Packets from one node to another go nowhere, or are sent again.
+    /// Adds or removes a blackhole route from one node to another.
     fn route(&self, from: usize, to: usize, open: bool) {
         let what = if open { "del" } else { "add" };
         let (namespace, to) = (self.namespace(from), self.address("peer", to));
@@ -126,7 +126,7 @@ async fn cut_networks_lose_nothing() {
     let networks = match Networks::new(3) {
         Ok(networks) => networks,
         Err(why) => {
-            eprintln!("SKIPPED cut_networks_lose_nothing: network namespaces cannot be made here: {why}");
+            eprintln!("SKIPPED cut_networks_lose_nothing: cannot create network namespaces: {why}");
             return;
         }
     };
@@ -143,7 +143,7 @@ async fn cut_networks_lose_nothing() {
     let more = async || history.wait_acked(history.acked_batches() + 200).await;
     more().await;
     for round in 0..2 {
-        // The leader's wire is unplugged: the others go on, and it comes back.
+        // Disconnect the leader, wait for progress, and reconnect it.
         let leader = cluster.wait().leader("own").await;
         networks.plug(leader, false);
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -153,7 +153,7 @@ async fn cut_networks_lose_nothing() {
             history.acked_batches()
         );
         networks.plug(leader, true);
-        // What one node sends to another is lost; the third one reaches both.
+        // Drop packets in one direction between two nodes. The third node reaches both.
         let leader = cluster.wait().leader("own").await;
         let other = (leader + 1) % 3;
         networks.route(leader, other, false);
@@ -166,7 +166,7 @@ async fn cut_networks_lose_nothing() {
         networks.route(leader, other, true);
         more().await;
     }
-    // All apart: nothing can be acknowledged; and together again.
+    // Isolate all nodes, then reconnect them.
     (0..3).for_each(|i| networks.plug(i, false));
     tokio::time::sleep(Duration::from_secs(2)).await;
     (0..3).for_each(|i| networks.plug(i, true));

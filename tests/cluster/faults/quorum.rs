@@ -1,4 +1,4 @@
-//! What a cluster says when too little of it is there, and that it does not say more than it knows.
+//! Errors and read consistency when a quorum or a leader is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,17 +15,18 @@ use crate::harness::net::Flow;
 use crate::harness::{Cluster, Crowd, Failure, History, Options, TIMEOUT, seed, until};
 
 const PROMISED: Duration = Duration::from_secs(2);
-/// No single answer may take this long. A node gives it after 2.1 s at the latest: 1.7 s of timeout, and two looks, 200 ms
-/// apart, at what does not get on. All else is the machine: with the clusters of other tests on the same two processors its
-/// timers come late. The next longer timeout, which a bug would fall back on, is that for an election: 5 s.
+/// Upper bound for any single response.
+///
+/// A node responds within 2.1 s: a 1.7 s timeout plus two progress checks 200 ms apart. The rest is slack for a loaded
+/// machine. It stays below the 5 s election timeout, which a bug would fall back on.
 const WORST: Duration = Duration::from_millis(3_500);
 
-/// The answers came in the time that is promised.
+/// Asserts that the response times are within the limits.
 fn in_time(what: &str, mut times: Vec<Duration>) {
     times.sort();
     let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
     println!(
-        "{} {what}, told within {median:?} (median), {worst:?} (worst)",
+        "{} {what} failed within {median:?} (median), {worst:?} (worst)",
         times.len()
     );
     assert!(median <= PROMISED && worst < WORST, "{what}: {median:?}, {worst:?}");
@@ -44,7 +45,7 @@ async fn publish(api: &Api, text: &str) -> Result<v1::MessageAck, Failure> {
     Ok(answer.acks[0])
 }
 
-/// Publishes until it is acknowledged; returns the ack.
+/// Retries a publish until it is acknowledged, and returns the ack.
 async fn acknowledged(api: &Api, text: &str) -> v1::MessageAck {
     let mut ack = None;
     until("a publish is acknowledged", async || {
@@ -55,13 +56,14 @@ async fn acknowledged(api: &Api, text: &str) -> v1::MessageAck {
     ack.expect("acknowledged")
 }
 
-/// Every answer comes in time, is not an ack, and has the numbers; those that say "not processed" are not stored.
+/// Every publish fails in time with an error that gives the voter counts. Those reported as `did_not_happen` are not
+/// stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_a_publish_is_refused_in_time() {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
     cluster.wait().settled().await;
-    // The leader is left: it does not know at first.
+    // Keep the leader alive. It does not detect the lost quorum immediately.
     let leader = cluster.wait().leader("own").await;
     let api = cluster[leader].api().await;
     acknowledged(&api, "before").await;
@@ -71,7 +73,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
     }
     let killed = Instant::now();
     let (mut failures, mut times) = (Vec::new(), Vec::new());
-    // Long enough to see a leader that does not know it yet, one that does, and no leader.
+    // Run long enough to cover an unaware leader, an aware leader, and no leader.
     while killed.elapsed() < Duration::from_secs(8) {
         let begun = Instant::now();
         let text = format!("without a quorum {}", failures.len());
@@ -85,7 +87,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
         );
         match failure.retry.as_str() {
             "did_not_happen" => assert_eq!(failure.reason, "NO_QUORUM", "{failure:?}"),
-            // It was in the leader's log before that could know.
+            // The entry was appended before the leader could detect the lost quorum.
             "may_have_happened" => {
                 assert_eq!(failure.reason, "OUTCOME_UNKNOWN", "{failure:?}");
                 assert!(begun - killed < PROMISED, "{:?}: {failure:?}", begun - killed);
@@ -94,7 +96,7 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
         }
         assert!(
             failure.message.contains("1 of its 3"),
-            "it has the numbers: {failure:?}"
+            "the error gives the voter counts: {failure:?}"
         );
         times.push(took);
         failures.push((text, failure));
@@ -102,11 +104,14 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
     in_time("publishes", times);
     assert!(
         failures.last().is_some_and(|(_, f)| f.retry == "did_not_happen"),
-        "a lost quorum is known after a while"
+        "the node eventually detects the lost quorum"
     );
-    let failure = api.get("own", 0, 1).await.expect_err("nobody can confirm it");
+    let failure = api.get("own", 0, 1).await.expect_err("the read barrier needs a quorum");
     assert_eq!(failure.retry, "did_not_happen", "{failure:?}");
-    assert!(!failure.message.contains(['{', '[']), "it is in words: {failure:?}");
+    assert!(
+        !failure.message.contains(['{', '[']),
+        "the message contains no debug output: {failure:?}"
+    );
     for i in others {
         cluster[i].restart().await;
     }
@@ -121,7 +126,8 @@ async fn without_a_quorum_a_publish_is_refused_in_time() {
     }
 }
 
-/// So does every batch of a session; and what ended as unknown is to be sent again before what was behind it is taken.
+/// Every batch of a session fails in time too. A batch with an unknown outcome must be resent before later batches are
+/// accepted.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_a_session_gets_its_errors_in_time() {
     const FIRST: u64 = 2;
@@ -155,7 +161,7 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
         tokio::pin!(pause);
         loop {
             let frame = tokio::select! {
-                frame = session.next() => frame.unwrap().expect("the session goes on"),
+                frame = session.next() => frame.unwrap().expect("the session stays open"),
                 () = &mut pause => break,
             };
             match frame {
@@ -174,7 +180,7 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
         }
         assert!(
             killed.elapsed() < TIMEOUT,
-            "{} of {} are answered",
+            "{} of {} batches have a response",
             failures.len(),
             sent.len()
         );
@@ -189,7 +195,7 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
         }
         assert!(
             failure.message.contains("1 of its 3"),
-            "it has the numbers: {failure:?}"
+            "the error gives the voter counts: {failure:?}"
         );
     }
     assert!(unknown.len() >= 2 && unknown[0] == FIRST, "{unknown:?}");
@@ -197,15 +203,18 @@ async fn without_a_quorum_a_session_gets_its_errors_in_time() {
         cluster[i].restart().await;
     }
     acknowledged(&api, "somebody else's").await;
-    // Both are stored by now, most likely; but the first is not acknowledged yet.
+    // Both batches are probably stored by now, but the first has not been acknowledged.
     let failure = session
         .ask(unknown[1], batch(unknown[1]))
         .await
-        .expect_err("it is behind");
+        .expect_err("an earlier batch is unresolved");
     assert_eq!(failure.retry, "may_have_happened", "{failure:?}");
-    // This one never left.
+    // This batch was never proposed.
     let certain = unknown[unknown.len() - 1] + 1;
-    let failure = session.ask(certain, batch(certain)).await.expect_err("it is behind");
+    let failure = session
+        .ask(certain, batch(certain))
+        .await
+        .expect_err("an earlier batch is unresolved");
     assert_eq!(
         (failure.retry.as_str(), failure.reason.as_str()),
         ("did_not_happen", "EARLIER_UNKNOWN")
@@ -233,17 +242,19 @@ async fn more_replicas_than_live_nodes_are_refused_with_the_numbers() {
         ..v1::StreamSpec::default()
     };
     let mut last = None;
-    until("it is refused", async || match api.create(spec.clone()).await {
-        // The death is not noticed in the same moment: two of three replicas are enough to create it.
-        Ok(_) => {
-            attempts += 1;
-            spec.name = format!("wanted-{attempts}");
-            false
-        }
-        Err(failure) => {
-            let refused = failure.reason == "NOT_ENOUGH_NODES";
-            last = Some(failure);
-            refused
+    until("the request is rejected", async || {
+        match api.create(spec.clone()).await {
+            // Until the failure is detected, creation succeeds with two of three replicas.
+            Ok(_) => {
+                attempts += 1;
+                spec.name = format!("wanted-{attempts}");
+                false
+            }
+            Err(failure) => {
+                let refused = failure.reason == "NOT_ENOUGH_NODES";
+                last = Some(failure);
+                refused
+            }
         }
     })
     .await;
@@ -262,7 +273,7 @@ async fn more_replicas_than_live_nodes_are_refused_with_the_numbers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_power_failure_of_all_nodes_at_once_loses_nothing() {
-    let seed = seed("a_power_failure_of_all_nodes_at_once_loses_nothing");
+    let seed = seed("power_failure_of_all_nodes_loses_nothing");
     let mut cluster = Cluster::networked(3, Options::powered()).await;
     let streams = streams(&cluster, true).await;
     let names: Vec<String> = streams.iter().map(name_of).collect();
@@ -285,17 +296,17 @@ async fn a_power_failure_of_all_nodes_at_once_loses_nothing() {
     println!("{tally:?}\n{counts}");
 }
 
-/// What happens to a leader so that another one takes its place while it does not know.
+/// How a leader is cut off so that it is replaced without noticing.
 #[derive(Clone, Copy, Debug)]
 enum Absence {
     Paused,
-    /// Its bytes wait on the way, and arrive later.
+    /// Its packets are held and delivered later.
     Held,
     Broken,
 }
 
-/// The leader is away; another one takes its place and acknowledges. Whatever is asked of the old one after that, on a
-/// connection that it had before, is answered by what is true now, or not at all.
+/// Cuts off the leader and lets its successor acknowledge a publish. Requests on existing connections to the old leader
+/// must then return current data or fail.
 async fn an_old_leader(absence: Absence) {
     let mut cluster = Cluster::networked(3, Options::plain()).await;
     streams(&cluster, true).await;
@@ -315,7 +326,7 @@ async fn an_old_leader(absence: Absence) {
         second.sequence > first.sequence && second.term > first.term,
         "{first:?}, {second:?}"
     );
-    // All of it begins after that ack: at a paused leader it waits in its sockets.
+    // All these requests start after that ack. At a paused leader they wait in the socket buffers.
     let get = tokio::spawn({
         let old = old.clone();
         async move { old.get("own", 0, second.sequence).await }
@@ -352,7 +363,7 @@ async fn an_old_leader(absence: Absence) {
         }
     });
     if matches!(absence, Absence::Paused) {
-        // They have been sent when the kernel has them; nothing tells when. It is resumed soon after.
+        // Give the requests time to reach the kernel before resuming the node.
         tokio::time::sleep(Duration::from_millis(50)).await;
         cluster.resume(leader);
     }
@@ -381,7 +392,7 @@ async fn an_old_leader(absence: Absence) {
         stored
             .iter()
             .all(|m| m.record.payload != b"expects what the old leader has"),
-        "an expectation that did not hold was stored"
+        "a publish with a failed condition was stored"
     );
     assert!(
         stored
@@ -405,11 +416,11 @@ async fn a_leader_whose_connections_broke_is_not_stale() {
     an_old_leader(Absence::Broken).await;
 }
 
-/// A leader sends its entries before its own disk has them, and its followers' syncs are a quorum. When the power of
-/// all fails, it alone may have lost what it acknowledged: it must not go on where its log ends now.
+/// A leader replicates entries before its own fsync, and its followers can form the quorum. After a power failure on
+/// all nodes, the leader alone may have lost acknowledged entries. It must not resume leading from its shorter log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_lost_what_its_followers_have_does_not_write_over_it() {
-    let seed = seed("a_leader_that_lost_what_its_followers_have_does_not_write_over_it");
+    let seed = seed("leader_with_lost_entries_does_not_overwrite_them");
     let mut cluster = Cluster::networked(3, Options::powered()).await;
     streams(&cluster, true).await;
     let mut acks = Vec::new();
@@ -428,7 +439,7 @@ async fn a_leader_that_lost_what_its_followers_have_does_not_write_over_it() {
             }
         }
         cluster.power_fail(&[0, 1, 2], seed + 10 * round).await;
-        // The leader is back before anybody else could take its place.
+        // Restart the leader first, before another node can be elected.
         cluster[leader].launch();
         cluster[leader].ready().await;
         for i in (0..3).filter(|i| *i != leader) {

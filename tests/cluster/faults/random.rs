@@ -1,7 +1,10 @@
-//! Random schedules of accidents under load: nothing that was acknowledged is lost, doubled or reordered, no read is
-//! stale, consumers keep their promises, and when all is mended the cluster is well again by itself.
+//! Random fault schedules under load.
 //!
-//! `ROUNDS` and `SEED` come from the environment; a round's own seed is printed, and `ROUNDS=1 SEED=…` runs it again.
+//! No acknowledged message may be lost, duplicated or reordered, no read may be stale, and consumers must keep their
+//! guarantees. After the faults end, the cluster must recover automatically.
+//!
+//! `ROUNDS` and `SEED` are read from the environment. Each round prints its seed, and `ROUNDS=1 SEED=<seed>` repeats
+//! it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,8 +31,8 @@ fn spec(name: &str, replicas: u32, shards: u32, dedicated: bool) -> v1::StreamSp
     }
 }
 
-/// Replicated in a group of its own, replicated in the pool, over two shards, contended for, and, where no disk is given
-/// up, on one node alone.
+/// Creates the test streams: dedicated, pooled, two-shard and contended. If `single` is set, also creates an
+/// unreplicated stream, which is safe only if no disk is destroyed.
 pub async fn streams(cluster: &Cluster, single: bool) -> Vec<v1::Stream> {
     let api = cluster[0].api().await;
     let mut streams = Vec::new();
@@ -66,7 +69,7 @@ pub fn name_of(stream: &v1::Stream) -> String {
 
 async fn step_down(cluster: &mut Cluster, stream: &str) -> String {
     let Some(at) = cluster.awake().first().copied() else {
-        return "nobody to ask".into();
+        return "no node is running".into();
     };
     let shard = v1::ShardAddress {
         namespace: String::new(),
@@ -87,11 +90,11 @@ async fn step_down(cluster: &mut Cluster, stream: &str) -> String {
             format!("node {} to node {}", done.from_node - 1, done.to_node - 1)
         }
         Ok(Some(Err(e))) => e.message().to_string(),
-        Ok(None) | Err(_) => "no answer".into(),
+        Ok(None) | Err(_) => "no response".into(),
     }
 }
 
-/// Lets one step happen; tells what came of it.
+/// Executes one step and describes its result.
 async fn take(
     cluster: &mut Cluster,
     step: &Step,
@@ -99,11 +102,11 @@ async fn take(
     victims: &mut Victims,
     rng: &mut StdRng,
 ) -> String {
-    // One whose disk is damaged may have ended by itself.
+    // A node with a corrupt disk may already have exited.
     if let Step::Kill(i) | Step::Pause(i) | Step::SlowDisk(i, _) | Step::ClockJump(i, _) = step {
         cluster[*i].ended().await;
         if !cluster[*i].runs() {
-            return "it has ended".into();
+            return "the node has already exited".into();
         }
     }
     match step {
@@ -159,7 +162,7 @@ async fn take(
     String::new()
 }
 
-/// Kills a node if it runs; returns where its data is.
+/// Kills a node if it is running, and returns its data directory.
 async fn stopped(cluster: &mut Cluster, i: usize) -> std::path::PathBuf {
     cluster[i].ended().await;
     if cluster[i].runs() {
@@ -168,7 +171,7 @@ async fn stopped(cluster: &mut Cluster, i: usize) -> std::path::PathBuf {
     cluster[i].data().to_path_buf()
 }
 
-/// Ends every trouble. Returns which nodes are to be replaced.
+/// Ends all faults, and returns the nodes that must be replaced.
 async fn mend(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize> {
     cluster.reconnect();
     for i in 0..cluster.nodes.len() {
@@ -196,7 +199,7 @@ async fn mend(cluster: &mut Cluster, victims: &Victims, seed: u64) -> Vec<usize>
                 println!("node {i} does not start, {status}: {}", node.last_words());
                 match victims.need_help(i) {
                     true => lost.push(i),
-                    // Once more, as a supervisor does; that it gets well is waited for next.
+                    // Restart it as a supervisor would. The caller waits for recovery.
                     false => node.launch(),
                 }
             }
@@ -235,18 +238,18 @@ pub async fn run(seed: u64) {
         for i in 0..cluster.nodes.len() {
             let node = &mut cluster[i];
             let Some(status) = node.ended().await else { continue };
-            // It was not told to.
+            // The node exited on its own.
             assert!(
                 victims.may_end(i, status),
-                "SEED={seed}: node {i} has ended by itself, {status}\n{}",
+                "SEED={seed}: node {i} exited unexpectedly, {status}\n{}",
                 node.log()
             );
-            println!("node {i} has ended, {status}: {}", node.last_words());
+            println!("node {i} exited, {status}: {}", node.last_words());
         }
     }
     let acked = history.acked_batches();
     println!(
-        "SEED={seed} {:6.2} s, {acked} acked: all is mended",
+        "SEED={seed} {:6.2} s, {acked} acked: ending all faults",
         begun.elapsed().as_secs_f64()
     );
     for i in mend(&mut cluster, &victims, seed).await {
@@ -254,10 +257,10 @@ pub async fn run(seed: u64) {
     }
     let well = get_well(&mut cluster, &victims).await;
     well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));
-    // Everybody gets on again.
+    // Publishing must resume.
     history.wait_acked(history.acked_batches() + 100).await;
     let counts = crowd.stop().await;
-    // What nobody has done was not looked at either.
+    // Make sure that each kind of check was exercised.
     for what in ["read to the tail", "last message read", "expectation held"] {
         assert!(counts.of(what) > 0, "SEED={seed}: never {what}: {counts}");
     }
@@ -269,7 +272,7 @@ pub async fn run(seed: u64) {
             panic!("SEED={seed}: {wrong:#?}\n{counts}");
         });
     if !schedule.victims.is_empty() {
-        // What these reads were the first to find is made good now.
+        // Wait for the repair of any corruption that these reads have just found.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let well = get_well(&mut cluster, &victims).await;
         well.unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong}"));
@@ -284,7 +287,8 @@ pub async fn run(seed: u64) {
     }
     let compared = verify::on_disk(&mut cluster).unwrap_or_else(|wrong| panic!("SEED={seed}: {wrong:#?}"));
     println!(
-        "SEED={seed} {:6.2} s, well after {:.2} s: {tally:?}, {compared} pairs of batches on disk, {consumed} messages consumed\nSEED={seed}: {counts}",
+        "SEED={seed} {:6.2} s, healthy after {:.2} s: {tally:?}, {compared} pairs of batches on disk, {consumed} \
+         messages consumed\nSEED={seed}: {counts}",
         begun.elapsed().as_secs_f64(),
         mended.as_secs_f64(),
     );
@@ -295,6 +299,6 @@ async fn random_schedules() {
     let (rounds, seed) = (setting("ROUNDS", 2), seed("random_schedules"));
     for round in 0..rounds {
         run(seed + round).await;
-        println!("round {}/{rounds} is fine", round + 1);
+        println!("round {}/{rounds} passed", round + 1);
     }
 }

@@ -1,4 +1,4 @@
-//! What a cluster heals by itself, and what an operator does where it cannot: take the node out, let another one join.
+//! Helpers that wait for automatic recovery, and replace a node as an operator would when that is impossible.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,14 +10,16 @@ use mainstem::wire::v1;
 use crate::harness::damage::Damage;
 use crate::harness::{Api, Cluster, TIMEOUT, until};
 
-/// A node ends with this code when its data is damaged and a restart does not help.
+/// Exit code for corrupt data that a restart cannot repair.
 const BEYOND_HELP: i32 = 6;
-/// How long a cluster may take to get well. A damaged node that was refused asks the others again after up to 30 s, and they
-/// refuse while any group is weak; then it starts again, and gets everything that it held from them.
+/// Maximum time for a cluster to recover. A corrupt node's rebuild is rejected while any group is at risk, and is
+/// retried after up to 30 s. The node then restarts and copies all its data.
 const HEAL_MAX: Duration = Duration::from_secs(240);
 
-/// Nodes whose disks are damaged. They heal by themselves (docs/decisions/0047), but for those that cannot tell any more who
-/// they were: nobody knows whom to give up then, and an operator replaces them.
+/// The nodes whose disks are damaged.
+///
+/// They recover automatically (see `docs/internals/storage.md`), unless they have lost their identity. The cluster then
+/// cannot tell which node to remove, so an operator must replace them.
 #[derive(Default)]
 pub struct Victims {
     all: Vec<usize>,
@@ -32,36 +34,37 @@ impl Victims {
         }
     }
 
-    /// A node's disk was emptied.
+    /// Records that a node's disk was wiped.
     pub fn wiped(&mut self, i: usize) {
         self.nameless.insert(i);
     }
 
-    /// A file of a node was damaged; tells how.
+    /// Records damage to a node's file, and returns its description.
     pub fn hit(&mut self, i: usize, data: &Path, damage: Option<Damage>) -> String {
         let Some(Damage { file, what }) = damage else {
-            return "nothing there".into();
+            return "no file to damage".into();
         };
         let tells_who = ["IDENTITY", "cluster"].iter().any(|name| file == data.join(name));
-        // One that starts over is in no cluster until it has joined: damaged once more before, it has nobody to ask.
+        // A node that is being rebuilt is in no cluster until it has rejoined. After more damage it has no peer to
+        // contact.
         if tells_who || data.join("RENEWAL").exists() {
             self.nameless.insert(i);
         }
         what
     }
 
-    /// Whether an operator has to replace it.
+    /// Returns true if an operator must replace the node.
     pub fn need_help(&self, i: usize) -> bool {
         self.nameless.contains(&i)
     }
 
-    /// Whether a node may end by itself, and like that.
+    /// Returns true if the node is allowed to exit on its own with this status.
     pub fn may_end(&self, i: usize, status: ExitStatus) -> bool {
         self.all.contains(&i) && (self.need_help(i) || status.code() != Some(BEYOND_HELP))
     }
 }
 
-/// Takes node `i` out of the cluster by force, and lets a new node with an empty disk join.
+/// Forcibly removes node `i` and adds a new node with an empty disk.
 pub async fn replace(cluster: &mut Cluster, i: usize) {
     if cluster[i].ended().await.is_none() && cluster[i].was_launched() {
         cluster.kill(i).await;
@@ -94,7 +97,7 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
         false
     })
     .await;
-    let through = *awake.first().expect("a node to ask");
+    let through = *awake.first().expect("a running node");
     cluster.join_through(through).await;
     println!(
         "{name} was replaced by node {} after {:.1?}",
@@ -103,8 +106,8 @@ pub async fn replace(cluster: &mut Cluster, i: usize) {
     );
 }
 
-/// Waits until the cluster is well. Victims that end are started again, as a supervisor does; only those that cannot heal by
-/// themselves are replaced. Tells what is still wrong when it takes too long.
+/// Waits until the cluster is healthy. Restarts victims that exit, as a supervisor would, and replaces only those that
+/// cannot recover automatically. On timeout, returns the remaining problems.
 pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), String> {
     let begun = Instant::now();
     loop {
@@ -115,10 +118,10 @@ pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), St
         for &i in &victims.all {
             let ended = cluster[i].ended().await;
             if let Some(status) = ended {
-                println!("node {i} has ended, {status}: {}", cluster[i].last_words());
+                println!("node {i} exited, {status}: {}", cluster[i].last_words());
                 if !victims.may_end(i, status) {
                     return Err(format!(
-                        "node {i} does not heal by itself, {status}\n{}",
+                        "node {i} did not recover automatically, {status}\n{}",
                         cluster[i].log()
                     ));
                 }
@@ -127,7 +130,7 @@ pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), St
                 (Some(_), true) => replace(cluster, i).await,
                 (Some(_), false) => cluster[i].launch(),
                 (None, true) if begun.elapsed() > TIMEOUT / 3 => {
-                    println!("node {i} is not let in, and is replaced: {wrong}");
+                    println!("node {i} cannot rejoin and is replaced: {wrong}");
                     replace(cluster, i).await;
                 }
                 (None, _) => {}
@@ -135,7 +138,7 @@ pub async fn get_well(cluster: &mut Cluster, victims: &Victims) -> Result<(), St
         }
         if begun.elapsed() > HEAL_MAX {
             let logs: String = victims.all.iter().map(|i| cluster[*i].log()).collect();
-            return Err(format!("not well after {:.0?}:\n{wrong}{logs}", begun.elapsed()));
+            return Err(format!("still unhealthy after {:.0?}:\n{wrong}{logs}", begun.elapsed()));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

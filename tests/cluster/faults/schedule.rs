@@ -1,4 +1,4 @@
-//! A schedule: what happens to a cluster, and when, made from a seed alone.
+//! Generates a fault schedule deterministically from a seed.
 
 use std::time::Duration;
 
@@ -10,42 +10,42 @@ use crate::harness::damage::Part;
 use crate::harness::net::Flow;
 
 #[derive(Clone, Debug, PartialEq)]
-#[allow(clippy::enum_variant_names)] // A step-down is one of the steps.
+#[allow(clippy::enum_variant_names)] // `StepDown` refers to Raft, not to this enum.
 pub enum Step {
     Kill(usize),
-    /// Their power fails at the same time.
+    /// These nodes lose power simultaneously.
     PowerFail(Vec<usize>),
     Start(usize),
     Pause(usize),
     Resume(usize),
     Isolate(usize, Flow),
     Partition(Vec<Vec<usize>>, Flow),
-    /// What the first sends does not reach the second.
+    /// Drops traffic from the first node to the second.
     Cut(usize, usize),
-    /// What the first sends to the second is late, and some of it has to be sent again.
+    /// Adds delay and packet loss from the first node to the second.
     Worsen(usize, usize, Duration, f64),
     Reconnect,
     SlowDisk(usize, Duration),
     ClockJump(usize, i64),
-    /// A shard of this stream (by its place) changes its leader by order.
+    /// Transfers leadership of a shard of the stream with this index.
     StepDown(usize),
-    /// It is killed, and a bit of its files turns.
+    /// Kills the node and flips a bit in one of its files.
     Flip(usize, Part),
-    /// It is killed, and a file of it loses its end.
+    /// Kills the node and truncates one of its files.
     Truncate(usize, Part),
-    /// It is killed, and its data directory is empty.
+    /// Kills the node and empties its data directory.
     Wipe(usize),
 }
 
-/// Steps, and how long after each the next one comes.
+/// A sequence of steps, each with the delay that follows it.
 pub struct Schedule {
     pub nodes: usize,
-    /// A minority whose disks are damaged.
+    /// The minority of nodes whose disks may be damaged.
     pub victims: Vec<usize>,
     pub steps: Vec<(Step, Duration)>,
 }
 
-/// What has been done to the nodes so far.
+/// The faults that are active at a point in the schedule.
 struct World {
     down: Vec<bool>,
     paused: Vec<bool>,
@@ -94,7 +94,8 @@ impl Schedule {
         let nodes = if rng.random_bool(0.2) { 5 } else { 3 };
         let mut victims: Vec<usize> = (0..nodes).collect();
         victims.shuffle(&mut rng);
-        // Streams have three replicas, however many nodes there are: two damaged disks may be two of the three.
+        // Allow at most one victim. Streams have three replicas in any cluster, so two victims could destroy a
+        // majority.
         victims.truncate(usize::from(rng.random_bool(0.4)));
         let mut world = World {
             down: vec![false; nodes],
@@ -108,7 +109,7 @@ impl Schedule {
         for _ in 0..rng.random_range(6..14) {
             let step = next(&mut rng, &world);
             world.take(&step);
-            // Long enough for an election now and then, and often not.
+            // Choose delays that are sometimes long enough for an election and often not.
             let pause = match rng.random_range(0..4) {
                 0 => rng.random_range(0..150),
                 1 | 2 => rng.random_range(150..1_200),
@@ -133,7 +134,7 @@ fn next(rng: &mut StdRng, world: &World) -> Step {
     let nodes = world.down.len();
     let running: Vec<usize> = (0..nodes).filter(|i| world.runs(*i)).collect();
     loop {
-        // What is broken is mended about as often as something breaks.
+        // Repairs are about as likely as faults.
         let step = match rng.random_range(0..100) {
             0..16 => World::pick(rng, &world.down, true).map(Step::Start),
             16..24 => World::pick(rng, &world.paused, true).map(Step::Resume),
@@ -191,7 +192,7 @@ fn next(rng: &mut StdRng, world: &World) -> Step {
             }),
             _ => Some(Step::StepDown(rng.random_range(0..64))),
         };
-        // Some of the steps of a schedule with victims are theirs.
+        // If there are victims, replace some steps with disk damage.
         let step = match world.victims.choose(rng) {
             Some(i) if rng.random_bool(0.2) => {
                 let part = *[Part::Log, Part::Log, Part::State, Part::State, Part::Beside]

@@ -1,4 +1,4 @@
-//! Disks that take long to sync: the node is slow, and nothing else.
+//! Slow and hung fsyncs.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use mainstem::client::{Client, ClientConfig, Message, Start};
 use crate::harness::{Cluster, Options};
 use crate::ops::create_replicated;
 
-/// A leader hears of its followers while they sync: it goes on leading, and answers reads.
+/// Followers keep responding during an fsync, so the leader keeps its leadership and serves reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_disk_is_slow_and_nothing_else() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
@@ -16,29 +16,29 @@ async fn a_slow_disk_is_slow_and_nothing_else() {
     cluster.wait().settled().await;
     let leader = cluster.wait().leader("s").await;
     let (mut sent, mut term) = (0, None);
-    // First one follower, then the leader too, then all.
+    // Slow down one follower, then the leader too, then all nodes.
     for (delay_ms, slow) in [(50, 1), (200, 1), (500, 2), (50, 3), (200, 3), (500, 3)] {
         for i in 0..slow {
             cluster[(leader + 1 + 2 * i) % 3].faults(&format!("sync-delay-us {}", delay_ms * 1_000));
         }
         let begun = Instant::now();
         let publisher = client.publisher("s").open().await.unwrap();
-        // Always something to be synced.
+        // Publish continuously, so that an fsync is always pending.
         let mut acks = Vec::new();
         while begun.elapsed() < Duration::from_millis(2 * delay_ms) {
             acks.push(publisher.publish(&Message::new("s", "x")).await.unwrap());
             let page = client.fetch("s", Start::Sequence(sent + 1), Vec::new(), 1).await;
-            page.expect("a read waits, and is answered");
+            page.expect("the read must wait instead of failing");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for ack in acks {
-            let ack = ack.await.expect("a publish waits, and is answered");
+            let ack = ack.await.expect("the publish must wait instead of failing");
             sent += 1;
             assert_eq!(ack.sequence, Some(sent));
             assert_eq!(
                 *term.get_or_insert(ack.term),
                 ack.term,
-                "{slow} sync in {delay_ms} ms: another leader"
+                "the leader changed with {slow} disks that sync in {delay_ms} ms"
             );
         }
         publisher.close().await.unwrap();
@@ -46,7 +46,7 @@ async fn a_slow_disk_is_slow_and_nothing_else() {
     assert_eq!(cluster.wait().leader("s").await, leader);
 }
 
-/// Its followers' disks are a quorum, so that it would lead for ever and answer nobody.
+/// The followers' disks form a quorum, so the leader would otherwise keep its leadership without ever responding.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_hangs_costs_its_node_the_lead() {
     let mut cluster = Cluster::start(3, Options::faulty()).await;
@@ -65,12 +65,15 @@ async fn a_disk_that_hangs_costs_its_node_the_lead() {
         );
         let ack = publisher.publish(&Message::new("s", "x")).await.unwrap().await;
         sent += 1;
-        assert_eq!(ack.expect("it waits, and is stored").sequence, Some(sent));
+        assert_eq!(
+            ack.expect("the publish must wait instead of failing").sequence,
+            Some(sent)
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let ack = publisher.publish(&Message::new("s", "x")).await.unwrap().await;
     assert_eq!(ack.unwrap().sequence, Some(sent + 1));
-    // Who knows no other node is served by the others all the same.
+    // A client that knows only the hung node is still served, through the other nodes.
     let mut only = ClientConfig::new([cluster.addresses().swap_remove(leader)]);
     only.learn_nodes = false;
     let only = Client::new(only).unwrap();
@@ -81,7 +84,7 @@ async fn a_disk_that_hangs_costs_its_node_the_lead() {
     assert_eq!(page.messages.len(), 1);
 }
 
-/// Its log is synced as always, but it applies nothing once its write buffers are full.
+/// The log keeps syncing, but apply stalls once the state's write buffers are full.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hanging_disk_of_the_state_alone_costs_its_node_the_lead() {
     let options = Options::faulty().flag("--storage-state-write-buffer", "4MiB");
@@ -95,7 +98,10 @@ async fn a_hanging_disk_of_the_state_alone_costs_its_node_the_lead() {
     for sequence in 1..=40 {
         let payload: Vec<u8> = (0..1 << 16).flat_map(|_| rand::random::<[u8; 8]>()).collect();
         let ack = publisher.publish(&Message::new("s", payload)).await.unwrap().await;
-        assert_eq!(ack.expect("it waits, and is stored").sequence, Some(sequence));
+        assert_eq!(
+            ack.expect("the publish must wait instead of failing").sequence,
+            Some(sequence)
+        );
     }
     assert!(cluster[leader].has_logged(&["the disk has synced nothing"]));
 }

@@ -1,5 +1,5 @@
-//! A cluster of the released program is upgraded node by node while clients are at work, and one node goes back on the way.
-//! `make test-upgrade` builds the released program and runs this.
+//! Rolling upgrade from a released version under load, including the rollback of one node. `make test-upgrade` builds
+//! the released binary and runs these tests.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,10 +18,12 @@ use crate::harness::{Cluster, Crowd, History, Node, Options, cli, seed, until};
 
 fn released() -> PathBuf {
     let program = std::env::var_os("MAINSTEM_RELEASED");
-    program.expect("MAINSTEM_RELEASED names the released program").into()
+    program
+        .expect("MAINSTEM_RELEASED must be the path of a released binary")
+        .into()
 }
 
-/// What a line that must work prints.
+/// Runs a CLI command that must succeed, and returns its stdout.
 #[track_caller]
 fn ok(server: &str, line: &str) -> String {
     let out = cli(server, env!("CARGO_TARGET_TMPDIR"), line).output().unwrap();
@@ -29,7 +31,7 @@ fn ok(server: &str, line: &str) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-/// Ends a node in order and starts it again with another program; `None`: the one under test.
+/// Shuts a node down cleanly and restarts it with another binary. `None` selects the binary under test.
 async fn restart_with(cluster: &mut Cluster, i: usize, program: Option<PathBuf>) {
     let node = &mut cluster[i];
     node.term();
@@ -40,7 +42,7 @@ async fn restart_with(cluster: &mut Cluster, i: usize, program: Option<PathBuf>)
     cluster.wait().healthy().await;
 }
 
-/// What admins do in a mixed cluster, asked of each node: all nodes come to hold the same.
+/// Runs admin commands through every node of a mixed-version cluster, and checks that all nodes agree on the result.
 async fn administer(cluster: &Cluster, name: &str) {
     let servers = cluster.addresses();
     ok(
@@ -97,10 +99,10 @@ fn use_consumer_and_bucket(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released program: make test-upgrade"]
+#[ignore = "needs a released binary: make test-upgrade"]
 async fn a_cluster_is_upgraded_node_by_node() {
     let released = released();
-    let seed = seed("a_cluster_is_upgraded_node_by_node");
+    let seed = seed("cluster_is_upgraded_node_by_node");
     let options = Options {
         program: Some(released.clone()),
         ..Options::plain()
@@ -134,7 +136,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
     assert_eq!(
         version(0).await,
         released_version,
-        "one node does not know the next version"
+        "one node does not support the next version"
     );
     administer(&cluster, "mixed").await;
     // A server or an entry of level 1 would treat the deletion of one message as a purge of everything.
@@ -148,7 +150,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
 
     restart_with(&mut cluster, 2, None).await;
     let version = async |i: usize| cluster[i].api().await.info().await.unwrap().cluster_version;
-    until("the new version is in force", async || {
+    until("the new version is active", async || {
         version(0).await == CLUSTER_VERSION
     })
     .await;
@@ -165,7 +167,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
     println!("{tally:?}\n{counts}");
 }
 
-/// Runs the released command line against a region. `Err`: what it says when it fails.
+/// Runs the released CLI against a region. Returns stdout on success and stderr on failure.
 fn old_client(region: &Region, line: &str) -> Result<String, String> {
     let out = Command::new(released())
         .args(line.split(' '))
@@ -180,7 +182,7 @@ fn old_client(region: &Region, line: &str) -> Result<String, String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released program: make test-upgrade"]
+#[ignore = "needs a released binary: make test-upgrade"]
 async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
     let names = ["eu", "us"];
     for order in [[0, 1], [1, 0]] {
@@ -208,10 +210,14 @@ async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
             old_client(&regions[0], "pub orders between").unwrap();
         }
         let (eu, us) = (&regions[0], &regions[1]);
-        until("the mirror has what the released program has stored", async || {
-            us.says("mirror create orders --from eu");
-            old_client(us, "sub orders --raw -q").is_ok_and(|read| read.lines().eq(["before", "between", "between"]))
-        })
+        until(
+            "the mirror has the messages that the released binary stored",
+            async || {
+                us.says("mirror create orders --from eu");
+                old_client(us, "sub orders --raw -q")
+                    .is_ok_and(|read| read.lines().eq(["before", "between", "between"]))
+            },
+        )
         .await;
         // The first release does not follow a redirect to another region.
         if let Err(refused) = old_client(us, "pub orders redirected") {

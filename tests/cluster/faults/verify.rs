@@ -1,5 +1,4 @@
-//! Everything that is stored, read at every node, and again from the disks of nodes that have stopped, held against the
-//! history.
+//! Checks the stored messages against the history, both through every node's API and on the disks of stopped nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +11,7 @@ use crate::harness::api::{Api, Read};
 use crate::harness::history::{Tally, same};
 use crate::harness::{Cluster, History, TIMEOUT};
 
-/// Reads a stream at a node; what did not work is tried again, also where the node starts itself again meanwhile.
+/// Reads a whole stream through a node. Retries temporary failures, including a restart of the node.
 pub async fn read_all(cluster: &Cluster, i: usize, stream: &str) -> Vec<Read> {
     let begun = Instant::now();
     loop {
@@ -22,7 +21,7 @@ pub async fn read_all(cluster: &Cluster, i: usize, stream: &str) -> Vec<Read> {
                 .map_err(|e| e.to_string())?;
             Ok::<_, String>(api.read_all(stream).await)
         };
-        let failure = match tokio::time::timeout(TIMEOUT, read).await.expect("an answer") {
+        let failure = match tokio::time::timeout(TIMEOUT, read).await.expect("the read completes") {
             Ok(Ok(all)) => return all,
             Ok(Err(failure)) => {
                 let may_work = failure.retry != "cannot_work";
@@ -40,7 +39,7 @@ pub async fn read_all(cluster: &Cluster, i: usize, stream: &str) -> Vec<Read> {
     }
 }
 
-/// Every node serves the same, and it is what the history says.
+/// Checks that every node serves the same messages and that they match the history.
 pub async fn at_every_node(cluster: &Cluster, history: &History, streams: &[String]) -> Result<Tally, Vec<String>> {
     let mut sum = Tally::default();
     let mut wrong = Vec::new();
@@ -64,16 +63,16 @@ pub async fn at_every_node(cluster: &Cluster, history: &History, streams: &[Stri
     if wrong.is_empty() { Ok(sum) } else { Err(wrong) }
 }
 
-/// Digest of each batch on a disk, by shard and first sequence.
+/// The digest of each batch on a disk, by shard and first sequence.
 type Copy = BTreeMap<u64, BTreeMap<u64, u128>>;
 
-/// What the disks of stopped nodes hold, replica by replica, is the same wherever two of them hold something: so some must.
-/// Returns how many batches were compared.
+/// Checks that all on-disk replicas of each shard are identical, and that at least one shard is replicated. Returns the
+/// number of batches compared.
 pub fn on_disk(cluster: &mut Cluster) -> Result<u64, Vec<String>> {
     let mut copies: Vec<Copy> = Vec::new();
     for (i, node) in cluster.nodes.iter_mut().enumerate() {
         assert!(!node.runs(), "node {i} runs");
-        // One that was replaced holds what its damaged disk holds.
+        // Skip replaced nodes, whose disks are corrupt.
         copies.push(if node.is_retired() {
             Copy::new()
         } else {

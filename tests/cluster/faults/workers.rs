@@ -1,5 +1,5 @@
-//! Clients of consumers that go on through every fault: a confirmed ack never repeats, the messages of a key are handled in order,
-//! and nothing is stuck when the faults have ended.
+//! Consumer load for fault schedules. Checks that a confirmed ack is never redelivered, that each key's messages are
+//! processed in order, and that no message is stuck after the faults end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,14 +22,14 @@ type Place = (u32, u64);
 
 #[derive(Default)]
 struct Seen {
-    /// Of the shared consumer.
+    /// Confirmed acks of the shared consumer.
     confirmed: BTreeSet<Place>,
     repeated: Vec<Place>,
-    /// Of the keyed one: by subject, in the order in which they first succeeded.
+    /// Messages of the keyed consumer by subject, in the order of their first successful processing.
     handled: BTreeMap<String, Vec<Place>>,
 }
 
-/// A publisher, a client of a shared consumer, and two of a keyed one.
+/// One publisher, one client of a shared consumer, and two clients of a keyed consumer.
 pub struct Workers {
     seen: Arc<Mutex<Seen>>,
     publisher: (CancellationToken, JoinSet<()>),
@@ -48,7 +48,7 @@ impl Workers {
             ..spec("keyed")
         };
         let admin = client(0);
-        until("the stream and its consumers are there", async || {
+        until("the stream and its consumers exist", async || {
             admin.create_stream(stream(2, 3)).await.is_ok()
                 && admin.create_consumer("jobs", spec("shared")).await.is_ok()
                 && admin.create_consumer("jobs", keyed.clone()).await.is_ok()
@@ -67,7 +67,8 @@ impl Workers {
         }
     }
 
-    /// After the faults: waits until everything is done. Returns how many messages that were.
+    /// Waits until all messages are processed, checks the guarantees, and returns the message count. Call this after
+    /// the faults have ended.
     pub async fn finish(self, addresses: Vec<String>, seed: u64) -> usize {
         let (token, publisher) = self.publisher;
         token.cancel();
@@ -81,10 +82,11 @@ impl Workers {
             stored.entry(message.subject).or_default().push(place);
         }
         for name in ["shared", "keyed"] {
-            // One client confirms one ack after the other: on a busy machine the backlog takes a while.
+            // Require steady progress rather than a deadline. One client confirms acks one at a time, which is slow on
+            // a loaded machine.
             let mut left = u64::MAX;
             while left > 0 {
-                let what = format!("SEED={seed}: nothing of consumer {name} is stuck, with {left} left");
+                let what = format!("SEED={seed}: consumer {name} makes progress, with {left} messages left");
                 let before = left;
                 until(&what, async || {
                     let shards = client.get_consumer("jobs", name).await.unwrap().shards;
@@ -106,10 +108,10 @@ impl Workers {
         assert_eq!(
             seen.repeated,
             [],
-            "SEED={seed}: they came again after their acks were confirmed"
+            "SEED={seed}: messages were redelivered after their acks were confirmed"
         );
         for (subject, stored) in &stored {
-            // A publish without an answer may have been stored after the stream was read.
+            // A publish with an unknown outcome may have been stored after the stream was read.
             let handled = seen
                 .handled
                 .get(subject)
@@ -121,7 +123,7 @@ impl Workers {
     }
 }
 
-/// What is stored is read at the end, so errors do not matter.
+/// Ignores publish errors, because `finish` reads the stream to find out what was stored.
 async fn publish(client: Client, token: CancellationToken) {
     while !token.is_cancelled() {
         let messages = (0..KEYS).map(|key| Message::new(format!("jobs.{key}"), "job"));

@@ -1,4 +1,4 @@
-//! Where calls for other clusters go, who may make them, and what the metrics tell of links.
+//! Routing of requests between clusters, default rights, and link metrics.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ fn with_metadata<T>(message: T, metadata: &[(&'static str, &str)]) -> tonic::Req
     request
 }
 
-/// The name of the cluster that answers a call with this metadata.
+/// Returns the name of the cluster that serves a request with this metadata.
 async fn who_answers(address: &str, metadata: &[(&'static str, &str)]) -> Result<String, Failure> {
     let mut server = Api::connect(address).await.unwrap().server();
     let request = with_metadata(v1::GetServerInfoRequest {}, metadata);
@@ -62,7 +62,7 @@ async fn a_link_allows_nothing_unless_it_is_told_to() {
     let (eu, us) = (Region::start("eu", &[]).await, Region::start("us", &[]).await);
     create(&us.node, spec(ORDERS)).await;
     us.says("pub orders secret");
-    // What eu allows is of no use to itself.
+    // The rights that eu grants do not apply to its own requests.
     eu.says(&format!("gateway add us --url {} --allow {ALL}", us.gateway));
     us.says(&format!("gateway add eu --url {}", eu.gateway));
     links_are(&eu.node, LinkState::Up).await;
@@ -94,10 +94,10 @@ async fn a_call_is_forwarded_only_once() {
     assert_eq!(unknown.reason, "CLUSTER_NOT_FOUND", "{unknown:?}");
     let route = [(CLUSTER, "us"), (CLUSTER, "ap")];
     assert_eq!(who_answers(&at_eu, &route).await.unwrap(), "us");
-    // As from a node of eu that has left the header in the call.
+    // Simulate a node of eu that did not strip the routing header.
     let forwarded = [("mainstem-passed-on", "eu"), (CLUSTER, "ap")];
     assert_eq!(who_answers(&us.gateway, &forwarded).await.unwrap(), "us");
-    // us names the writer, and does not call it.
+    // us returns a redirect to the writer instead of forwarding again.
     let publish = v1::PublishRequest {
         stream: ORDERS.into(),
         messages: vec![message_of(&Record::new(ORDERS, "x"))],
@@ -116,7 +116,7 @@ async fn a_call_is_forwarded_only_once() {
     assert_eq!(for_its_own_client.unwrap(), "ap");
 }
 
-/// Waits until a metric is there, with a value that is wanted.
+/// Waits until a metric exists and its value satisfies `is_wanted`.
 async fn metric_is(node: &Node, name: &str, is_wanted: impl Fn(f64) -> bool) {
     let value = async || {
         let page = node.monitor("/metrics").await;
@@ -152,7 +152,7 @@ async fn the_metrics_follow_links_mirrors_and_sources() {
     catches_up(us, eu, ORDERS).await;
     metric_is(us, BEHIND, |seconds| seconds == 0.0).await;
 
-    // The proxy has 4 MiB under way at most, so this takes several seconds.
+    // The proxy buffers at most 4 MiB, so this transfer takes several seconds.
     create(eu, spec("large")).await;
     publish_bulk(eu, "large", 24).await;
     let slow = Link {

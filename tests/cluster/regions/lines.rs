@@ -1,4 +1,4 @@
-//! Bad lines between two regions, under load.
+//! Slow, one-way and flapping links between two regions under load.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::gateways::spec;
 use crate::harness::net::{Flow, Link};
 use crate::harness::{Node, TIMEOUT, seed};
 
-/// Longer than the 10 seconds of silence after which a mirror gives up its call.
+/// Longer than the 10 s without data after which a mirror reopens its feed.
 const LONG_CUT: Duration = Duration::from_secs(12);
 
 fn delayed(milliseconds: u64) -> Link {
@@ -24,7 +24,7 @@ fn delayed(milliseconds: u64) -> Link {
     }
 }
 
-/// eu writes `orders`, and us mirrors it. The publishers go to whichever takes their messages.
+/// Starts load on `orders`, which eu writes and us mirrors. The publishers follow the writer.
 async fn mirrored(eu: &Node, us: &Node, seed: u64) -> Mirrored {
     let stream = create(eu, two_shards(ORDERS)).await;
     create_mirror(us, ORDERS, "eu").await;
@@ -34,15 +34,15 @@ async fn mirrored(eu: &Node, us: &Node, seed: u64) -> Mirrored {
     load
 }
 
-/// Asks for a planned promotion until the stream is written here.
+/// Retries a planned promotion until this region is the writer.
 async fn promote(node: &Node) {
     let request = v1::PromoteMirrorRequest {
         name: ORDERS.into(),
         ..Default::default()
     };
-    eventually("the stream is handed over", async || {
+    eventually("the promotion completes", async || {
         match node.api().await.gateway().promote_mirror(request.clone()).await {
-            // A promotion goes on when its call has given up.
+            // A promotion continues after its request has timed out.
             Err(refused) if status(node, ORDERS).await.role() != MirrorRole::Writer => {
                 println!("not promoted: {}", refused.message());
                 Err(refused)
@@ -59,7 +59,7 @@ async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
     let load = mirrored(eu, us, seed(test)).await;
     line.set_each(from_eu.into(), from_us.into());
     tokio::time::sleep(LONG_CUT).await;
-    // Questions or answers are missing, so both notice.
+    // Both sides detect a one-way cut, because either requests or responses are lost.
     links_are(eu, LinkState::Down).await;
     links_are(us, LinkState::Down).await;
     if from_eu == Flow::Held {
@@ -68,7 +68,7 @@ async fn outlives_a_long_cut(test: &str, from_eu: Flow, from_us: Flow) {
             shards.all(|shard| shard.behind_us.is_none() && !shard.problem.is_empty())
         };
         wait_for(
-            "the mirror says that nothing comes",
+            "the mirror reports the outage",
             async || status(us, ORDERS).await,
             says_so,
         )
@@ -109,8 +109,8 @@ async fn a_planned_promotion_over_a_slow_line_loses_nothing() {
     load.check(us, eu).await;
 }
 
-/// Breaks or holds the line again and again. At first it is open for less time than a hand-over takes, and then each time
-/// for longer, so that one gets through on any machine.
+/// Repeatedly breaks or stalls the link. The uptime starts shorter than a failover and grows, so that a failover
+/// eventually completes on any machine.
 async fn flap(line: &Line, rng: &mut StdRng) {
     let mut open = Duration::from_millis(rng.random_range(50..300));
     loop {
@@ -142,7 +142,7 @@ async fn a_planned_promotion_over_a_flapping_line_loses_nothing() {
     load.check(us, eu).await;
 }
 
-/// Each feed has a frame of 2 MiB, which takes longer than the timeout for a silent origin even with the link to itself.
+/// Each feed sends a 2 MiB frame, which takes longer than the silence timeout even with the whole link.
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_and_sources_catch_up_over_a_narrow_link() {
     let (eu, us, line) = two_with_line().await;
@@ -160,7 +160,7 @@ async fn mirrors_and_sources_catch_up_over_a_narrow_link() {
     us.has("all", 8).await;
 }
 
-/// No window update reaches the origin, so the reader receives only what fits into the initial window.
+/// No window update reaches the origin, so the reader receives only the data that fits in the initial window.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarded_read_has_several_mebibytes_in_flight() {
     let (eu, us, line) = two_with_line().await;

@@ -1,14 +1,4 @@
-//! Regions to which things happen while streams are mirrored, held against the history.
-//!
-//! | file | what |
-//! |------|------|
-//! | `nodes.rs` | regions of three nodes, of which some are killed |
-//! | `paused.rs` | a region that stands still, is replaced, and comes back |
-//! | `lines.rs` | lines that are cut one way, slow, or flapping |
-//! | `pitfalls.rs` | mistakes that are easy to make in mirrors and promotions |
-//! | `retention.rs` | promotions of streams whose consumers decide what is retained |
-//! | `takeover.rs` | reads, consumers and health in a region that was taken over or cut off |
-//! | `calls.rs` | where calls go, who may make them, and the metrics |
+//! Multi-region tests (links, forwarding, mirrors, sources and failover) and their shared helpers.
 
 mod calls;
 mod lines;
@@ -37,23 +27,23 @@ use crate::mirrors::ALL;
 
 const ORDERS: &str = "orders";
 
-/// Repeats something until it works. Tells the last error if it never does.
+/// Retries `attempt` until it succeeds. Panics with the last error on timeout.
 async fn eventually<T, E: Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let begun = Instant::now();
     loop {
         let attempted = tokio::time::timeout(TIMEOUT, attempt()).await;
-        match attempted.unwrap_or_else(|_| panic!("no answer within {TIMEOUT:?}: {what}")) {
+        match attempted.unwrap_or_else(|_| panic!("no response within {TIMEOUT:?}: {what}")) {
             Ok(done) => return done,
             Err(error) => assert!(
                 begun.elapsed() < TIMEOUT,
-                "waited {TIMEOUT:?} in vain: {what}: {error:?}"
+                "timed out after {TIMEOUT:?}: {what}: {error:?}"
             ),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Looks at something until it is as wanted. Tells how it was last if it never is.
+/// Polls a value until it satisfies `is_wanted`. Panics with the last value on timeout.
 async fn wait_for<T: Debug>(what: &str, mut look: impl AsyncFnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     eventually(what, async || {
         let seen = look().await;
@@ -62,12 +52,12 @@ async fn wait_for<T: Debug>(what: &str, mut look: impl AsyncFnMut() -> T, is_wan
     .await
 }
 
-/// Repeats a command until it says this.
+/// Repeats a CLI command until its output contains `words`.
 async fn until_it_says(node: &Node, line: &str, words: &str) -> String {
     wait_for(line, async || node.says(line), |said| said.contains(words)).await
 }
 
-/// What lies between eu and us. Each calls the other through a proxy.
+/// The network between eu and us. Each region reaches the other through a proxy.
 struct Line {
     to_eu: Proxy,
     to_us: Proxy,
@@ -79,14 +69,14 @@ impl Line {
         self.set_each(link, link);
     }
 
-    /// What happens to the bytes that each region sends, whichever of them has made the connection.
+    /// Sets the conditions for the traffic that each region sends, regardless of which one opened the connection.
     fn set_each(&self, from_eu: Link, from_us: Link) {
         self.to_us.set_each(from_eu, from_us);
         self.to_eu.set_each(from_us, from_eu);
     }
 }
 
-/// eu and us, each of which may do everything in the other.
+/// Starts eu and us behind proxies, with all rights in each other.
 async fn two_with_line() -> (Region, Region, Line) {
     let (eu, to_eu) = Region::behind_proxy("eu").await;
     let (us, to_us) = Region::behind_proxy("us").await;
@@ -134,7 +124,7 @@ async fn has_role(node: &Node, stream: &str, role: v1::MirrorRole) -> v1::Mirror
     wait_for(&what, async || status(node, stream).await, |now| now.role() == role).await
 }
 
-/// The links of all nodes of a cluster.
+/// Returns the links of all nodes of a cluster.
 async fn links(node: &Node) -> Vec<v1::GatewayLink> {
     let ask = async || node.api().await.gateway().list_remotes(v1::ListRemotesRequest {}).await;
     let remotes = eventually("the links' status", ask).await.into_inner().remotes;
@@ -152,11 +142,11 @@ async fn rejoin(node: &Node, stream: &str) -> v1::RejoinMirrorResponse {
         ..Default::default()
     };
     let ask = async || node.api().await.gateway().rejoin_mirror(request.clone()).await;
-    eventually("it rejoins", ask).await.into_inner()
+    eventually("the stream rejoins", ask).await.into_inner()
 }
 
 async fn tails(node: &Node, stream: &str) -> Vec<u64> {
-    // A shard without a leader has no tail to tell.
+    // A shard without a leader reports no tail.
     let are_known = |stream: &v1::Stream| {
         stream
             .shards
@@ -178,26 +168,26 @@ async fn reaches(what: &str, node: &Node, stream: &str, wanted: &[u64]) {
     wait_for(&what, async || tails(node, stream).await, are_reached).await;
 }
 
-/// Waits until every shard has taken more messages than [`Writers`] can have without an answer.
+/// Waits until every shard has grown by more messages than [`Writers`] can have in flight.
 async fn grows(node: &Node, stream: &str) {
     let more: Vec<u64> = tails(node, stream).await.iter().map(|tail| tail + 20).collect();
     reaches("the stream grows", node, stream, &more).await;
 }
 
-/// Waits until a mirror has what its origin has now.
+/// Waits until a mirror reaches its origin's current tails.
 async fn catches_up(mirror: &Node, origin: &Node, stream: &str) {
     reaches("the mirror catches up", mirror, stream, &tails(origin, stream).await).await;
 }
 
-/// Waits until a mirror has messages that its origin does not have yet.
+/// Waits until a mirror has copied messages that were published after this call.
 async fn follows(mirror: &Node, origin: &Node, stream: &str) {
     grows(origin, stream).await;
     catches_up(mirror, origin, stream).await;
 }
 
-/// Waits until a mirror has everything of an origin that takes no more. Returns what both have.
+/// Waits until a mirror equals an origin that receives no more publishes, and returns their messages.
 async fn ends_equal(mirror: &Node, origin: &Node, stream: &str) -> Vec<Read> {
-    eventually("the mirror has everything", async || {
+    eventually("the mirror has caught up", async || {
         let (copied, stored) = (read(mirror, stream).await, read(origin, stream).await);
         is_prefix(&copied, &stored).unwrap();
         match copied.len() == stored.len() {
@@ -208,7 +198,7 @@ async fn ends_equal(mirror: &Node, origin: &Node, stream: &str) -> Vec<Read> {
     .await
 }
 
-/// Publishes one batch to a stream of one shard.
+/// Publishes one batch to a single-shard stream.
 async fn publish(history: &History, node: &Node, stream: &str, count: usize) -> Result<(), Failure> {
     let mut records = vec![Record::new(stream, "x"); count];
     let number = history.sending(stream, 0, 0, &mut records);
@@ -218,7 +208,7 @@ async fn publish(history: &History, node: &Node, stream: &str, count: usize) -> 
     Ok(())
 }
 
-/// Publishes so many MiB that cannot be compressed, in messages of a quarter of one.
+/// Publishes incompressible data in messages of 256 KiB.
 async fn publish_bulk(node: &Node, stream: &str, mebibytes: usize) {
     let mut payload = vec![0; 256 << 10];
     rand::rng().fill_bytes(&mut payload);
@@ -236,7 +226,7 @@ fn two_shards(name: &str) -> v1::StreamSpec {
     }
 }
 
-/// A load on `orders`, and a watcher of its mirror.
+/// Publish load on `orders`, together with a watcher of its mirror.
 struct Mirrored {
     history: Arc<History>,
     writers: Writers,
@@ -244,7 +234,7 @@ struct Mirrored {
 }
 
 impl Mirrored {
-    /// Publishes at `writers`. For `mirror` and `origin` see [`Watcher::start`].
+    /// Publishes through the addresses in `writers`. See [`Watcher::start`] for `mirror` and `origin`.
     fn start(stream: &v1::Stream, seed: u64, writers: &[String], (mirror, origin): (&[String], &[String])) -> Self {
         let history = Arc::<History>::default();
         Self {
@@ -254,7 +244,8 @@ impl Mirrored {
         }
     }
 
-    /// Ends the load. Both copies have each acknowledged message once, and the watched one never had anything else.
+    /// Stops the load. Checks that both copies hold each acknowledged message exactly once, and that the mirror never
+    /// held anything else.
     async fn check(self, mirror: &Node, origin: &Node) {
         self.writers.stop().await;
         let stored = ends_equal(mirror, origin, ORDERS).await;

@@ -1,4 +1,4 @@
-//! Regions of three nodes that are linked by one address each.
+//! Node failures in three-node regions whose links are configured with one address each.
 
 use mainstem::client::{Client, ClientConfig};
 use mainstem::wire::v1;
@@ -10,7 +10,7 @@ use crate::harness::net::own_address;
 use crate::harness::{Cluster, Node, Options, cli, seed};
 use crate::mirrors::ALL;
 
-/// A region with a gateway listener on each node, and the address of the first one's.
+/// Starts a region with a gateway listener on every node. Also returns the first node's gateway address.
 async fn region(name: &str, nodes: usize) -> (Cluster, String) {
     let options = Options::plain().flag("--cluster-name", name);
     let mut cluster = Cluster::planned(nodes, &[0], options);
@@ -26,7 +26,7 @@ async fn region(name: &str, nodes: usize) -> (Cluster, String) {
     (cluster, gateways[0].clone())
 }
 
-/// Waits until every node of a cluster has a link, and knows all nodes of the other one.
+/// Waits until every node of `cluster` has a link and knows all nodes of `other`.
 async fn is_linked(cluster: &Cluster, other: &Cluster) {
     let is_up =
         |link: &v1::GatewayLink| link.state() == v1::LinkState::Up && link.remote_nodes as usize == other.nodes.len();
@@ -34,7 +34,7 @@ async fn is_linked(cluster: &Cluster, other: &Cluster) {
     wait_for("every node is linked", async || links(&cluster[0]).await, all_are).await;
 }
 
-/// eu, of three nodes, writes `orders` under load, and us mirrors it.
+/// Starts load on `orders`, which a three-node eu writes and us mirrors.
 async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored) {
     let ((eu, eu_address), (us, us_address)) = tokio::join!(region("eu", 3), region("us", nodes_of_us));
     for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
@@ -54,7 +54,7 @@ async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored
     (eu, us, load)
 }
 
-/// The place of the node that leads the first shard. Nodes that start together get their ids in any order.
+/// Returns the index of the first shard's leader. Nodes that start together receive their ids in any order.
 async fn leader(cluster: &Cluster) -> usize {
     let look = async || describe(&cluster[0], ORDERS).await.shards[0].leader_node;
     let leader = wait_for("the shard has a leader", look, Option::is_some).await;
@@ -92,7 +92,7 @@ async fn a_mirror_outlives_the_node_that_was_named_and_the_leaders_on_both_sides
     load.check(&us[0], another(&eu, of_origin)).await;
 }
 
-/// The other addresses that a node has learned are of use only if it still has them when the named one is gone.
+/// Learned addresses must be persisted, because the configured node may be offline after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_starts_again_finds_a_region_without_the_node_that_was_named() {
     let (mut eu, mut us, load) = mirrored("named node gone", 1).await;
@@ -105,7 +105,7 @@ async fn a_node_that_starts_again_finds_a_region_without_the_node_that_was_named
     load.check(&us[0], &eu[1]).await;
 }
 
-/// The rescue may have forgotten that it was detached, so nothing is added to it or removed from it unasked.
+/// A rescue may have rolled back a detach, so the mirror must not change until an operator confirms it.
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_rescue_a_mirror_goes_on_when_it_is_confirmed() {
     let ((eu, eu_address), (mut us, us_address)) = tokio::join!(region("eu", 1), region("us", 3));

@@ -1,4 +1,4 @@
-//! A region that stands still: its connections stay open, and nothing is answered.
+//! A paused region, which keeps its connections open but never responds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use crate::harness::traffic::{Watcher, Writers};
 use crate::harness::{History, Node, cli, seed};
 use crate::mirrors::ALL;
 
-/// Whatever waits for another cluster does so for 5 seconds at least.
+/// A call that waits for another cluster takes at least 5 seconds, so a faster one did not wait.
 const NOT_WAITED: Duration = Duration::from_secs(4);
 
-/// Makes calls that need no other cluster. Returns how long the slowest took.
+/// Runs commands that need no other cluster, and returns the duration of the slowest.
 fn local_calls(node: &Node, new_stream: &str) -> Duration {
     let create = format!("stream create {new_stream}");
     let calls = ["pub local hello", &create, "gateway report", "mirror ls"];
@@ -35,8 +35,10 @@ fn local_calls(node: &Node, new_stream: &str) -> Duration {
     times.into_iter().max().unwrap()
 }
 
-/// Cuts eu off, lets it take messages that us does not get, and pauses it. us does not wait for it, although the link still
-/// seems to be up. A busy machine can make any call slow, but not each time.
+/// Partitions eu, lets it accept messages that are not mirrored, and pauses it.
+///
+/// Also checks that local calls in us do not wait for eu while the link still appears to be up. That check is retried,
+/// because a loaded machine can slow any single call.
 async fn lose(eu: &Node, us: &Node, line: &Line) {
     let mut slowest = Vec::new();
     for attempt in 0..3 {
@@ -77,7 +79,7 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     let in_us = Writers::start(&history, &[us.client_addr()], &stream, seed + 1);
     grows(us, ORDERS).await;
 
-    // Both write until they reach each other.
+    // Both regions accept publishes until the link is restored.
     eu.resume();
     grows(eu, ORDERS).await;
     line.set(Flow::Open);
@@ -98,7 +100,7 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     mirrored.check(&aside).unwrap();
     let kept = kept_after_promotion(&history, ORDERS, &stored, &aside).unwrap();
     assert!(kept.in_stream > 0 && kept.only_aside > 0, "{kept:?}");
-    // The answer names exactly what only eu had.
+    // The response identifies exactly the messages that only eu had.
     for m in &aside {
         let is_named = rejoined
             .aside_from
@@ -111,11 +113,11 @@ async fn a_paused_region_holds_nobody_up_and_is_fenced_when_it_goes_on() {
     ends_equal(eu, us, "local").await;
 }
 
-/// What a mirror does not take stays on the origin's disk.
+/// The origin must not buffer messages in memory for a stalled mirror.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_mirror_does_not_fill_the_memory_of_its_origin() {
     const MEBIBYTES: usize = 192;
-    // Buffers and caches are full after the first few messages.
+    // Use small buffers and caches, so that they fill during the warm-up.
     let small = [
         ("--storage-log-write-buffer", "16MiB".to_owned()),
         ("--storage-state-write-buffer", "4MiB".to_owned()),

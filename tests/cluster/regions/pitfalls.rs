@@ -1,4 +1,4 @@
-//! Mistakes that are easy to make in mirrors and promotions, and that lose messages or stop a mirror without an error.
+//! Regression tests for subtle cases in which mirrors or promotions could lose messages or stall without an error.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn force(node: &Node) {
     until_it_says(node, "mirror promote orders --force --yes", "written here").await;
 }
 
-/// Both have the same epoch number and the same tail: only the epochs' marks tell the two histories apart.
+/// Both copies have the same epoch number and tail. Only the epoch tokens distinguish their histories.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
     let (mut eu, _to_eu) = Region::behind_proxy("eu").await;
@@ -52,7 +52,7 @@ async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
     to_us.set(Flow::Open);
     to_ap.set(Flow::Open);
     let roles = async || (status(us, ORDERS).await.role(), status(ap, ORDERS).await.role());
-    let roles = wait_for("one of them stops", roles, |(us, ap)| us != ap).await;
+    let roles = wait_for("one region is fenced", roles, |(us, ap)| us != ap).await;
     let (winner, name, loser) = match roles {
         (MirrorRole::Writer, MirrorRole::Fenced) => (us, "us", ap),
         (MirrorRole::Fenced, MirrorRole::Writer) => (ap, "ap", us),
@@ -69,10 +69,15 @@ async fn two_regions_that_were_forced_at_once_keep_their_histories_apart() {
     };
     assert_eq!(kept_after_promotion(&history, ORDERS, &stored, &aside), Ok(kept));
 
-    // The first writer has nothing of its own, and follows the same one.
+    // The original writer has no divergent messages, and follows the winner too.
     eu.node.restart().await;
     let knows = |now: &v1::Mirror| now.role() == MirrorRole::Fenced && now.cluster == name;
-    wait_for("eu hears who writes", async || status(&eu.node, ORDERS).await, knows).await;
+    wait_for(
+        "eu detects the new writer",
+        async || status(&eu.node, ORDERS).await,
+        knows,
+    )
+    .await;
     assert_eq!(rejoin(&eu.node, ORDERS).await.aside, "");
     assert_eq!(ends_equal(&eu.node, winner, ORDERS).await.len(), 47);
 }
@@ -90,7 +95,7 @@ async fn a_mirror_that_resumes_takes_the_floor_of_its_origin_and_not_its_own_pos
     assert_eq!(ends_equal(&us.node, eu, ORDERS).await.len(), 3_382);
 
     us.node.kill9().await;
-    // In the middle of a batch.
+    // Move the floor into the middle of a batch.
     let said = eu.says("stream purge orders --before 1000 --yes");
     assert_eq!(describe(eu, ORDERS).await.shards[0].floor, 1_000, "{said}");
     publish(&history, eu, ORDERS, 18).await.unwrap();
@@ -98,7 +103,7 @@ async fn a_mirror_that_resumes_takes_the_floor_of_its_origin_and_not_its_own_pos
     let us = &us.node;
     let has_heard = |now: &v1::Stream| now.shards[0].floor > 1 && now.shards[0].tail == 3_401;
     wait_for("the mirror resumes", async || describe(us, ORDERS).await, has_heard).await;
-    // What follows the first answer does not move it either.
+    // Later frames must not move the floor either.
     publish(&history, eu, ORDERS, 1).await.unwrap();
     assert_eq!(ends_equal(us, eu, ORDERS).await.len(), 2_402);
     assert_eq!(describe(us, ORDERS).await.shards[0].floor, 1_000);
@@ -115,7 +120,7 @@ fn expiring(name: &str, max_age: Duration) -> v1::StreamSpec {
     }
 }
 
-/// Waits until a message that is published now has expired, in a new stream: so would have any older one.
+/// Waits until a fresh message in a new stream has expired, which proves that older messages are also due.
 async fn expiry_passes(node: &Node, stream: &str, max_age: Duration) {
     create(node, expiring(stream, max_age)).await;
     publish(&History::default(), node, stream, 1).await.unwrap();
@@ -124,7 +129,7 @@ async fn expiry_passes(node: &Node, stream: &str, max_age: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_expires_in_a_copy_that_is_fenced_or_set_aside() {
-    // Time enough for eu to hear of the promotion on a busy machine.
+    // Long enough for eu to detect the promotion on a loaded machine.
     const MAX_AGE: Duration = Duration::from_secs(12);
     let (eu, us) = two().await;
     let (eu, us) = (&eu.node, &us.node);
@@ -137,7 +142,7 @@ async fn nothing_expires_in_a_copy_that_is_fenced_or_set_aside() {
     force(us).await;
     publish(&history, eu, ORDERS, 19).await.unwrap();
     let unmirrored = async |stream: &str| {
-        // A copy that was taken over serves only local reads.
+        // A fenced copy serves only local reads.
         let open = v1::ReadOpen {
             stream: stream.into(),
             stop_at_tail: true,
@@ -162,19 +167,19 @@ async fn nothing_expires_in_a_copy_that_is_fenced_or_set_aside() {
     assert_eq!(unmirrored(ORDERS).await, only_eu);
     let rejoined = rejoin(eu, ORDERS).await;
     assert_eq!(rejoined.aside_messages, 19);
-    // They are overdue by now.
+    // The messages are past `max_age` by now.
     expiry_passes(eu, "while-aside", Duration::from_secs(2)).await;
     assert_eq!(unmirrored(&rejoined.aside).await, only_eu);
-    // The limit holds where the stream is written.
+    // The limit still applies in the writer.
     wait_for(
-        "us lets its messages expire",
+        "the messages expire in us",
         async || read(us, ORDERS).await,
         Vec::is_empty,
     )
     .await;
 }
 
-/// Asks a node for all of eu's stream `large`, with credit for all of it and a small window. Nobody takes the answer.
+/// Opens a forwarded read of eu's stream `large` with plenty of credit and a small window. The response is never read.
 async fn stalled_reader(node: &Node) -> Streaming<v1::ReadSessionResponse> {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.client_addr())).unwrap();
     let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
@@ -219,7 +224,7 @@ async fn readers_that_take_nothing_through_the_link_do_not_freeze_mirrors() {
     let are_full = |(before, after): &(f64, f64)| before == after && *after >= f64::from(READERS << 20);
     wait_for("the readers' windows are full", handed_out, are_full).await;
 
-    // A mirror that follows already, and a new one that needs more than any window.
+    // Check an existing mirror, and a new one that needs more data than any window holds.
     let history = History::default();
     for _ in 0..10 {
         publish(&history, eu, ORDERS, 10).await.unwrap();
@@ -229,6 +234,6 @@ async fn readers_that_take_nothing_through_the_link_do_not_freeze_mirrors() {
     catches_up(us, eu, "large").await;
     history.check(ORDERS, &ends_equal(us, eu, ORDERS).await).unwrap();
     let link = links(us).await.remove(0);
-    assert_eq!(link.open_calls, READERS, "they were stalled all the time: {link:?}");
+    assert_eq!(link.open_calls, READERS, "the readers stayed stalled: {link:?}");
     drop(readers);
 }

@@ -1,4 +1,4 @@
-//! Reads, consumers and health in a region whose stream was taken over, or whose origin is unreachable.
+//! Reads, consumers and health checks in a region whose stream is fenced or whose origin is unreachable.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::gateways::{Region, link_named};
 use crate::harness::{Failure, TIMEOUT};
 use crate::mirrors::two;
 
-/// eu writes `orders`, which has the message "old", and us mirrors it.
+/// Starts eu with a stream `orders` that holds the message "old", and us with a mirror of it.
 async fn mirrored_orders() -> (Region, Region) {
     let (eu, us) = two().await;
     eu.says("stream create orders");
@@ -85,7 +85,7 @@ async fn consumers_in_a_region_that_was_taken_over_are_refused() {
     let ended = tokio::time::timeout(TIMEOUT, worker.next()).await.unwrap();
     let reopened = client.consumer(ORDERS, "worker").open().await;
     for error in [polled.err(), ended.err(), reopened.err(), poll().await.err()] {
-        let error = error.expect("the consumer is refused");
+        let error = error.expect("the consumer must be rejected");
         assert_eq!(
             (error.reason.as_str(), error.cluster()),
             ("STREAM_IS_MIRROR", Some("us"))

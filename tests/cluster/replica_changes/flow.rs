@@ -1,4 +1,4 @@
-//! A publisher and a reader that go on while replicas come and go, and what must be found afterwards.
+//! A publisher and a tailing reader that run during replica changes, and the checks on their results.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,31 +14,31 @@ use tokio_util::sync::CancellationToken;
 use crate::harness::api::{Event, Read};
 use crate::harness::{Api, Cluster, Node, TIMEOUT, until};
 
-/// Between two messages of a flow.
+/// Delay between two publishes.
 const PACE: Duration = Duration::from_millis(4);
 
 pub fn client(cluster: &Cluster) -> Client {
     Client::new(ClientConfig::new(cluster.addresses())).unwrap()
 }
 
-/// What a flow has seen.
+/// The observations of a workload.
 #[derive(Default)]
 pub struct Seen {
-    /// Message number → shard and sequence.
+    /// Shard and sequence by message number.
     pub acked: BTreeMap<u64, (u32, u64)>,
     pub longest: Duration,
-    /// Messages that the reader has seen.
+    /// Number of messages that the reader has received.
     read: u64,
     pub failures: Vec<String>,
 }
 
-/// One publisher that goes on whatever happens, and one reader at the tail that stays in one session.
+/// One continuous publisher, and one tailing reader that must keep a single session.
 pub struct Flow {
     pub stream: String,
     stop: CancellationToken,
     seen: Arc<Mutex<Seen>>,
     publishing: JoinHandle<()>,
-    /// By shard: the sequences that were read, and what each held.
+    /// Returns the payloads that were read, by shard and sequence.
     reading: JoinHandle<BTreeMap<(u32, u64), Vec<u8>>>,
     stop_reading: CancellationToken,
 }
@@ -67,7 +67,7 @@ pub async fn publish(client: Client, stream: String, stop: CancellationToken, se
         let message = Message::new(format!("{stream}.{}", n % 16), format!("message {n}"));
         match publisher.publish(&message).await {
             Ok(ack) => tx.send((n, Instant::now(), ack)).await.unwrap(),
-            Err(e) => seen.lock().failures.push(format!("message {n} was not taken: {e}")),
+            Err(e) => seen.lock().failures.push(format!("message {n} was rejected: {e}")),
         }
         n += 1;
         tokio::time::sleep(PACE).await;
@@ -77,7 +77,7 @@ pub async fn publish(client: Client, stream: String, stop: CancellationToken, se
     acks.await.unwrap();
 }
 
-/// Reads from the beginning, in one session, until told to stop.
+/// Reads from the beginning in a single session until `stop` is cancelled.
 async fn read(
     addr: String,
     stream: String,
@@ -122,12 +122,12 @@ async fn read(
 }
 
 impl Flow {
-    /// `reader`: the node whose session reads.
+    /// `reader` is the index of the node that serves the read session.
     pub fn start(cluster: &Cluster, stream: &str, reader: usize) -> Self {
         Self::start_with(client(cluster), cluster, stream, reader)
     }
 
-    /// The publisher is connected to this node, whoever leads.
+    /// Like `start`, but the publisher always uses node `at`, regardless of the leader.
     pub fn start_at(cluster: &Cluster, stream: &str, at: usize) -> Self {
         let mut config = ClientConfig::new([cluster[at].client_addr()]);
         config.learn_nodes = false;
@@ -154,10 +154,10 @@ impl Flow {
         self.seen.lock().acked.len()
     }
 
-    /// Waits until so many more are acknowledged: it goes on.
+    /// Waits until `more` further messages are acknowledged.
     pub async fn goes_on(&self, more: usize) {
         let before = self.acked();
-        until("publishing goes on", async || {
+        until("publishing continues", async || {
             let seen = self.seen.lock();
             assert!(seen.failures.is_empty(), "{}: {:#?}", self.stream, seen.failures);
             seen.acked.len() >= before + more
@@ -165,19 +165,19 @@ impl Flow {
         .await;
     }
 
-    /// The longest wait for an acknowledgement since the last call.
+    /// Returns the longest publish latency since the previous call.
     pub fn longest(&self) -> Duration {
         std::mem::take(&mut self.seen.lock().longest)
     }
 
-    /// Ends it and checks everything: each message is there once, where its acknowledgement says, in order.
+    /// Stops the workload, and checks that each message is stored exactly once, in order, at its acknowledged position.
     pub async fn end(self, node: &Node) {
         self.stop.cancel();
         tokio::time::timeout(TIMEOUT, self.publishing)
             .await
             .expect("the publisher ends")
             .unwrap();
-        // A replica may be leaving the node in this moment.
+        // Retry, because a replica may be moving off this node.
         let begun = Instant::now();
         let stored: Vec<Read> = loop {
             match node.api().await.read_all(&self.stream).await {
@@ -185,11 +185,11 @@ impl Flow {
                 Err(failure) if failure.retry == "did_not_happen" && begun.elapsed() < TIMEOUT => {
                     println!("read again: {failure:?}");
                 }
-                Err(failure) => panic!("not everything is read: {failure:?}"),
+                Err(failure) => panic!("cannot read the stream: {failure:?}"),
             }
         };
         let total = stored.len() as u64;
-        until("the reader has everything", async || self.seen.lock().read >= total).await;
+        until("the reader has caught up", async || self.seen.lock().read >= total).await;
         self.stop_reading.cancel();
         let read = tokio::time::timeout(TIMEOUT, self.reading)
             .await
@@ -202,13 +202,13 @@ impl Flow {
         let mut found: BTreeMap<u64, (u32, u64)> = BTreeMap::new();
         for m in &stored {
             let expected = next.entry(m.shard).or_insert(1);
-            assert_eq!(m.sequence, *expected, "{}: shard {} has a hole", self.stream, m.shard);
+            assert_eq!(m.sequence, *expected, "{}: shard {} has a gap", self.stream, m.shard);
             *expected += 1;
             let text = String::from_utf8(m.record.payload.clone()).unwrap();
             let n: u64 = text.strip_prefix("message ").unwrap().parse().unwrap();
             assert!(
                 found.insert(n, (m.shard, m.sequence)).is_none(),
-                "{}: {text} is there twice",
+                "{}: {text} is duplicated",
                 self.stream
             );
             let before = last.insert((m.shard, m.record.subject.clone()), n);
@@ -220,16 +220,12 @@ impl Flow {
             if let Some(payload) = read.get(&(m.shard, m.sequence)) {
                 assert_eq!(
                     payload, &m.record.payload,
-                    "{}: the reader saw something else",
+                    "{}: the reader received a different payload",
                     self.stream
                 );
             }
         }
-        assert_eq!(
-            found, seen.acked,
-            "{}: what is stored is what was acknowledged",
-            self.stream
-        );
+        assert_eq!(found, seen.acked, "{}: the stored messages match the acks", self.stream);
         println!(
             "{}: {} messages stored, {} seen by the reader in its one session",
             self.stream,

@@ -1,5 +1,7 @@
-//! Replicas come, go and move while streams are published to and read: nothing that was acknowledged is lost, repeated or
-//! reordered, publishers see latency and no errors, and readers at the tail go on in the same session.
+//! Adding, removing and moving replicas under load.
+//!
+//! No acknowledged message may be lost, duplicated or reordered. Publishers see only latency, not errors, and tailing
+//! readers keep their sessions.
 
 mod flow;
 
@@ -22,7 +24,7 @@ fn command(node: &Node, line: &str) -> Command {
     cli(&node.client_addr(), node.place(), line)
 }
 
-/// Runs the command line beside everything else.
+/// Runs a CLI command without blocking the runtime.
 async fn run(node: &Node, line: &str) -> Output {
     let mut command = command(node, line);
     tokio::task::spawn_blocking(move || command.output().unwrap())
@@ -30,7 +32,7 @@ async fn run(node: &Node, line: &str) -> Output {
         .unwrap()
 }
 
-/// Runs a command that must work; gives what it said.
+/// Runs a CLI command that must succeed, and returns its stderr.
 async fn well(node: &Node, line: &str) -> String {
     let begun = Instant::now();
     let out = run(node, line).await;
@@ -56,7 +58,7 @@ async fn create(client: &Client, name: &str, shards: u32, replicas: u32, dedicat
     }
 }
 
-/// Whether each shard of the stream has so many voters, all current, on so many nodes.
+/// Returns true if every shard has exactly `replicas` current voters on distinct nodes, and no change in progress.
 fn has_replicas(report: &GetReportResponse, replicas: u32) -> bool {
     report.shards.iter().all(|shard| {
         let group = report.groups.iter().find(|g| g.group_id == shard.group_id).unwrap();
@@ -73,7 +75,7 @@ async fn edited(cluster: &Cluster, client: &Client, flow: &Flow, replicas: u32) 
     )
     .await;
     assert!(said.contains("replicas are in place"), "{said}");
-    // Messages go on coming: on a busy machine one of them may lag for a moment.
+    // Poll, because a replica may lag briefly under load.
     until("every replica is current", async || {
         let report = client.cluster_report(Some(&flow.stream), Vec::new()).await.unwrap();
         has_replicas(&report, replicas)
@@ -87,7 +89,7 @@ async fn edited(cluster: &Cluster, client: &Client, flow: &Flow, replicas: u32) 
     );
 }
 
-/// One, three, five, one: of a stream that shares its groups with others, and of one that has its own.
+/// Scales a pooled stream and a dedicated stream from one replica to three, five and back to one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_streams_replicas_are_changed_while_it_is_published_to() {
     let cluster = Cluster::start(5, Options::plain()).await;
@@ -115,7 +117,7 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
             edited(&cluster, &client, &flows[1], replicas),
         );
     }
-    // It has groups of its own now, and its neighbour is where it was.
+    // The pooled stream has moved to its own groups, and its neighbour has not moved.
     let report = client.cluster_report(Some("pooled"), Vec::new()).await.unwrap();
     assert!(report.groups.iter().all(|g| !g.pooled && g.shards == 1), "{report:#?}");
     let report = client.cluster_report(Some("beside"), Vec::new()).await.unwrap();
@@ -123,7 +125,7 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
     for flow in flows {
         flow.end(&cluster[3]).await;
     }
-    // What the nodes have given up is gone from them: nothing is kept aside, nothing is under way.
+    // All removed replicas are deleted, nothing is quarantined, and no change is pending.
     until("every removed replica is confirmed and the plan is empty", async || {
         let plan = client.plan().await.unwrap();
         plan.actions.is_empty()
@@ -134,16 +136,16 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
     }
 }
 
-/// A shard leaves its group only while every replica is there to seal it. One that falls silent before is noticed, the move is
-/// given up, and goes its way when the node is back; nobody who publishes waits for any of it.
+/// A shard can leave its group only if every replica confirms the seal. If one stops responding, the move is aborted
+/// and retried when the node returns. Publishes are not blocked during that time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_does_not_move_while_a_node_is_away() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
     let client = client(&cluster);
     create(&client, "pooled", 1, 3, false).await;
-    // Leaders of new groups are spread over the nodes first.
+    // Wait for leader balancing to finish.
     let (mut leader, mut since) = (None, Instant::now());
-    until("it has a leader, who stays", async || {
+    until("the leader is stable", async || {
         let report = client.cluster_report(Some("pooled"), Vec::new()).await.unwrap();
         if std::mem::replace(&mut leader, report.groups[0].leader_node) != leader {
             since = Instant::now();
@@ -152,22 +154,22 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
     })
     .await;
     let led_by = leader.unwrap();
-    // Who is connected to the silent node itself notices that later than those beside it.
+    // Publish through the leader. A client of the paused node would take longer to detect the pause.
     let flow = Flow::start_at(&cluster, "pooled", led_by as usize - 1);
     flow.goes_on(50).await;
     let silent = (0..3).rev().find(|i| *i as u64 + 1 != led_by).unwrap();
     let asked = (0..3).find(|i| *i != silent).unwrap();
     cluster.pause(silent);
     let out = run(&cluster[asked], "stream edit pooled --replicas 1 --within 1s").await;
-    assert!(!out.status.success(), "a replica is silent");
-    until("the move is given up", async || {
+    assert!(!out.status.success(), "a replica is unresponsive");
+    until("the move is aborted", async || {
         cluster
             .nodes
             .iter()
             .any(|node| node.has_logged(&["the shard does not move"]))
     })
     .await;
-    until("the plan tells what it waits for", async || {
+    until("the plan reports the unavailable replica", async || {
         let plan = client.plan().await.unwrap();
         let blocked: Vec<_> = plan.actions.iter().map(|action| action.blocked_by.clone()).collect();
         blocked
@@ -185,7 +187,7 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
     flow.end(&cluster[asked]).await;
 }
 
-/// A node that gave a replica away may get one of the same group again, under another id.
+/// After a replica moves away, its node can receive a new replica of the same group, with a new id.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_goes_to_another_node_and_back() {
     let cluster = Cluster::start(3, Options::plain()).await;
@@ -215,7 +217,7 @@ async fn a_shard_goes_to_another_node_and_back() {
             index: 0,
         };
         let begun = Instant::now();
-        // Right after a move the node may not have cleared out yet what it had.
+        // Retry, because the node may not have deleted its previous replica yet.
         let moved = async || client.move_replica(shard.clone(), &at, to, false).await;
         until("the move has begun", async || match moved().await {
             Ok(_) => true,
@@ -226,7 +228,7 @@ async fn a_shard_goes_to_another_node_and_back() {
         })
         .await;
         let to = to.clone();
-        until("the replica is there alone", async || {
+        until("only the target node has a replica", async || {
             let ((name, _), alone) = place().await;
             alone && name == to
         })
@@ -238,11 +240,11 @@ async fn a_shard_goes_to_another_node_and_back() {
             flow.longest()
         );
         let ((_, id), _) = place().await;
-        assert!(!ids.contains(&id), "replica ids are not given twice: {ids:?}, {id}");
+        assert!(!ids.contains(&id), "replica ids are never reused: {ids:?}, {id}");
         ids.push(id);
         at = to;
     }
-    // An order whose answer was lost is sent again, and has the same answer.
+    // A retry with the same request id returns the same response.
     let order = v1::MoveReplicaRequest {
         target: Some(v1::move_replica_request::Target::Shard(v1::ShardAddress {
             stream: "there".into(),
@@ -261,7 +263,7 @@ async fn a_shard_goes_to_another_node_and_back() {
     flow.end(&cluster[1]).await;
 }
 
-/// A node is drained, removed, and its name taken by another one, which gets another id.
+/// After a node is drained and removed, a new node can take its name and receives a new id.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_drained_and_removed() {
     let mut cluster = Cluster::start(4, Options::plain()).await;
@@ -278,7 +280,10 @@ async fn a_node_is_drained_and_removed() {
         flow.goes_on(50).await;
     }
     let said = String::from_utf8(run(&cluster[0], "node remove node-4 --yes").await.stderr).unwrap();
-    assert!(said.contains("still holds"), "refused with numbers: {said}");
+    assert!(
+        said.contains("still holds"),
+        "the error gives the replica count: {said}"
+    );
     let said = well(&cluster[0], "node drain node-4 --within 120s").await;
     assert!(said.contains("it is empty"), "{said}");
     for flow in &flows {
@@ -293,7 +298,7 @@ async fn a_node_is_drained_and_removed() {
         .find(|n| n.name == "node-4")
         .unwrap();
     assert_eq!((drained.replicas, drained.leaders), (0, 0), "{drained:?}");
-    // Of three nodes left, none can go without breaking a group of three.
+    // The drained node can be removed, because three nodes remain.
     well(&cluster[0], "node remove node-4 --yes").await;
     cluster[3].term();
     cluster[3].wait_exit().await;
@@ -325,7 +330,7 @@ async fn a_node_is_drained_and_removed() {
     }
 }
 
-/// A node that is gone for longer than it may be is replaced, and what it held is rebuilt on another one.
+/// The replicas of a node that is offline for longer than `replace_after` are rebuilt on other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_a_lost_node_held_is_rebuilt() {
     let mut cluster = Cluster::start(4, Options::plain().flag("--replace-after", "4s")).await;
@@ -340,7 +345,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
     let held = report.groups.iter().filter(|g| g.voters == 3).flat_map(|g| &g.replicas);
     let mut count: BTreeMap<u64, u32> = BTreeMap::new();
     held.for_each(|r| *count.entry(r.node_id).or_default() += 1);
-    // Not the one that the readers are at.
+    // Do not kill the node that serves the readers.
     let lost = *count
         .iter()
         .filter(|(id, _)| **id > 1)
@@ -349,7 +354,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
         .0;
     let begun = Instant::now();
     cluster[lost as usize - 1].kill9().await;
-    until("every group has three replicas on nodes that are there", async || {
+    until("every group has three replicas on live nodes", async || {
         let Ok(report) = client.cluster_report(None, Vec::new()).await else {
             return false;
         };
@@ -373,9 +378,9 @@ async fn what_a_lost_node_held_is_rebuilt() {
         flow.goes_on(50).await;
         println!("{}: longest publish {:?}", flow.stream, flow.longest());
     }
-    // It comes back with what it had, which nobody wants any more.
+    // The node returns with replicas that were removed in the meantime.
     cluster[lost as usize - 1].restart().await;
-    until("what it has left is removed", async || {
+    until("the obsolete replicas are deleted", async || {
         cluster[lost as usize - 1].has_logged(&["what a removed replica had left here is removed"])
     })
     .await;
@@ -384,7 +389,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
     }
 }
 
-/// Each node in turn is stopped and started again, and nobody waits longer than a second.
+/// A rolling restart delays publishes only briefly.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_is_hardly_noticed() {
     let mut cluster = Cluster::start(3, Options::plain()).await;
@@ -400,7 +405,7 @@ async fn a_rolling_restart_is_hardly_noticed() {
     let goes_on = async || {
         for (_, seen, _) in &flows {
             let before = seen.lock().acked.len();
-            until("publishing goes on", async || {
+            until("publishing continues", async || {
                 assert!(seen.lock().failures.is_empty(), "{:#?}", seen.lock().failures);
                 seen.lock().acked.len() > before + 100
             })
@@ -413,7 +418,7 @@ async fn a_rolling_restart_is_hardly_noticed() {
         for (_, seen, _) in &flows {
             seen.lock().longest = Duration::ZERO;
         }
-        // It comes back where clients know it.
+        // Restart at the same client address.
         let client_addr = cluster[at].client_addr();
         cluster[at].set_client_listen(&client_addr);
         let begun = Instant::now();
@@ -431,7 +436,7 @@ async fn a_rolling_restart_is_hardly_noticed() {
         .await;
         goes_on().await;
         let stall = flows.iter().map(|(_, seen, _)| seen.lock().longest).max().unwrap();
-        println!("node {at}: stopped in {stopped:?}, longest publish meanwhile {stall:?}");
+        println!("node {at}: stopped in {stopped:?}, longest publish during the restart {stall:?}");
         longest = longest.max(stall);
     }
     println!("longest publish of the rolling restart: {longest:?}");
@@ -448,18 +453,16 @@ async fn a_rolling_restart_is_hardly_noticed() {
         for m in &stored {
             let text = String::from_utf8(m.record.payload.clone()).unwrap();
             let n: u64 = text.strip_prefix("message ").unwrap().parse().unwrap();
-            assert!(
-                found.insert(n, (m.shard, m.sequence)).is_none(),
-                "{text} is there twice"
-            );
+            assert!(found.insert(n, (m.shard, m.sequence)).is_none(), "{text} is duplicated");
         }
         assert_eq!(found, seen.acked);
     }
-    // One second is the promise; `make bench FIGURE=rolling-restart` measures it, in a release build with the machine to itself.
+    // The target is one second. `make bench FIGURE=rolling-restart` measures it with a release build on an idle
+    // machine.
     assert!(longest < Duration::from_secs(3), "{longest:?}");
 }
 
-/// A node whose disk fails ends, and until it has, its clients are told to go on elsewhere: the others take what it cannot.
+/// A node exits when its disk fails. Until then it returns retryable errors, so that clients move to other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_sends_its_clients_to_the_others() {
     const VICTIM: usize = 1;
@@ -486,7 +489,7 @@ async fn a_node_whose_disk_fails_sends_its_clients_to_the_others() {
             }
         });
     }
-    until("they publish", async || acked.load(Ordering::Relaxed) > 500).await;
+    until("publishing has started", async || acked.load(Ordering::Relaxed) > 500).await;
     cluster[VICTIM].faults("fail-sync 1 1000000 EIO /log/");
     assert!(!cluster[VICTIM].wait_exit().await.success());
     stop.cancel();
