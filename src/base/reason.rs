@@ -48,30 +48,30 @@ reasons! {
     ANSWER_FORGOTTEN: FailedPrecondition, MayHaveHappened, "This producer sequence was used too long ago, and the server no longer remembers its result.";
     ANSWER_TOO_LARGE: OutOfRange, CannotWork, "The response would exceed 16 MiB. Request less data at a time.";
     BAD_BATCH: InvalidArgument, CannotWork, "The batch does not follow the [batch format](batch.md).";
-    BAD_CHANGE: InvalidArgument, CannotWork, "The requested change to replicas or Raft groups is invalid. The message says why.";
-    BAD_CONSUMER: InvalidArgument, CannotWork, "The consumer settings are invalid. The message says why.";
+    BAD_CHANGE: InvalidArgument, CannotWork, "The requested change to replicas or Raft groups is invalid. The error text says why.";
+    BAD_CONSUMER: InvalidArgument, CannotWork, "The consumer settings are invalid. The error text says why.";
     BAD_CURSOR: InvalidArgument, CannotWork, "The cursor is malformed, or belongs to an earlier stream with the same name. Start again without it.";
     BAD_EXPECTATION: InvalidArgument, CannotWork, "The expectation is not valid for this stream, or names a subject that belongs to another shard.";
     BAD_FILTER: InvalidArgument, CannotWork, "A subject filter is malformed, or there are more than 64 filters.";
-    BAD_MESSAGE: InvalidArgument, CannotWork, "The subject, key, message ID or headers are invalid. The message says why.";
-    BAD_NODE: InvalidArgument, CannotWork, "The node's name, zone or tags are invalid. The message says why.";
+    BAD_MESSAGE: InvalidArgument, CannotWork, "The subject, key, message ID or headers are invalid. The error text says why.";
+    BAD_NODE: InvalidArgument, CannotWork, "The node's name, zone or tags are invalid. The error text says why.";
     BAD_PRODUCER: InvalidArgument, CannotWork, "The producer ID is 0. Omit it to have the server assign one.";
     BAD_PRODUCER_SEQUENCE: InvalidArgument, CannotWork, "The producer sequence is 0. Sequences start at 1.";
-    BAD_REQUEST: InvalidArgument, CannotWork, "A field is missing or out of range. The message names it.";
-    BAD_SETTINGS: InvalidArgument, CannotWork, "A cluster setting is out of range. The message names it.";
+    BAD_REQUEST: InvalidArgument, CannotWork, "A field is missing or out of range. The error text names it.";
+    BAD_SETTINGS: InvalidArgument, CannotWork, "A cluster setting is out of range. The error text names it.";
     BAD_SPEC: InvalidArgument, CannotWork, "The stream spec is invalid, or `update_mask` names a field that cannot \
-        be changed. The message has the details.";
+        be changed. The error text has the details.";
     BATCH_LARGER_THAN_STREAM: InvalidArgument, CannotWork, "The batch exceeds the stream's limits, so it would not fit even if the stream were empty.";
     BATCH_TOO_LARGE: InvalidArgument, CannotWork, "The batch exceeds 8 MiB. Use smaller batches, or publish fewer messages per request.";
     CLUSTER_NOT_FOUND: NotFound, CannotWork, "No linked cluster has this name. List the links with `mainstem gateway ls`.";
     CLUSTER_UNREACHABLE: Unavailable, DidNotHappen, "This node cannot reach the other cluster. Retry, or connect to that cluster directly.";
     COMPRESSION_UNKNOWN: Unimplemented, CannotWork, "The request uses an unsupported compression. Use gzip or deflate.";
-    CONSUMERS_OVERLAP: AlreadyExists, CannotWork, "Another consumer of this work queue already receives some of these subjects. The message names it.";
-    CONSUMER_DIFFERS: AlreadyExists, CannotWork, "A consumer with this name exists with different settings. The message lists the differences.";
+    CONSUMERS_OVERLAP: AlreadyExists, CannotWork, "Another consumer of this work queue already receives some of these subjects. The error text names it.";
+    CONSUMER_DIFFERS: AlreadyExists, CannotWork, "A consumer with this name exists with different settings. The error text lists the differences.";
     CONSUMER_NOT_FOUND: NotFound, CannotWork, "The stream has no consumer with this name.";
     COUNTER_FULL: FailedPrecondition, CannotWork | DidNotHappen, "The counter would overflow its 64-bit range.";
     DAMAGED: DataLoss, CannotWork, "Stored data is corrupt and is not served. Check the node's log and see [Recovery](../operate/recovery.md).";
-    DELETED: NotFound, CannotWork, "The message has been deleted or purged.";
+    DELETED: NotFound, CannotWork, "The error text has been deleted or purged.";
     DISK_LOW: ResourceExhausted, DidNotHappen, "The node is low on disk space. Free some space, or lower the stream limits. Reads still work.";
     EARLIER_UNKNOWN: Unavailable, DidNotHappen, "An earlier batch from this producer has an unknown outcome. Resend that batch first, then this one.";
     EXPECTATION_FAILED: FailedPrecondition, CannotWork, "The publish expectation was not met. `actual` holds the current value.";
@@ -82,11 +82,11 @@ reasons! {
     GROUP_SHARED: FailedPrecondition, CannotWork, "The shard shares its Raft group with other shards, which would also move. Set `whole_group` to allow this.";
     GROUP_STOPPED: Unavailable, DidNotHappen, "The shard's Raft group is not running on this node. Check the node's log.";
     HANDING_OVER: Unavailable, DidNotHappen, "The stream is failing over to another cluster. Retry shortly.";
-    HAND_OVER_FAILED: FailedPrecondition, DidNotHappen | MayHaveHappened, "The leadership transfer failed. The message says why.";
-    HEADER_NOT_ALLOWED: InvalidArgument, CannotWork, "A header requests a feature that the stream does not allow, such as a TTL. The message names the setting.";
-    IN_FLIGHT: FailedPrecondition, DidNotHappen, "A conflicting operation is in progress and must finish first. The message names it.";
+    HAND_OVER_FAILED: FailedPrecondition, DidNotHappen | MayHaveHappened, "The leadership transfer failed. The error text says why.";
+    HEADER_NOT_ALLOWED: InvalidArgument, CannotWork, "A header requests a feature that the stream does not allow, such as a TTL. The error text names the setting.";
+    IN_FLIGHT: FailedPrecondition, DidNotHappen, "A conflicting operation is in progress and must finish first. The error text names it.";
     LEADERLESS: Unavailable, DidNotHappen, "The Raft group has no leader. Retry if an election is in progress, or \
-        bring its offline nodes back. The message has the replica counts.";
+        bring its offline nodes back. The error text has the replica counts.";
     LIMIT_REACHED: ResourceExhausted, CannotWork, "The maximum number of such resources has been reached; see \
         [Limits](limits.md). Removed streams count until their grace period ends.";
     MAP_CHANGED: FailedPrecondition, DidNotHappen, "The stream's shard map has changed. Partition the messages again with the map whose epoch is in `actual`.";
@@ -95,7 +95,7 @@ reasons! {
         raise `duplicate_ids_max`, or shorten `duplicate_window`.";
     MESSAGE_TOO_LARGE: InvalidArgument, CannotWork, "The message exceeds the size limit of the stream or the server.";
     METHOD_UNKNOWN: Unimplemented, CannotWork, "The gRPC service or method does not exist. The server may be older than the client.";
-    MIRROR_FAILED: FailedPrecondition, CannotWork, "The mirror cannot be created or changed as requested in its current state. The message says why.";
+    MIRROR_FAILED: FailedPrecondition, CannotWork, "The mirror cannot be created or changed as requested in its current state. The error text says why.";
     NAMELESS_CERTIFICATE: Unauthenticated, CannotWork, "The client certificate has neither a common name nor a subject alternative name.";
     NAME_TAKEN: AlreadyExists, CannotWork, "Another stream now has this name.";
     NODE_HOLDS_REPLICAS: FailedPrecondition, DidNotHappen, "The node still holds replicas. Drain it first, or force the removal.";
@@ -104,12 +104,12 @@ reasons! {
     NODE_REMOVED: FailedPrecondition, CannotWork, "The node was removed from the cluster. Its machine can rejoin with an empty data directory.";
     NODE_SILENT: Unavailable, DidNotHappen | MayHaveHappened, "The node that leads the Raft group did not respond to the node that received the request.";
     NODE_TOO_OLD: FailedPrecondition, CannotWork, "The cluster uses features that this node does not support. Upgrade the node.";
-    NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible live nodes than requested replicas. The message has the counts.";
+    NOT_ENOUGH_NODES: FailedPrecondition, DidNotHappen, "There are fewer eligible live nodes than requested replicas. The error text has the counts.";
     NOT_INITIALISED: Unavailable, DidNotHappen, "The cluster has not been bootstrapped yet.";
     NOT_LEADER: Unavailable, DidNotHappen, "No leader responded within 5 seconds, or no replica could serve the read. Retry.";
     NOT_READY: Unavailable, DidNotHappen, "The catalog is not ready on this node. Retry.";
     NOT_RETAINED: OutOfRange, CannotWork, "The sequence is below the shard's first retained message, or beyond its \
-        last message. The message gives both bounds.";
+        last message. The error text gives both bounds.";
     NOT_SETTLED: DeadlineExceeded, MayHaveHappened, "The change is committed but has not taken effect on every node yet. Check its state again.";
     NOT_THIS_CLUSTER: Unavailable, DidNotHappen, "This node does not belong to the cluster named in `mainstem-cluster-id`. Use another address.";
     NO_MESSAGE: NotFound, CannotWork, "No matching message is retained.";
@@ -117,7 +117,7 @@ reasons! {
     NO_OPEN: InvalidArgument, CannotWork, "The first frame of a session must be `open`.";
     NO_QUORUM: Unavailable, DidNotHappen, "The Raft group has no reachable quorum, or its leadership could not be \
         confirmed. Retry. An earlier attempt with an unknown outcome may still be stored.";
-    NO_REPLICA_THERE: FailedPrecondition, CannotWork, "The Raft group has no replica on this node.";
+    NO_REPLICA_THERE: FailedPrecondition, CannotWork, "The Raft group has no replica on the specified node.";
     NO_STREAM_FOR_SUBJECT: NotFound, CannotWork, "No stream accepts this subject. Create one that does.";
     NO_SUCH_SHARD: InvalidArgument, CannotWork, "The shard does not exist. Shards are numbered from 0.";
     OTHER_CLUSTER: FailedPrecondition, CannotWork, "The node belongs to another cluster.";
@@ -138,7 +138,7 @@ reasons! {
         cluster. Its operator can grant it with `mainstem gateway add`.";
     REMOVAL_DENIED: FailedPrecondition, CannotWork, "The stream has `deny_purge` or `deny_delete`, which cannot be \
         unset. Messages are removed only by retention limits or by removing the stream.";
-    REPLICA_THERE: FailedPrecondition, CannotWork, "The Raft group already has a replica on this node.";
+    REPLICA_THERE: FailedPrecondition, CannotWork, "The Raft group already has a replica on the specified node.";
     REQUESTS_FULL: ResourceExhausted, DidNotHappen, "The catalog holds too many recent request IDs. Retry later.";
     REQUEST_ID_REUSED: InvalidArgument, CannotWork, "This request ID was already used for a different request.";
     REQUEST_TOO_LARGE: InvalidArgument, CannotWork, "The request exceeds 16 MiB, before or after decompression. Send less data at a time.";
@@ -156,7 +156,7 @@ reasons! {
     STORE_TAKEN: FailedPrecondition, CannotWork, "This data directory has already joined as another node, so this disk is a copy.";
     STREAM_CHANGED: Unavailable, DidNotHappen, "The stream was removed or its subjects changed during the request. Refresh the stream's metadata and retry.";
     STREAM_CREATING: Unavailable, DidNotHappen, "The stream is still being created. Retry.";
-    STREAM_DIFFERS: AlreadyExists, CannotWork, "A stream with this name exists with a different spec. The message lists the differences.";
+    STREAM_DIFFERS: AlreadyExists, CannotWork, "A stream with this name exists with a different spec. The error text lists the differences.";
     STREAM_FULL: ResourceExhausted, DidNotHappen | MayHaveHappened, "The stream is at its limit and discards new \
         messages, or a divisible batch exceeds `batch_work_max` and must be split. The retry class is \
         `may_have_happened` if an earlier attempt of the batch may still be stored.";
@@ -166,7 +166,7 @@ reasons! {
     STREAM_NOT_FOUND: NotFound, CannotWork, "The stream does not exist. If exactly one linked cluster has a stream with this name, `cluster` names it.";
     STREAM_REMOVED: NotFound, CannotWork, "The stream was removed during the request.";
     STREAM_SEALED: FailedPrecondition, CannotWork, "The stream is permanently sealed, so messages cannot be added or removed. Publish to another stream.";
-    SUBJECTS_OVERLAP: AlreadyExists, CannotWork, "Another stream already accepts some of these subjects. The message names it.";
+    SUBJECTS_OVERLAP: AlreadyExists, CannotWork, "Another stream already accepts some of these subjects. The error text names it.";
     SUBJECT_EXPECTATION_UNSUPPORTED: InvalidArgument, CannotWork, "The stream is partitioned by key, or the wildcard \
         in the expectation matches more than 1,000 subjects. Use a narrower filter, or expect the shard's last \
         sequence instead.";
@@ -189,7 +189,7 @@ reasons! {
     VERSION_NOT_KNOWN: FailedPrecondition, DidNotHappen, "Some nodes do not support this cluster version. Upgrade them first.";
     WATCH_EXPIRED: OutOfRange, CannotWork, "A delete marker may have expired before the watch read it. Open a new \
         watch, and discard any keys that are missing from its snapshot.";
-    WOULD_BREAK_QUORUM: FailedPrecondition, DidNotHappen, "The change would leave too few live voters for a quorum. The message has the counts.";
+    WOULD_BREAK_QUORUM: FailedPrecondition, DidNotHappen, "The change would leave too few live voters for a quorum. The error text has the counts.";
     WRONG_SHARD: InvalidArgument, CannotWork, "The message belongs to another shard. Partition messages with the stream's shard map.";
     WRONG_STATE: FailedPrecondition, CannotWork, "The operation needs a live stream but the stream is removed, or the reverse.";
 }

@@ -61,7 +61,7 @@ fn cut_torn_tail(dir: &Path, area: Area) -> Result<(), OpenError> {
 /// Returns the offset of the last record if that record is incomplete.
 fn torn_tail(bytes: &[u8]) -> Option<usize> {
     let (mut good_end, mut is_bad, mut is_begun) = (0, false, false);
-    // True if a block ends in zeros and at most one page follows. A flush fsyncs several records at once, so an intact
+    // True if a block ends in zeros and at most one page follows. A flush fsyncs several records together, so an intact
     // record in that page does not prove that the earlier ones were durable.
     let mut is_last_page = false;
     for (number, block) in bytes.chunks(BLOCK).enumerate() {

@@ -108,7 +108,7 @@ impl StateDb {
     /// Returns the number of bytes available to a snapshot that replaces an existing replica's state.
     ///
     /// Such a snapshot may use part of the space that is reserved from publishes. Otherwise a replica with a full disk
-    /// could never learn of deletions. Two snapshots can be received at once, and half of `min_free_bytes` remains for
+    /// could never learn of deletions. Two snapshots can be received concurrently, and half of `min_free_bytes` remains for
     /// the log.
     pub fn room_to_catch_up(&self) -> std::io::Result<u64> {
         Ok(self.room()?.max(self.free()?.saturating_sub(self.reserve()) / 2))

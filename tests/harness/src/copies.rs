@@ -97,7 +97,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Returns the record as the destination should store it, according to `docs/operate/multi-region.md`.
+    /// Returns the record as the destination should store it, according to `docs/develop/streams.md`.
     fn gathered(&self, record: &Record) -> Option<Record> {
         let (before, mut headers): (Vec<_>, Vec<_>) = record.headers.iter().cloned().partition(|(name, _)| name == VIA);
         let mut via: Vec<Vec<u8>> = before.into_iter().map(|(_, streams)| streams).collect();

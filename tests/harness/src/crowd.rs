@@ -95,7 +95,7 @@ impl Client {
     }
 
     fn manner(&self, rng: &mut StdRng) -> Manner {
-        // Vary the timeout, so that some clients give up before the cluster's own retries end and some after.
+        // Vary the timeout, so that some clients time out before the cluster's own retries end and some after.
         let timeout = Duration::from_millis(rng.random_range(800..12_000));
         Manner { timeout, ..self.manner }
     }

@@ -65,7 +65,7 @@ struct Inner {
     /// Batches by number. A producer's numbers increase in the order of sending.
     attempts: BTreeMap<u64, Attempt>,
     producers: u64,
-    /// Digest of what a reader has seen, by stream, shard and sequence.
+    /// Digest of each message that a reader has seen, by stream, shard and sequence.
     seen: BTreeMap<(String, u32, u64), u64>,
     /// For each stream and shard, the minimum tail that any new read must reach.
     tails: BTreeMap<(String, u32), u64>,

@@ -435,7 +435,7 @@ impl Node {
         self.powered_off().await;
     }
 
-    /// Cuts the power without waiting, so that several nodes can fail at once. A paused node is resumed so that it
+    /// Cuts the power without waiting, so that several nodes can fail together. A paused node is resumed so that it
     /// handles the command.
     pub fn power_off(&mut self, seed: u64) {
         let socket = self.socket();

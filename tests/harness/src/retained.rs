@@ -71,7 +71,7 @@ impl Retained {
     }
 }
 
-/// What a reader received, in order.
+/// An event that a reader received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReceivedEvent {
     Message {
