@@ -1,4 +1,4 @@
-//! The changes of the meta group's state, as they are passed to the observers that keep a view of it.
+//! Notifies observers of changes to the catalog (the state of the metadata Raft group).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,30 +9,31 @@ use crate::machine::{MetaMachine, MetaOutcome};
 use crate::model::{GroupId, StreamId};
 use crate::wire::internal as pb;
 
-/// A change of the meta group's state.
+/// A change to the catalog.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MetaChange {
     Cluster(Arc<pb::ClusterRecord>),
     Node(Arc<pb::NodeRecord>),
     Group(Arc<pb::GroupRecord>),
     GroupForgotten(GroupId),
-    /// Exactly these groups exist.
+    /// The complete set of existing groups.
     Groups(BTreeSet<GroupId>),
     Stream(Arc<pb::StreamRecord>),
     StreamForgotten(StreamId),
-    /// Exactly these streams exist.
+    /// The complete set of existing streams.
     Streams(BTreeSet<StreamId>),
 }
 
-/// Receives every change of the meta group's state after it is applied, in order.
+/// Receives every catalog change, in order, after it has been applied.
 pub trait MetaObserver: Send + Sync + 'static {
-    /// Called once at start with everything, then with each change. Must be quick and must not block.
+    /// Called once at startup with the whole catalog, then with each change. Must return quickly and must not block.
     fn changed(&self, changes: &[MetaChange]);
 }
 
-/// Notifies the observer on behalf of whichever replica of the meta group runs here. A replica that starts over in the
-/// place of another applies entries that the observer has already seen. These are not passed on: this node's view of
-/// the cluster never goes back.
+/// Forwards changes from the local catalog replica to the observer.
+///
+/// A replica that replaces an earlier one on this node replays entries that the observer has already seen. Those
+/// entries are skipped, so the node's view of the cluster never moves backwards.
 pub struct CatalogPublisher {
     observer: Arc<dyn MetaObserver>,
     published: Mutex<Published>,
@@ -40,9 +41,9 @@ pub struct CatalogPublisher {
 
 #[derive(Default)]
 struct Published {
-    /// The index in the group's log up to which the observer has seen the catalog.
+    /// Log index up to which the observer has seen the catalog.
     upto: u64,
-    /// The current replica has not reached that index yet.
+    /// Whether the current replica has yet to reach `index`.
     behind: bool,
 }
 
@@ -54,7 +55,7 @@ impl CatalogPublisher {
         }
     }
 
-    /// Publishes a replica's whole catalog as of an entry, when the replica starts or has installed a snapshot.
+    /// Publishes the whole catalog as of log index `at`. Called when a replica starts or installs a snapshot.
     pub fn show(&self, meta: &MetaMachine, at: u64) {
         let mut published = self.published.lock();
         published.behind = at < published.upto;
@@ -72,15 +73,15 @@ impl CatalogPublisher {
         }
         published.upto = at;
         match std::mem::take(&mut published.behind) {
-            // The first entry that the observer has not seen: its view lacks whatever this replica skipped, so it gets
-            // everything.
+            // This is the first entry that the observer has not seen. The replica may have skipped changes to get here,
+            // so send the whole catalog.
             true => self.observer.changed(&whole_catalog(meta)),
             false => self.observer.changed(changes),
         }
     }
 }
 
-/// The whole catalog as changes, including the lists of groups and streams, by which an observer drops what no longer exists.
+/// Returns the whole catalog as changes. The lists of groups and streams let an observer drop deleted records.
 fn whole_catalog(meta: &MetaMachine) -> Vec<MetaChange> {
     let cluster = meta.cluster().cloned().map(MetaChange::Cluster);
     let streams = meta.streams().filter_map(|s| StreamId::parse(&s.stream_id));
@@ -97,13 +98,13 @@ fn groups_of(meta: &MetaMachine) -> MetaChange {
     MetaChange::Groups(meta.groups().map(|g| GroupId::new(g.group_id)).collect())
 }
 
-/// The changes made by a meta command, according to its outcome. Reporting too many does no harm.
+/// Derives the changes that a catalog command made from its outcome. Reporting extra changes is harmless.
 pub(super) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     let stream = match outcome {
         MetaOutcome::Refused(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
-        // With a new cluster version, streams wait for shards that they did not wait for before. Groups may have been lost with a
-        // node, and streams with a rescue.
+        // These outcomes can affect any record. A new cluster version changes which shards a stream waits for, removing
+        // a node can lose groups, and a rescue can lose streams.
         MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
         | MetaOutcome::NodeChanged(_)
@@ -133,17 +134,18 @@ pub(super) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChan
         }
     }
     if matches!(outcome, MetaOutcome::StreamForgotten(_)) {
-        // Lost groups without other shards were given successors, which are the newest groups.
+        // Lost groups that held no other shards were replaced, and their replacements are the newest groups.
         let newest = meta.groups().rev().take(stream.shards.len());
         out.extend(newest.cloned().map(MetaChange::Group));
-        // Groups between which its shards were being moved may be gone, too.
+        // The source and target groups of the stream's shard moves may have been removed too.
         out.push(groups_of(meta));
     }
-    // The stream that it has set aside has its former shards: they must not seem to be nobody's in between.
+    // Creating a copy may have quarantined an existing stream, which keeps the old shards. Publish it in the same batch
+    // so that those shards never appear orphaned.
     let aside = stream.copy.as_ref().and_then(|copy| StreamId::parse(&copy.aside_id));
     let aside = aside.filter(|_| matches!(outcome, MetaOutcome::StreamCreated(_)));
     out.extend(aside.and_then(|id| meta.stream(id)).cloned().map(MetaChange::Stream));
-    // A remembered answer contains the stream as it was then: use its current state.
+    // A cached outcome of a retried request holds an old version of the stream, so look up the current one.
     if let Some(id) = StreamId::parse(&stream.stream_id) {
         out.push(match meta.stream(id) {
             Some(now) => MetaChange::Stream(now.clone()),

@@ -1,5 +1,4 @@
-//! Comparison of replicas: the digests of a replica at the last check of its group, and the end of a replica that
-//! differs.
+//! Support for replica consistency checks: stores the latest digests and stops a replica that has diverged.
 
 use std::time::Duration;
 
@@ -12,20 +11,20 @@ use super::types::Applied;
 use crate::machine::GroupOutcome;
 use crate::model::LogIndex;
 
-/// A replica's digests from the last check of shards of its group, and the index of that entry.
+/// The log index and shard digests of the latest consistency check that this replica applied.
 #[derive(Debug, Default)]
 pub struct Checked(Mutex<(u64, Vec<u64>)>);
 
 impl Checked {
-    /// Records the answer to a check.
+    /// Stores the digests if `applied` is the outcome of a consistency check.
     pub fn note(&self, index: u64, applied: &Applied) {
         if let Applied::Command(GroupOutcome::Checked(digests)) = applied {
             *self.0.lock() = (index, digests.clone());
         }
     }
 
-    /// The digests as of this entry; `None`: the entry was not applied here since the replica started, or a later check
-    /// replaced them.
+    /// Returns the digests computed at `index`, or `None` if that entry has not been applied since the replica started
+    /// or a later check has replaced them.
     pub fn at(&self, index: LogIndex) -> Option<Vec<u64>> {
         let last = self.0.lock();
         (last.0 == index.get()).then(|| last.1.clone())
@@ -33,12 +32,12 @@ impl Checked {
 }
 
 impl Groups {
-    /// Ends a replica that differs from the majority of its group. It is not started again while the node runs: the
-    /// planner replaces it.
+    /// Stops a replica whose state differs from the majority of its group. The replica is not restarted while the node
+    /// runs; the planner replaces it.
     pub fn give_up(&self, group: &Group) {
         let end = End {
             replica: group.replica,
-            // Its earlier ends do not count.
+            // Resets the count of earlier failures.
             ran: Duration::MAX,
             damaged: true,
             alone: false,

@@ -1,4 +1,4 @@
-//! Conversion between openraft's values and the records of `internal.proto`. Storage adds version and CRC.
+//! Converts between openraft's types and the records in `internal.proto`. The storage layer adds a version and a CRC.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -87,14 +87,14 @@ fn membership_from_pb(m: &pb::Membership) -> io::Result<Membership> {
         .map(|set| set.replicas.iter().copied().collect())
         .collect();
     let nodes: BTreeMap<u64, EmptyNode> = m.replicas.iter().map(|id| (*id, EmptyNode::new())).collect();
-    // The initial membership of a group that was never initialised has no voters, which `new` refuses.
+    // An uninitialised group has a membership without voters, which `Membership::new` rejects.
     if configs.iter().all(BTreeSet::is_empty) && nodes.is_empty() {
         return Ok(Membership::default());
     }
     Membership::new(configs, nodes).map_err(|e| bad("membership", e))
 }
 
-/// The payload's bytes are shared, not copied.
+/// Converts an entry without copying its payload.
 pub fn entry_to_pb(entry: &Entry) -> pb::LogEntry {
     let payload = match &entry.payload {
         EntryPayload::Blank => pb::log_entry::Payload::Blank(pb::Blank {}),
@@ -116,12 +116,17 @@ pub fn decode_entry(raw: Bytes) -> io::Result<Entry> {
 }
 
 pub fn entry_from_pb(entry: pb::LogEntry) -> io::Result<Entry> {
-    let id = entry.id.as_ref().ok_or_else(|| bad("log entry", "it has no id"))?;
+    let id = entry.id.as_ref().ok_or_else(|| bad("log entry", "missing log id"))?;
     let payload = match entry.payload {
         Some(pb::log_entry::Payload::Blank(_)) => EntryPayload::Blank,
         Some(pb::log_entry::Payload::Command(raw)) => EntryPayload::Normal(Proposal(raw)),
         Some(pb::log_entry::Payload::Membership(m)) => EntryPayload::Membership(membership_from_pb(&m)?),
-        None => return Err(bad("log entry", "its payload is of a kind this version does not know")),
+        None => {
+            return Err(bad(
+                "log entry",
+                "unknown payload type, probably written by a newer version",
+            ));
+        }
     };
     Ok(Entry {
         log_id: log_id_from_pb(id),
@@ -144,14 +149,14 @@ pub fn stored_membership_from_pb(stored: pb::StoredMembership) -> io::Result<Sto
     ))
 }
 
-/// The marker that is written with every apply.
+/// Raft metadata that is written atomically with every applied batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Marker {
     /// Last applied entry.
     pub applied: Option<LogId>,
-    /// The membership in force at that entry.
+    /// Membership in effect at that entry.
     pub membership: StoredMembership,
-    /// The last snapshot that the state was installed from, if any.
+    /// Last snapshot installed into the state, if any.
     pub installed: Option<LogId>,
 }
 
@@ -218,7 +223,7 @@ mod tests {
 
     #[test]
     fn an_unknown_payload_is_refused() {
-        // Field 9 does not exist: it stands for an entry of a newer version.
+        // Field 9 is undefined here. It stands in for a payload from a newer version.
         let mut raw = pb::LogEntry {
             id: Some(log_id_to_pb(&id(1, 1, 1))),
             payload: None,
@@ -226,6 +231,6 @@ mod tests {
         .encode_to_vec();
         raw.extend_from_slice(&[0x4a, 0x01, 0x00]);
         let err = decode_entry(raw.into()).unwrap_err();
-        assert!(err.to_string().contains("does not know"), "{err}");
+        assert!(err.to_string().contains("unknown payload type"), "{err}");
     }
 }

@@ -1,5 +1,7 @@
-//! Publishes of a shard that are in the log, or just before it, and are not applied yet. Whoever wants their messages can already ask for
-//! them: what is proposed now comes behind them.
+//! Tracks a shard's publishes that have been proposed but not yet applied.
+//!
+//! Commands are applied in proposal order, so a consumer can propose a claim for these messages without waiting for
+//! them to be applied.
 
 use std::sync::Arc;
 
@@ -11,11 +13,11 @@ struct Counted {
     ended: u64,
 }
 
-/// Counts the publishes that this node proposes.
+/// Counts the publishes that this node has proposed for a shard.
 #[derive(Debug, Default)]
 pub struct Coming(watch::Sender<Counted>);
 
-/// A publish that was proposed. Ends when this is dropped.
+/// Marks a publish as in flight until it is dropped.
 #[derive(Debug)]
 pub struct OnTheWay(Arc<Coming>);
 
@@ -29,26 +31,26 @@ impl Drop for OnTheWay {
 }
 
 impl Coming {
-    /// Counts a publish that was just proposed.
+    /// Registers a publish that has just been proposed.
     pub fn begin(self: &Arc<Self>) -> OnTheWay {
         self.0.send_modify(|counted| counted.begun += 1);
         OnTheWay(self.clone())
     }
 
-    /// How many were proposed so far.
+    /// Returns the total number of publishes proposed so far.
     pub fn begun(&self) -> u64 {
         self.0.borrow().begun
     }
 
-    /// Whether one that came after the first `known` is on the way. They end in order.
+    /// Returns whether any publish after the first `known` is still in flight. Publishes finish in order.
     pub fn has_after(&self, known: u64) -> bool {
         let counted = *self.0.borrow();
         counted.begun > known.max(counted.ended)
     }
 
-    /// Waits until more than `known` were proposed.
+    /// Waits until more than `known` publishes have been proposed.
     pub async fn after(&self, known: u64) {
-        // The sender lives as long as this.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.0.subscribe().wait_for(|counted| counted.begun > known).await;
     }
 }

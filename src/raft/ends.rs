@@ -1,7 +1,9 @@
-//! Replicas that have ended by themselves. The cause may be temporary, such as a read error of the disk, so the replica
-//! is started again on its own log and state, and no acknowledged data has to be rebuilt. If it ends repeatedly, this
-//! is reported to the planner, which replaces it if it can (docs/decisions/0021); until then it is still started again,
-//! at growing intervals. Only a damaged replica is never started again.
+//! Restart policy for replicas that fail.
+//!
+//! The cause of a failure may be transient, such as a disk read error. A failed replica is therefore restarted on its
+//! existing log and state, so no acknowledged data has to be rebuilt. A replica that keeps failing is reported to the
+//! planner, which replaces it if possible (see `docs/internals/placement.md`). Restarts continue with backoff until
+//! then. A replica with damaged data is never restarted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,25 +13,25 @@ use tokio::time::Instant;
 
 use crate::model::{GroupId, ReplicaId};
 
-/// The pauses before each restart. A replica that ends after the last of them has to be replaced, ...
+/// Delay before each restart. A replica that fails again after the last of these restarts must be replaced.
 const PAUSES: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(4), Duration::from_secs(15)];
-/// ... and is meanwhile restarted after this pause, since there may be no node that can take its place.
+/// Delay between restarts while the replica awaits replacement. There may be no node that can take its place.
 const PAUSE_LATER: Duration = Duration::from_secs(60);
-/// After a run of this length, earlier ends do not count any more.
+/// Uptime after which earlier failures no longer count.
 const GOOD_RUN: Duration = Duration::from_secs(600);
-/// A replica to be replaced is reported this long after it last ran. By then its leader counts it among those that do
-/// not answer, and knows which replicas are up to date without it.
+/// Delay between a replica's last activity and reporting it for replacement. By then its leader considers it
+/// unresponsive and knows which of the other replicas are up to date.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
 
-/// The end of a replica.
+/// A single replica failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct End {
     pub replica: ReplicaId,
-    /// How long it had run.
+    /// Time between the replica's start and the failure.
     pub ran: Duration,
-    /// Damage was found while it ran: no restart repairs that.
+    /// Whether damaged data was found while the replica ran. A restart cannot repair damage.
     pub damaged: bool,
-    /// It was the only voter: no other replica has its data, so nothing could replace it.
+    /// Whether the replica was the only voter. No other replica then has the data, so it cannot be replaced.
     pub alone: bool,
 }
 
@@ -37,14 +39,13 @@ pub(super) struct End {
 struct Known {
     end: End,
     at: Instant,
-    /// When it last ran.
+    /// Time at which the replica last ran.
     ran_until: Instant,
-    /// The number of ends in a row.
+    /// Number of consecutive failures.
     times: usize,
 }
 
 impl Known {
-    /// Whether the replica has to be replaced.
     fn is_bad(&self) -> bool {
         self.end.damaged || (self.times > PAUSES.len() && !self.end.alone)
     }
@@ -54,7 +55,7 @@ impl Known {
     }
 }
 
-/// The last ends of the replicas of a node, by group.
+/// The latest failure of each replica on this node, by group.
 #[derive(Debug, Default)]
 pub(super) struct Ends(Mutex<BTreeMap<GroupId, Known>>);
 
@@ -67,7 +68,7 @@ impl Ends {
         let times = before.map_or(0, |before| before.times) + 1;
         let at = Instant::now();
         let mut ran_until = at;
-        // A replica that could not even start does not change what was known of it.
+        // A replica that failed to start keeps the last run time and voter status of its previous failure.
         if let Some(before) = before.filter(|_| end.ran.is_zero()) {
             ran_until = before.ran_until;
             end.alone |= before.end.alone;
@@ -83,12 +84,12 @@ impl Ends {
         );
     }
 
-    /// Forgets the ends of a group whose data here was removed.
+    /// Clears the failures of a group whose local data was deleted.
     pub fn forget(&self, group: GroupId) {
         self.0.lock().remove(&group);
     }
 
-    /// Whether it is time to start a replica of the group that does not run.
+    /// Returns whether the restart delay of the group's stopped replica has elapsed.
     pub fn may_start(&self, group: GroupId) -> bool {
         let known = self.0.lock();
         let is_due = |known: &Known| !known.end.damaged && known.at.elapsed() >= known.pause();
@@ -101,12 +102,12 @@ impl Ends {
         known.is_some_and(what)
     }
 
-    /// Whether this replica must not be started any more.
+    /// Returns whether the replica is damaged and must not be restarted.
     pub fn is_damaged(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.is(group, replica, |known| known.end.damaged)
     }
 
-    /// Whether this replica has to be replaced: it does not run, and has acknowledged nothing for a while.
+    /// Returns whether the replica needs replacing and has been down for at least [`REPORT_DELAY`].
     pub fn is_over(&self, group: GroupId, replica: ReplicaId) -> bool {
         self.is(group, replica, |known| {
             known.is_bad() && known.ran_until.elapsed() >= REPORTED_AFTER
@@ -137,21 +138,24 @@ mod tests {
         for pause in PAUSES {
             ends.note(GROUP, end(Duration::from_secs(1)));
             tokio::time::advance(pause - Duration::from_millis(1)).await;
-            assert!(!ends.may_start(GROUP), "before {pause:?} are over");
+            assert!(!ends.may_start(GROUP), "restarted before the delay of {pause:?}");
             tokio::time::advance(Duration::from_millis(1)).await;
             assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
         }
         ends.note(GROUP, end(Duration::from_secs(1)));
-        assert!(!ends.is_over(GROUP, REPLICA), "it has just acknowledged something");
+        assert!(!ends.is_over(GROUP, REPLICA), "reported before the report delay");
         tokio::time::advance(REPORTED_AFTER).await;
         assert!(ends.is_over(GROUP, REPLICA) && !ends.may_start(GROUP));
         for _ in 0..9 {
             tokio::time::advance(PAUSE_LATER).await;
             assert!(ends.may_start(GROUP) && !ends.is_damaged(GROUP, REPLICA));
             ends.note(GROUP, end(Duration::ZERO));
-            assert!(ends.is_over(GROUP, REPLICA), "it did not run in between");
+            assert!(
+                ends.is_over(GROUP, REPLICA),
+                "a failed start must not reset the report delay"
+            );
         }
-        // A successor starts with its own count.
+        // A replacement replica starts with no failures.
         assert!(!ends.is_over(GROUP, ReplicaId::new(72)));
         ends.forget(GROUP);
         assert!(ends.may_start(GROUP) && !ends.is_over(GROUP, REPLICA));
@@ -171,12 +175,12 @@ mod tests {
         };
         ends.note(GROUP, alone);
         for _ in 0..9 {
-            // A replica that could not start does not know whether it is the only voter.
+            // A replica that fails to start cannot tell whether it is the only voter.
             ends.note(GROUP, end(Duration::ZERO));
         }
         tokio::time::advance(PAUSE_LATER).await;
         assert!(!ends.is_over(GROUP, REPLICA) && ends.may_start(GROUP));
-        // But a damaged replica is not started again.
+        // A damaged replica is never restarted, even if it is the only voter.
         ends.note(GROUP, End { damaged: true, ..alone });
         tokio::time::advance(GOOD_RUN).await;
         assert!(ends.is_over(GROUP, REPLICA) && ends.is_damaged(GROUP, REPLICA) && !ends.may_start(GROUP));

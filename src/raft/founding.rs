@@ -1,4 +1,4 @@
-//! New groups whose founder does not come.
+//! Bootstraps a new group when its designated founder is unavailable.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -10,11 +10,13 @@ use super::group::Group;
 use super::registry::Groups;
 use crate::model::ReplicaId;
 
-/// How long the other first voters of a group wait for the one that founds it.
+/// Time that the other initial voters wait for the founder to bootstrap the group.
 const FOUNDER: Duration = Duration::from_secs(2);
 
-/// Founds a group from another of its first voters if the designated founder does not come, or is gone before it has sent anything. A
-/// replica that has voted for it does that when it is started again, which the reconciler sees to.
+/// Bootstraps the group from this voter if the designated founder never starts, or fails before replicating an entry.
+///
+/// A replica that has already voted for the founder cannot bootstrap while it runs. It is stopped here, and bootstraps
+/// when the reconciler restarts it.
 pub(super) async fn found_late(
     groups: Weak<Groups>,
     group: Group,
@@ -26,13 +28,13 @@ pub(super) async fn found_late(
         return;
     }
     if let Err(error) = group.found(&members).await {
-        tracing::warn!(group = %group.id, %error, "the group was not founded here");
+        tracing::warn!(group = %group.id, %error, "failed to bootstrap the group on this node");
     }
     if wait().await.is_some()
         && group.log().has_only_voted()
         && let Some(groups) = groups.upgrade()
     {
-        tracing::warn!(group = %group.id, "its founder has sent nothing: it is founded here");
+        tracing::warn!(group = %group.id, "received no entries from the founder; restarting the replica to bootstrap the group");
         groups.stop(group.id).await;
     }
 }

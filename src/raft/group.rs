@@ -1,4 +1,4 @@
-//! One replica of one Raft group: the handle that the layers above hold.
+//! [`Group`], the handle to the local replica of a Raft group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,25 +30,32 @@ use crate::base::reason::{self, Reason};
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::wire::internal as pb;
 
-/// How long a state machine may take to end: the duration of one write.
+/// Time to wait for the state machine to finish its current write at shutdown.
 const END: Duration = Duration::from_secs(10);
 
-/// Why a proposal has no answer.
+/// Error returned when a proposal fails or its outcome is unknown.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ProposeError {
-    /// This replica does not lead. Nothing was proposed.
-    #[error("this replica of {group} does not lead it{}", leader.map(|l| format!("; replica {l} does")).unwrap_or_default())]
+    /// This replica is not the leader. Nothing was proposed.
+    #[error("this replica is not the leader of {group}{}", leader_hint(*leader))]
     NotLeader { group: GroupId, leader: Option<ReplicaId> },
     /// The group stopped before the proposal entered its log.
     #[error("{group} has stopped: {reason}")]
     Stopped { group: GroupId, reason: String },
-    /// The group stopped, or leadership was lost, while the proposal was under way.
-    #[error("{group} stopped while the proposal was under way")]
+    /// The group stopped, or leadership was lost, while the proposal was in flight.
+    #[error("{group} stopped while the proposal was in flight")]
     Unknown { group: GroupId },
 }
 
+/// Formats the known leader as a suffix for a "not the leader" error.
+pub(super) fn leader_hint(leader: Option<ReplicaId>) -> String {
+    leader
+        .map(|leader| format!("; the leader is replica {leader}"))
+        .unwrap_or_default()
+}
+
 impl ProposeError {
-    /// The reason code for programs.
+    /// Returns the machine-readable reason.
     pub fn reason(&self) -> Reason {
         match self {
             ProposeError::NotLeader { .. } => reason::NOT_LEADER,
@@ -57,16 +64,16 @@ impl ProposeError {
         }
     }
 
-    /// Whether the proposal could have taken effect.
+    /// Returns the retry class, which says whether the proposal may have taken effect.
     pub fn retry_class(&self) -> RetryClass {
         self.reason().retry
     }
 }
 
-/// Why a linearizable read cannot be served here.
+/// Error returned when this replica cannot serve a linearizable read.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BarrierError {
-    #[error("this replica of {group} does not lead it{}", leader.map(|l| format!("; replica {l} does")).unwrap_or_default())]
+    #[error("this replica is not the leader of {group}{}", leader_hint(*leader))]
     NotLeader { group: GroupId, leader: Option<ReplicaId> },
     #[error("{group} has no quorum: {reason}")]
     NoQuorum { group: GroupId, reason: String },
@@ -76,14 +83,15 @@ pub enum BarrierError {
 
 type Receiver = openraft::alias::OneshotReceiverOf<Mainstem, ClientWriteResult<Mainstem>>;
 
-/// A proposal that is in the log's queue and not yet applied.
+/// A proposal that has been queued but not yet applied.
 pub struct Pending {
     group: GroupId,
     answer: Receiver,
 }
 
 impl Pending {
-    /// Waits until the entry is applied. May be cancelled and called again, but not after it has returned.
+    /// Waits until the entry is applied. This method is cancel safe, but must not be called again after it has
+    /// returned.
     pub async fn wait(&mut self) -> Result<(LogIndex, Term, Applied), ProposeError> {
         let group = self.group;
         match (&mut self.answer).await {
@@ -96,8 +104,7 @@ impl Pending {
                 group,
                 leader: forward.leader_id.map(ReplicaId::new),
             }),
-            // The entry was in the log here, and another leader's log has replaced it: other replicas may still commit
-            // it.
+            // A new leader overwrote the entry in the local log, but other replicas may still commit it.
             Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown { group }),
             Ok(Err(other @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
                 Err(ProposeError::Stopped {
@@ -110,7 +117,7 @@ impl Pending {
     }
 }
 
-/// A group's state, in short.
+/// Summary of a replica's Raft state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupStatus {
     pub term: Term,
@@ -132,37 +139,41 @@ impl GroupStatus {
     }
 }
 
-/// How a replica comes into being.
+/// How a replica is started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
-    /// The group is new, with these voters. All of them may be started like this, with the same set: one of them writes
-    /// the first entry and asks for votes; the others wait for that entry, and do the same themselves if it does not
-    /// come. No effect on a replica that has a log.
+    /// Bootstraps a new group with these voters. Every voter may be started with the same set. One of them, the
+    /// founder, writes the first entry and starts an election. The others wait for that entry, and bootstrap the group
+    /// themselves if it does not arrive. Has no effect on a replica that already has a log.
     Found(BTreeSet<ReplicaId>),
-    /// The group exists: wait for its leader, which knows of this replica or soon will.
+    /// Joins an existing group and waits to be contacted by its leader.
     Join,
-    /// The replica ran here before; it is refused if it has no log.
+    /// Restarts a replica that ran on this node before. Fails if there is no log.
     Restart,
 }
 
-/// The first voter that founds a group. The choice varies by group, so that not all groups are led by one node. Two
-/// founders would obstruct each other: their first entries differ, and the first one to ask for votes may have the log
-/// that counts for less.
+/// Picks the voter that bootstraps a group. The choice varies by group to spread leaders over the nodes.
+///
+/// Two founders would obstruct each other: their first entries differ, and the first candidate may have the less
+/// up-to-date log.
 fn founder(group: GroupId, members: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
     let turn = usize::try_from(group.get()).unwrap_or(0) % members.len().max(1);
     members.iter().nth(turn).copied()
 }
 
-/// The interval of heartbeats, and how long followers wait without them.
+/// Heartbeat interval and election timeouts.
 ///
-/// A follower grants a vote to another replica when it has received nothing for `election_max` (the lease) and then for
-/// a time between `election_min` and `election_max`. With the defaults that is 450 to 600 ms after the last heartbeat.
-/// The earlier one of two followers counts, and the last heartbeat is 50 ms old on average: so there is a new leader
-/// after about 450 ms in the median, plus some ten ms for two rounds of votes with a sync. Six heartbeats in a row must
-/// be late before a follower asks for votes; a pre-vote requested by only one follower changes nothing, because the
-/// others still receive heartbeats. Heartbeats are sent before bulk data, and renew the lease when they arrive, not
-/// when data is synced, so a slow disk does not end a lease. The price is the tick: a fifth of the heartbeat interval,
-/// about 1 ms of CPU per replica and second.
+/// A follower starts an election after it has received nothing for `election_max` (the leader lease) plus a random time
+/// between `election_min` and `election_max`. With the defaults, that is 450 to 600 ms after the last heartbeat, so at
+/// least four consecutive heartbeats must be missed. The earlier of two followers starts the election, and the last
+/// heartbeat is on average 50 ms old when the leader fails. The median time to an election is therefore about 450 ms.
+/// The pre-vote and the vote, which needs an fsync, add tens of milliseconds.
+///
+/// A single follower's pre-vote has no effect while the others still receive heartbeats. Heartbeats are sent ahead of
+/// bulk data and renew the lease on arrival, so a slow disk does not cause an election.
+///
+/// Short timeouts cost CPU: openraft ticks five times per heartbeat interval, which takes about 1 ms of CPU per replica
+/// per second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTimings {
     pub heartbeat: Duration,
@@ -181,7 +192,7 @@ impl Default for RaftTimings {
 }
 
 impl RaftTimings {
-    /// For a node without peers: its groups have one voter each and exchange no heartbeats.
+    /// Returns the timings for a node without peers, whose groups have one voter and exchange no heartbeats.
     pub const fn alone() -> Self {
         Self {
             heartbeat: Duration::from_millis(500),
@@ -201,32 +212,32 @@ pub struct Group {
     proposals: metrics::Counter,
     pub(super) hold: Arc<PurgeHold>,
     checked: Arc<Checked>,
-    /// Reads that come together share a round of heartbeats.
+    /// Lets concurrent reads share one round of heartbeats.
     reads: Arc<Rounds<Result<LogIndex, BarrierError>>>,
     keep: LogKeep,
     peers: Option<Peers>,
-    /// When the last heartbeat of a leader arrived.
+    /// Arrival time of the last heartbeat from a leader.
     pub(super) heard: Arc<Mutex<Option<Instant>>>,
-    /// The last known time of a quorum's answer, and when that value was first seen.
+    /// The latest quorum acknowledgement time that openraft reported, and when that value was first observed.
     pub(super) quorum_seen: Arc<Mutex<Option<(RaftInstant, RaftInstant)>>>,
     pub(super) hand_over: Arc<Mutex<super::succession::HandOver>>,
-    /// No replica of the group may start from log entries up to this one; 0: there is no such limit.
+    /// An empty replica must not be initialised from log entries at or below this index. 0 means no limit.
     floor: Arc<AtomicU64>,
-    /// Cancels the waits of the state machine, which in turn signals when it has stopped writing.
+    /// `stop` interrupts the state machine's waits. The state machine cancels `stopped` once it no longer writes.
     stop: CancellationToken,
     ended: CancellationToken,
-    /// Why the replica has ended by itself and does not continue: its data is damaged, or does not fit.
+    /// Reason why the replica failed, such as damaged or inconsistent data.
     fault: Arc<OnceLock<String>>,
-    /// Kept by the registry's watcher.
+    /// The current leader, updated by the replica's watcher task.
     pub(super) leader: watch::Sender<LeaderView>,
 }
 
-/// openraft's settings. Snapshots and purges are triggered by us: see `registry`.
+/// Builds the openraft configuration. Automatic snapshots and purges are off, because the registry triggers them.
 ///
-/// With peers, a replica that led when it stopped has to be elected again, in a later term. It may have lost the end of
-/// its log, which its followers have, and which was acknowledged because of their syncs. In its old term it would
-/// assign those indexes to other entries with the same, indistinguishable log ids, and would take for committed only
-/// what its own hint says. See docs/decisions/0025.
+/// On a node with peers, a leader that restarts must win an election in a new term. It may have lost the end of its
+/// log, which was committed on the strength of its followers' fsyncs. If it resumed its old term, it would write
+/// different entries under the same log ids, and would treat only the entries up to its stored commit hint as
+/// committed. See `docs/internals/replication.md`.
 fn raft_config(group: GroupId, timings: RaftTimings, peers: bool) -> Config {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
@@ -266,13 +277,14 @@ impl Group {
         if let Origin::Found(members) = &origin
             && log.has_only_voted()
         {
-            // The founder that it has voted for may be gone, and after a vote openraft founds no group.
+            // The founder that this replica voted for may have failed, and openraft cannot initialise a group after a
+            // vote.
             let first = log.begin_with(replica, members).await;
             first.map_err(|e| stopped(e.to_string()))?;
         }
         if origin == Origin::Restart && log.last().is_none() {
             return Err(stopped(
-                "there is no log of it here: it can only join, or be founded".into(),
+                "cannot restart a replica that has no log on this node; it must join or bootstrap the group".into(),
             ));
         }
         let config = raft_config(id, options.timings, options.peers.is_some())
@@ -318,15 +330,15 @@ impl Group {
         Ok(group)
     }
 
-    /// Writes the first entry of a group that has none here, and asks for votes at once: there is no leader to disturb.
-    /// No effect on a replica that has a log, or has voted.
+    /// Writes the group's first entry and starts an election immediately, as there is no leader to disrupt. Has no
+    /// effect if the replica has a log or has voted.
     pub(super) async fn found(&self, members: &BTreeSet<ReplicaId>) -> Result<(), ProposeError> {
         let stopped = |reason: String| ProposeError::Stopped { group: self.id, reason };
         if self.raft.is_initialized().await.map_err(|e| stopped(e.to_string()))? {
             return Ok(());
         }
         let members: BTreeMap<u64, EmptyNode> = members.iter().map(|m| (m.get(), EmptyNode::new())).collect();
-        // It asks for votes by itself.
+        // `initialize` also starts the election.
         match self.raft.initialize(members).await {
             Ok(()) => Ok(()),
             Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
@@ -338,14 +350,14 @@ impl Group {
         &self.raft
     }
 
-    /// Waits until this replica leads and has applied everything its log held at the start.
+    /// Waits until this replica is the leader and has applied every entry that was in its log at the time of the call.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<(), ProposeError> {
         let last = self.log.last().map(|l| l.index);
         self.raft
             .wait(Some(timeout))
             .metrics(
                 |m| m.state.is_leader() && m.last_applied.map(|l| l.index) >= last,
-                "leads and has applied its log",
+                "become leader and apply the log",
             )
             .await
             .map(|_| ())
@@ -355,15 +367,15 @@ impl Group {
             })
     }
 
-    /// Whether this replica leads and has too much left to sync. Its followers commit without its disk, so whoever
-    /// proposes messages must wait: they would fill the memory.
+    /// Returns whether this replica is the leader and has too many unsynced entries. Followers can commit without the
+    /// leader's disk, so publishers need backpressure to keep the entries from exhausting memory.
     pub fn waits_for_disk(&self) -> bool {
         self.log().tail_bytes() > TAIL_BYTES_MAX && self.leads()
     }
 
-    /// Puts an encoded `GroupCommand` into the log's queue. Answers come in the order of proposals.
+    /// Queues an encoded `GroupCommand` for the log. Proposals complete in the order in which they were made.
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
-        // Whoever proposes keeps below this. An entry that cannot be sent would stop the group for good.
+        // Callers stay below this limit. An entry too large to replicate would block the group permanently.
         if command.len() > crate::model::limits::GRPC_MESSAGE_BYTES_MAX + (3 << 20) {
             let reason = format!("an entry of {} bytes is too large", command.len());
             return Err(ProposeError::Stopped { group: self.id, reason });
@@ -380,14 +392,14 @@ impl Group {
         Ok(Pending { group: self.id, answer })
     }
 
-    /// Proposes an operation, to be applied by the rules of this feature level.
+    /// Proposes an operation that is applied under the rules of `feature_level`.
     pub async fn submit(&self, feature_level: u32, op: pb::group_command::Op) -> Result<Pending, ProposeError> {
         let op = Some(op);
         let command = pb::GroupCommand { feature_level, op };
         self.propose(command.encode_to_vec().into()).await
     }
 
-    /// As [`submit`](Self::submit), and waits until it is applied.
+    /// Like [`submit`](Self::submit), but waits until the operation is applied.
     pub async fn execute(
         &self,
         feature_level: u32,
@@ -397,13 +409,14 @@ impl Group {
         Ok((index, applied))
     }
 
-    /// Returns when everything committed before the call is applied here and this replica led after the call began.
+    /// Confirms that this replica is still the leader, and waits until it has applied everything committed before the
+    /// call.
     pub async fn read_barrier(&self) -> Result<(), BarrierError> {
         self.read_index().await.map(|_| ())
     }
 
-    /// As [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve
-    /// such a read.
+    /// Like [`read_barrier`](Self::read_barrier), but returns the log index that a replica must have applied to serve a
+    /// linearizable read.
     pub async fn read_index(&self) -> Result<LogIndex, BarrierError> {
         self.reads.next(self.confirm_lead()).await
     }
@@ -417,7 +430,7 @@ impl Group {
             }),
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(e))) => Err(BarrierError::NoQuorum {
                 group: self.id,
-                reason: format!("{} of {} voters answer", e.got.len(), self.members().voters.len()),
+                reason: format!("{} of {} voters responded", e.got.len(), self.members().voters.len()),
             }),
             Err(RaftError::Fatal(e)) => Err(BarrierError::Stopped {
                 group: self.id,
@@ -426,26 +439,28 @@ impl Group {
         }
     }
 
-    /// Waits until this replica has applied the log up to `index`. False: not within `timeout`, or it has ended.
+    /// Waits until this replica has applied the log up to `index`. Returns `false` on timeout or if the replica stops.
     pub async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> bool {
         let wait = self.raft.wait(Some(timeout));
         wait.applied_index_at_least(Some(index.get()), "applied").await.is_ok()
     }
 
-    /// Whether this replica leads, according to its watcher. Cheap.
+    /// Returns whether this replica is the leader, as last seen by its watcher task. Cheaper than
+    /// [`status`](Self::status).
     pub fn leads(&self) -> bool {
         self.leader.borrow().leader == Some(self.replica)
     }
 
-    /// The current state.
+    /// Returns the replica's current Raft state.
     pub fn status(&self) -> GroupStatus {
         GroupStatus::of(&self.metrics())
     }
 
-    /// Purges log entries that `state/` holds durably, up to `durable`, and that no other replica needs. The state
-    /// machine's snapshot builder decides how far. `groups` logs share `free` bytes of space.
+    /// Purges entries up to `durable`, the last index that is durable in `state/`, unless another replica needs them.
+    ///
+    /// `free` is the free disk space in bytes, which is shared among the logs of `groups` groups.
     pub async fn purge_durable(&self, durable: LogIndex, free: u64, groups: usize) -> Result<(), ProposeError> {
-        // Entries at or below the floor are not kept for other replicas: one that lacks them gets a snapshot.
+        // Entries at or below the floor are not retained for other replicas, which get a snapshot instead.
         let others = match self.is_below_floor() && durable >= self.floor() {
             true => Others::None,
             false => self.others(),
@@ -457,9 +472,9 @@ impl Group {
             reason: e.to_string(),
         };
         self.raft.trigger().snapshot().await.map_err(stopped)?;
-        // After a start, the content of `state/` is the newest snapshot, however far back the log reaches. A group
-        // without writes gets no newer one, whose creation would purge the log. No effect on entries that are purged
-        // already.
+        // After a restart, the newest snapshot is the content of `state/`, however far back the log goes. An idle group
+        // never builds a newer snapshot, which would purge the log, so purge explicitly. This has no effect on entries
+        // that are already purged.
         let last = self.log.last().map_or(0, |last| last.index);
         let upto = self.hold.limit(durable.get()).filter(|upto| *upto <= last);
         self.hold.note_purge(upto.unwrap_or(0), last);
@@ -469,7 +484,7 @@ impl Group {
         }
     }
 
-    /// No replica may start from log entries up to this one.
+    /// Returns the log floor. An empty replica must not be initialised from entries at or below it.
     pub fn floor(&self) -> LogIndex {
         LogIndex::new(self.floor.load(Ordering::Acquire))
     }
@@ -479,79 +494,79 @@ impl Group {
         self.floor.fetch_max(floor.get(), Ordering::AcqRel);
     }
 
-    /// Whether the log still holds entries at or below the floor.
+    /// Returns whether the log still holds entries at or below the floor.
     pub fn is_below_floor(&self) -> bool {
         self.log.purged().map_or(0, |id| id.index) < self.floor().get()
     }
 
-    /// Whether entries from this one on are refused: this replica is empty and must not start from them.
+    /// Returns whether an append starting at `from` must be rejected because this replica is empty and `from` is at or
+    /// below the floor.
     pub(super) fn refuses(&self, from: u64) -> bool {
         from <= self.floor().get() && self.floor().get() > 0 && self.log.last().is_none()
     }
 
-    /// Why the replica cannot continue, if so. It then neither leads nor votes nor acknowledges.
+    /// Returns the reason if the replica has failed. A failed replica does not lead, vote or acknowledge entries.
     pub fn fault(&self) -> Option<&str> {
         self.fault.get().map(String::as_str)
     }
 
-    /// The digests of the checked shards as of this entry, if it was the last check here.
+    /// Returns the shard digests computed at `index`, if that entry is the latest consistency check on this replica.
     pub fn checked(&self, index: LogIndex) -> Option<Vec<u64>> {
         self.checked.at(index)
     }
 
-    /// Ends the replica because it differs from the others.
+    /// Stops the replica because its state has diverged from the others.
     pub(super) fn differs(&self) {
         let _ = self
             .fault
-            .set("what it holds differs from what most others hold".into());
+            .set("its state differs from the majority of the replicas".into());
         self.stop.cancel();
     }
 
-    /// Whether this node has ordered the replica to end.
+    /// Returns whether this node has asked the replica to stop.
     pub(super) fn is_stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    /// Records that the replica has ended without an order.
+    /// Records that the replica stopped unexpectedly.
     pub(super) fn has_ended(&self) {
         let state = self.metrics().running_state;
         let why = state
             .err()
-            .map_or_else(|| "it has ended by itself".into(), |e| e.to_string());
-        tracing::error!(group = %self.id, replica = %self.replica, why, "the replica cannot go on");
+            .map_or_else(|| "it stopped unexpectedly".into(), |e| e.to_string());
+        tracing::error!(group = %self.id, replica = %self.replica, why, "replica failed");
         let _ = self.fault.set(why);
     }
 
-    /// Records that the replica was ordered to end, but is still busy.
+    /// Records that the replica was asked to stop but is still writing.
     pub(super) fn set_stuck_at_end(&self) {
         let _ = self
             .fault
-            .set("it was told to end, and what it was at is not over yet".into());
+            .set("it was asked to stop but has not finished its last write".into());
     }
 
-    /// Whether the replica has stopped writing, so that another one may open its log and its state.
+    /// Returns whether the replica has stopped writing, so that another replica may open its log and state.
     pub(super) fn has_stopped_writing(&self) -> bool {
         self.ended.is_cancelled()
     }
 
-    /// The other nodes; `None`: there are none.
+    /// Returns the peer transport, or `None` on a node without peers.
     pub(super) fn peers(&self) -> Option<&Peers> {
         self.peers.as_ref()
     }
 
-    /// The group's log.
     pub fn log(&self) -> &GroupLog {
         &self.log
     }
 
-    /// Ends the replica's tasks. Afterwards nothing of it writes any more.
+    /// Stops the replica's tasks and waits up to [`SHUTDOWN_TIMEOUT`] for its last write.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         if let Err(e) = self.raft.shutdown().await {
-            tracing::warn!(group = %self.id, error = %e, "a task of the group did not end cleanly");
+            tracing::warn!(group = %self.id, error = %e, "a task of the group did not shut down cleanly");
         }
         if tokio::time::timeout(END, self.ended.cancelled()).await.is_err() {
-            tracing::warn!(group = %self.id, "the group's state machine has not ended within {END:?}");
+            tracing::warn!(group = %self.id, "the group's state machine did not stop within {END:?}");
         }
     }
 }

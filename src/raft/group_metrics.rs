@@ -1,4 +1,4 @@
-//! The state of the groups here, counted once a second for the monitor.
+//! Gauges that describe the groups on this node, sampled once per second.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use super::standing::current_of;
 use super::transport::Peers;
 use crate::base::metric_names as names;
 
-/// A leader without an answer from a quorum for this long counts as having none.
+/// A leader counts as having no quorum when a quorum has not responded for this long.
 const QUORUM_AGE: Duration = Duration::from_secs(1);
 
-/// Gauges for groups and leaders, the state of their replicas, and the queues between nodes.
+/// Gauges for groups, leaders, replica lag and the queues between nodes.
 pub(super) struct GroupMetrics {
     held: metrics::Gauge,
     led: metrics::Gauge,

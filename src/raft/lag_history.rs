@@ -1,47 +1,49 @@
-//! Records when how many bytes were appended to a log: this gives a replica's lag in bytes and in time. Bounded, and
-//! finer for recent entries: a time in the past is right to within an eighth of its age.
+//! Converts a replica's lag in entries into bytes and time.
+//!
+//! The history records when entries were appended and how large they were. Its size is bounded by merging older
+//! samples, so a timestamp is accurate to within an eighth of its age.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Entries appended within this time share one mark.
+/// Entries appended within this interval share a sample.
 const FINEST: Duration = Duration::from_millis(10);
-/// Marks older than this multiple of their distance are merged.
+/// Samples are merged when their age exceeds this multiple of the time that they span.
 const COARSENESS: u32 = 8;
 const MARKS_MAX: usize = 512;
 
-/// What a replica lacks of a log. Lower bounds if the log is older than the process.
+/// The part of a log that a replica is missing. The values are lower bounds if `predates_history` is set.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogLag {
     pub bytes: u64,
-    /// How long the first missing entry has been in the log.
+    /// Age of the first missing entry.
     pub time: Duration,
-    /// It also lacks entries from before this process started.
+    /// Whether the replica is also missing entries that are older than the recorded history.
     pub older: bool,
 }
 
-/// Entries up to an index, inclusive, that were appended together.
+/// A run of entries that were appended together, ending at index `last` (inclusive).
 #[derive(Debug, Clone, Copy)]
 struct Mark {
     last: u64,
-    /// Total bytes up to `last`, since the history began.
+    /// Cumulative bytes from the start of the history up to `last`.
     bytes: u64,
-    /// When the first of them was appended.
+    /// Time at which the first entry of the run was appended.
     at: Instant,
 }
 
-/// See the module.
+/// Append times and sizes of a log's entries.
 #[derive(Debug, Default)]
 pub(super) struct LagHistory {
-    /// The history covers the entries after this one.
+    /// The history covers the entries after this index.
     begins_after: u64,
-    /// Total bytes up to `begins_after`; not zero once marks were dropped.
+    /// Cumulative bytes up to `begins_after`. Nonzero once samples have been dropped.
     begins_bytes: u64,
     marks: VecDeque<Mark>,
 }
 
 impl LagHistory {
-    /// Records that the entry at `index`, the next one, was appended.
+    /// Records the append of the next entry, at `index`.
     pub fn note(&mut self, index: u64, bytes: u64, now: Instant) {
         let total = match self.marks.back_mut() {
             Some(mark) if now.saturating_duration_since(mark.at) < FINEST => {
@@ -82,11 +84,11 @@ impl LagHistory {
         }
     }
 
-    /// The lag of a replica that has everything up to `matched`, inclusive.
+    /// Returns the lag of a replica that has every entry up to and including `matched`.
     pub fn lag(&self, matched: Option<u64>, now: Instant) -> LogLag {
         let (last, total) = self.end();
         let Some(matched) = matched.filter(|m| *m >= self.begins_after) else {
-            // It lacks older entries as well, of which nothing is recorded.
+            // The replica is also missing entries from before the history.
             return LogLag {
                 bytes: total.saturating_sub(self.begins_bytes),
                 time: self
@@ -115,8 +117,9 @@ impl LagHistory {
         }
     }
 
-    /// The newest entry such that a replica with everything up to it lacks too much; 0: no replica would, as far as the
-    /// history reaches; `u64::MAX`: even a replica that lacks nothing would.
+    /// Returns the highest index at which a replica's lag would satisfy `is_too_much`.
+    ///
+    /// Returns 0 if no index in the history does, and `u64::MAX` if even zero lag does.
     pub fn newest_behind_which(&self, is_too_much: impl Fn(LogLag) -> bool, now: Instant) -> u64 {
         if is_too_much(LogLag::default()) {
             return u64::MAX;
@@ -137,7 +140,7 @@ impl LagHistory {
         0
     }
 
-    /// The last entry, and the bytes up to it.
+    /// Returns the last index and the cumulative bytes up to it.
     fn end(&self) -> (u64, u64) {
         match self.marks.back() {
             Some(mark) => (mark.last, mark.bytes),
@@ -148,7 +151,7 @@ impl LagHistory {
     fn thin(&mut self, now: Instant) {
         let mut kept: VecDeque<Mark> = VecDeque::with_capacity(MARKS_MAX);
         for (i, mark) in self.marks.iter().enumerate() {
-            // A mark extends to the next one: the whole merged range must be short for its age.
+            // A sample spans the time until the next one. The whole merged span must be short relative to its age.
             let end = self.marks.get(i + 1).map_or(now, |next| next.at);
             match kept.back_mut() {
                 Some(before) if (end - before.at) * COARSENESS < now.saturating_duration_since(before.at) => {
@@ -158,7 +161,7 @@ impl LagHistory {
                 Some(_) | None => kept.push_back(*mark),
             }
         }
-        // Drop half of them, so that this is rarely needed.
+        // Shrink to half the limit so that compaction is rare.
         while kept.len() > MARKS_MAX / 2
             && let Some(mark) = kept.pop_front()
         {
@@ -185,7 +188,7 @@ mod tests {
     fn a_lag_is_what_was_appended_since() {
         let (mut history, t) = (LagHistory::default(), Instant::now());
         assert_eq!(history.lag(None, t), LogLag::default());
-        // Twenty entries of 100 bytes, one every 20 ms, after ten entries that were not recorded.
+        // Twenty entries of 100 bytes, one every 20 ms, after ten unrecorded entries.
         for i in 0..20u32 {
             history.note(10 + u64::from(i), 100, t + 20 * i * MS);
         }
@@ -222,7 +225,7 @@ mod tests {
         assert_eq!(history.lag(Some(0), t + 300 * MS).bytes, 10);
     }
 
-    /// However long the log grows, the history stays small, and right to within an eighth.
+    /// The history stays bounded and accurate to within an eighth, however long the log grows.
     #[test]
     fn the_past_is_coarser() {
         let (mut history, t) = (LagHistory::default(), Instant::now());
@@ -234,7 +237,7 @@ mod tests {
         }
         let now = t + count * spaced;
         let oldest = u32::try_from(history.begins_after).expect("small") + 1;
-        assert!(oldest < count / 2, "it reaches back: {oldest}");
+        assert!(oldest < count / 2, "history is too short: it starts at {oldest}");
         for behind in [1, 2, 10, 100, 1_000, 10_000, 100_000] {
             let lag = history.lag(Some(u64::from(count - behind)), now);
             let (time, bytes) = (behind * spaced, u64::from(behind) * 7);

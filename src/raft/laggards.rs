@@ -1,17 +1,20 @@
-//! Replicas that still answer, but are further behind than the log is kept. openraft purges nothing while one of them is sent entries
-//! that are to go, so one that does not catch up has to be given up: it gets a snapshot then.
+//! Detects responsive replicas that lag beyond the log retention and are not catching up.
+//!
+//! openraft does not purge entries while it is replicating them. Replication to such a replica is therefore aborted, so
+//! that the log can be purged. The replica then receives a snapshot.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::model::ReplicaId;
 
-/// For so long a replica has to gain nothing. After a large snapshot it is far behind, and must be left to catch up.
+/// Time within which a replica must reduce its lag. A replica is far behind after installing a large snapshot, and
+/// needs time to catch up.
 const GAIN_WITHIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 struct Laggard {
-    /// The entries that it lacked at the beginning of the present period.
+    /// Lag in entries at the start of the current period.
     lacked: u64,
     since: Instant,
     is_given_up: bool,
@@ -21,7 +24,7 @@ struct Laggard {
 pub(super) struct Laggards(BTreeMap<ReplicaId, Laggard>);
 
 impl Laggards {
-    /// Takes the replicas that lack entries which are to be purged, each with how many entries it lacks in all.
+    /// Updates the set of replicas that are missing entries due to be purged. Each comes with its total lag in entries.
     pub fn note(&mut self, behind: impl Iterator<Item = (ReplicaId, u64)>, now: Instant) {
         let next = behind.map(|(replica, lacks)| {
             let anew = |is_given_up| Laggard {
@@ -39,7 +42,7 @@ impl Laggards {
         self.0 = next.collect();
     }
 
-    /// Whether no more entries are to be sent to this replica. True once.
+    /// Returns whether replication to this replica must be aborted, and clears the flag.
     pub fn take_given_up(&mut self, replica: ReplicaId) -> bool {
         let laggard = self.0.get_mut(&replica);
         laggard.is_some_and(|laggard| std::mem::take(&mut laggard.is_given_up))

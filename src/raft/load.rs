@@ -1,5 +1,6 @@
-//! Loads a group's state machines from `state/`, at start and after the installation of a snapshot; and finds the log
-//! entries that have to wait before a replica starts.
+//! Loads a group's state machines from `state/`, at startup and after installing a snapshot.
+//!
+//! Also finds committed entries that cannot be applied yet because they depend on another group.
 
 use std::io;
 
@@ -52,7 +53,7 @@ pub(super) fn machine(
     let mut shards = Vec::new();
     let of_the_group = |(_, owner, _): &(ShardId, GroupId, Bytes)| *owner == group;
     for (shard, ..) in state.shards().map_err(io_error)?.into_iter().filter(of_the_group) {
-        // The shard's data must be read at one moment: a replica of another group may be adopting it.
+        // Hold the lock to read the shard consistently: a replica of another group may be adopting it.
         let _applying = directory.applying(shard);
         let record = state.shard_record(shard).map_err(io_error)?;
         let Some((_, raw)) = record.filter(|(owner, _)| *owner == group) else {
@@ -75,8 +76,7 @@ pub(super) fn machine(
     Ok(machine::GroupMachine::data(group, shards))
 }
 
-/// The other group whose replica here must apply more before this command can be applied; `None` if everything it
-/// builds on is here.
+/// Returns the group whose local replica must apply more entries before `command` can be applied, if there is one.
 pub(super) fn waits_for(command: &pb::GroupCommand, state: &StateDb) -> io::Result<Option<GroupId>> {
     let Some((group, index)) = machine::waits_for(command) else {
         return Ok(None);
@@ -87,12 +87,14 @@ pub(super) fn waits_for(command: &pb::GroupCommand, state: &StateDb) -> io::Resu
     Ok(Some(group))
 }
 
-/// Entries are searched in pieces of about this many bytes.
+/// Approximate number of bytes read from the log at a time while scanning.
 const LOOK_BYTES: usize = 1 << 20;
 
-/// The first entry after `applied` that is known to be committed and builds on an entry that another group's replica
-/// here has not applied. While a replica starts, openraft applies the committed entries, and no other replica can
-/// start: waiting there would never end.
+/// Returns the index of the first committed entry after `applied` that depends on an entry which another group's local
+/// replica has not applied yet.
+///
+/// openraft applies committed entries while a replica starts, and replicas start one at a time. Waiting for another
+/// group at that point would deadlock.
 pub(super) fn first_that_waits(log: &GroupLog, applied: Option<LogId>, state: &StateDb) -> io::Result<Option<u64>> {
     let end = log.committed().map_or(0, |id| id.index + 1);
     let mut next = applied.map_or(0, |id| id.index + 1);
@@ -105,7 +107,7 @@ pub(super) fn first_that_waits(log: &GroupLog, applied: Option<LogId>, state: &S
             let EntryPayload::Normal(proposal) = entry.payload else {
                 continue;
             };
-            // An entry that cannot be read is reported by apply.
+            // Decoding errors are reported when the entry is applied.
             let Ok(command) = pb::GroupCommand::decode(proposal.0) else {
                 continue;
             };

@@ -1,8 +1,8 @@
-//! openraft's log storage over `storage`'s log, with the recent tail of the log in memory.
+//! Implements openraft's log storage on top of [`LogDb`], with an in-memory cache of the log's tail.
 //!
-//! The tail holds every entry that is not yet synced and, within byte budgets, those that wait to be applied and the most
-//! recent ones, so that replication, apply and tailing readers do not read back what was just written. Entries leave
-//! the tail only at the front, so it is always one consecutive range ending at the last entry.
+//! The tail holds every unsynced entry. Within byte budgets it also holds unapplied and recently applied entries, so
+//! that replication and apply do not read back data that was just written. Entries are evicted only from the front, so
+//! the tail is always a contiguous range that ends at the last entry.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
@@ -27,19 +27,19 @@ use super::types::{Entry, LeaderId, LogId, Mainstem, Membership, StoredMembershi
 use crate::model::{GroupId, LogIndex, ReplicaId};
 use crate::storage::{LogDb, StorageError};
 
-/// Applied and synced entries are kept in memory up to this many bytes per group.
+/// Per-group budget for caching entries that are both synced and applied.
 const TAIL_KEEP_BYTES: usize = 2 << 20;
-/// Synced entries that wait to be applied are kept up to this many bytes; the others are read back.
+/// Per-group budget for caching synced entries that are not yet applied. The rest are read back from disk.
 pub(super) const TAIL_BYTES_MAX: usize = 32 << 20;
-/// One read for replication returns at most this many bytes, but always at least one entry. This is at most the size of
-/// a frame to a peer: urgent messages wait for the frame that is being sent.
+/// Maximum size of one read for replication. A read always returns at least one entry. The limit also bounds the size
+/// of a peer frame, and so the time that an urgent message waits behind one.
 const READ_BYTES_MAX: usize = 1 << 20;
 
 fn io_error(e: StorageError) -> io::Error {
     io::Error::other(e)
 }
 
-/// The size that counts for an entry.
+/// Returns the size that an entry counts for in the byte budgets.
 fn weight(entry: &Entry) -> usize {
     64 + match &entry.payload {
         EntryPayload::Normal(p) => p.0.len(),
@@ -51,25 +51,24 @@ fn weight(entry: &Entry) -> usize {
 struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Last entry of the log, in the tail or not. Advanced by append, set back by truncate.
+    /// Last entry of the log, whether or not it is cached.
     last: Option<LogId>,
-    /// Last purged entry, inclusive. Advanced by purge.
+    /// Last purged entry.
     purged: Option<LogId>,
-    /// Index of the first entry ever appended to a log that was never purged. A missing entry above it is an error.
+    /// Index of the first entry of a log that has never been purged. A missing entry above it is an error.
     begins: Option<u64>,
-    /// Every entry at or below is synced. Advanced by the committer's callback, set back by truncate.
+    /// Highest fsynced index. Advanced by the committer's callback and lowered by truncation.
     synced: Option<u64>,
-    /// The number of truncations.
+    /// Number of truncations, used to detect a truncation during a read.
     truncations: u64,
-    /// Every entry at or below is applied. Advanced by the state machine.
+    /// Highest applied index.
     applied: Option<u64>,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    /// The replica that owns the log, and whether its group has other members, according to the last membership known
-    /// here. Only affects how an append is written.
+    /// The replica that owns the log, and whether the last known membership has other members. These only select how an
+    /// append is written.
     own: Option<u64>,
     others: bool,
-    /// When how many bytes were appended.
     history: LagHistory,
 }
 
@@ -91,7 +90,7 @@ impl Tail {
     }
 }
 
-/// The log of one group. Clones share the tail.
+/// The Raft log of one group. Clones share the cached tail.
 #[derive(Clone)]
 pub struct GroupLog {
     group: GroupId,
@@ -100,7 +99,7 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    /// Reads the log from the disk. Fails if a record cannot be decoded.
+    /// Opens the group's log. Fails if a record cannot be decoded.
     pub fn open(db: LogDb, group: GroupId) -> io::Result<Self> {
         let meta = db.meta(group).map_err(io_error)?;
         let purged = meta
@@ -108,19 +107,22 @@ impl GroupLog {
             .as_ref()
             .map(|(_, raw)| codec::decode_log_id(raw))
             .transpose()?;
-        // If everything is purged, the last entry is the purged one, which cannot be read.
+        // If the whole log is purged, the last log id is the purge marker, and there is no entry to read.
         let last = match meta.last.filter(|last| purged.is_none_or(|p| p.index < last.get())) {
             None => purged,
             Some(last) => {
                 let entries = db.read(group, last, last.next(), usize::MAX).map_err(io_error)?;
                 let (_, raw) = entries.into_iter().next().ok_or_else(|| {
-                    io::Error::new(io::ErrorKind::InvalidData, format!("{group}: entry {last} is gone"))
+                    io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        format!("{group}: entry {last} is missing from the log"),
+                    )
                 })?;
                 Some(codec::decode_entry(raw)?.log_id)
             }
         };
         let vote = meta.vote.as_deref().map(codec::decode_vote).transpose()?;
-        // Commits beyond the durable log are no longer known.
+        // Clamp the commit index to the end of the durable log.
         let committed = meta
             .committed
             .as_deref()
@@ -151,33 +153,33 @@ impl GroupLog {
         tail.others = members.nodes().any(|(id, _)| *id != replica.get());
     }
 
-    /// The last entry of the log, or the last purged one.
+    /// Returns the id of the last entry, or of the last purged entry if the log is empty.
     pub fn last(&self) -> Option<LogId> {
         self.tail.lock().last
     }
 
-    /// Whether everything that was appended is synced.
+    /// Returns whether every appended entry has been fsynced.
     pub fn is_synced(&self) -> bool {
         let tail = self.tail.lock();
         tail.synced.max(tail.purged.map(|id| id.index)) >= tail.last.map(|last| last.index)
     }
 
-    /// The bytes in memory. More than [`TAIL_BYTES_MAX`] only if none of them is synced.
+    /// Returns the size of the cached tail. It exceeds [`TAIL_BYTES_MAX`] only if all cached entries are unsynced.
     pub(super) fn tail_bytes(&self) -> usize {
         self.tail.lock().bytes
     }
 
-    /// The last purged entry.
+    /// Returns the id of the last purged entry.
     pub fn purged(&self) -> Option<LogId> {
         self.tail.lock().purged
     }
 
-    /// The index up to which the other replicas allow a purge; `None`: there is no limit.
+    /// Returns the highest index that may be purged given the progress of the other replicas, or `None` for no limit.
     pub(super) fn limit_for(&self, others: Others, keep: LogKeep) -> Option<u64> {
         purge::limit(others, keep, &self.tail.lock().history, Instant::now())
     }
 
-    /// How long the first unsynced entry has been in the log.
+    /// Returns the age of the oldest unsynced entry.
     pub fn unsynced_for(&self) -> Duration {
         let tail = self.tail.lock();
         let synced = tail.synced.max(tail.purged.map(|id| id.index));
@@ -187,14 +189,15 @@ impl GroupLog {
         }
     }
 
-    /// The lag of a replica that has everything up to `matched`.
+    /// Returns the lag of a replica that has every entry up to `matched`.
     pub fn lag(&self, matched: Option<LogIndex>) -> LogLag {
         self.tail.lock().history.lag(matched.map(LogIndex::get), Instant::now())
     }
 
-    /// Makes the log begin after the snapshot from which the state was installed. To be called before the replica
-    /// starts, since a crash may have come between the installation and the purge. Entries that the snapshot's leader
-    /// does not have are removed.
+    /// Makes the log start right after the installed snapshot, and removes entries that conflict with the snapshot.
+    ///
+    /// Must be called before the replica starts, because the node may have crashed between installing the snapshot and
+    /// purging the log.
     pub async fn begin_behind(&mut self, snapshot: LogId) -> io::Result<()> {
         let (last, purged) = {
             let tail = self.tail.lock();
@@ -210,13 +213,13 @@ impl GroupLog {
         self.purge(snapshot).await
     }
 
-    /// Whether the replica has voted, and has no entry.
+    /// Returns whether the replica has voted but has no log entries.
     pub fn has_only_voted(&self) -> bool {
         let tail = self.tail.lock();
         tail.vote.is_some() && tail.last.is_none()
     }
 
-    /// Writes the first entry of a new group, as openraft does when it founds one.
+    /// Writes the first entry of a new group, in the same form as openraft's `initialize`.
     pub async fn begin_with(&mut self, replica: ReplicaId, members: &BTreeSet<ReplicaId>) -> io::Result<()> {
         let voters: BTreeSet<u64> = members.iter().map(|member| member.get()).collect();
         let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (*voter, EmptyNode::new())).collect();
@@ -234,13 +237,13 @@ impl GroupLog {
         written.await.map_err(io::Error::other)?
     }
 
-    /// Whether the log reaches back to the group's first entry or to its purge marker, as every intact log does.
+    /// Returns whether the log starts at the group's first entry or at a purge marker, as every intact log does.
     pub fn reaches_back(&self) -> bool {
         let tail = self.tail.lock();
         tail.purged.is_some() || tail.begins == Some(0)
     }
 
-    /// The id of the entry at an index that is not purged.
+    /// Returns the log id at `index`, which must not be below the purge marker.
     pub fn id_at(&self, index: u64) -> io::Result<LogId> {
         if let Some(id) = self.tail.lock().purged.filter(|id| id.index == index) {
             return Ok(id);
@@ -254,12 +257,12 @@ impl GroupLog {
         })
     }
 
-    /// The last committed entry, as far as it was recorded here.
+    /// Returns the last entry that this replica knows to be committed.
     pub fn committed(&self) -> Option<LogId> {
         self.tail.lock().committed
     }
 
-    /// Forgets that the entries from this one on are committed: the leader will announce it again.
+    /// Lowers the local commit index to just before `from`. The leader will send the commit index again.
     pub fn forget_committed(&self, from: u64) -> io::Result<()> {
         let before = match from.checked_sub(1) {
             Some(index) => Some(self.id_at(index)?),
@@ -269,7 +272,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Called by the state machine after an apply; lets the tail drop entries that are unlikely to be read soon.
+    /// Records the last applied index, which allows the tail to evict entries.
     pub fn set_applied(&self, index: u64) {
         let mut tail = self.tail.lock();
         tail.applied = Some(index);
@@ -289,7 +292,7 @@ impl GroupLog {
             if from >= to {
                 return Ok(out);
             }
-            // An index that the tail does not reach is on disk: it left the tail after its sync.
+            // Entries before the tail are on disk, because they are evicted only after an fsync.
             let split = tail.first_index().unwrap_or(u64::MAX).clamp(from, to);
             let mut recent = Vec::new();
             if let Some(first) = tail.first_index() {
@@ -371,7 +374,7 @@ impl RaftLogReader<Mainstem> for GroupLog {
         self.read_range(from, to, usize::MAX)
     }
 
-    /// Reads in pieces: a replica that catches up applies long ranges.
+    /// Reads in chunks, because a replica that is catching up applies long ranges.
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -389,10 +392,11 @@ impl RaftLogReader<Mainstem> for GroupLog {
         Ok(self.tail.lock().vote)
     }
 
-    /// Returns nothing if the first entry has been purged, or if the end of the log was replaced in the meantime. A
-    /// leader does neither with entries that it still sends, but a former leader may still be reading them. An error
-    /// would end the replica. Later entries must not be sent without the first, nor entries of two terms as if they
-    /// were from one log.
+    /// Returns no entries if the first one has been purged or the log was truncated during the read.
+    ///
+    /// A leader never purges or truncates entries that it is replicating, but a deposed leader may still be reading
+    /// them. Returning an error would stop the replica. Returning a partial result could skip the first entry, or mix
+    /// entries from two different logs.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let truncations = self.tail.lock().truncations;
         let read = self.read_range(start, end, READ_BYTES_MAX);
@@ -425,7 +429,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
             self.group,
             codec::encode_vote(vote),
             Box::new(move |res| {
-                // The receiver only goes away when the group is shut down.
+                // The receiver is dropped only when the group shuts down.
                 let _ = tx.send(res);
             }),
         );
@@ -466,7 +470,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidInput,
                         format!(
-                            "{}: append of entry {index} behind entry {} would leave a hole",
+                            "{}: appending entry {index} after entry {} would leave a gap",
                             self.group, last.index
                         ),
                     ));
@@ -493,14 +497,15 @@ impl RaftLogStorage<Mainstem> for GroupLog {
         let done = Box::new(move |res: Result<(), StorageError>| {
             if res.is_ok() {
                 let mut tail = tail.lock();
-                // A truncation in the meantime may have removed the end again.
+                // A concurrent truncation may have removed these entries.
                 let last = tail.last.map_or(0, |l| l.index);
                 tail.synced = tail.synced.max(Some(upto.min(last)));
                 tail.trim();
             }
             callback.io_completed(res.map_err(io_error));
         });
-        // A leader with followers sends them the entries next, so they write while this node does.
+        // A leader sends the entries to its followers next. Write in the background so that the local write and the
+        // followers' writes overlap.
         match has_followers {
             true => self.db.append_aside(self.group, records, done),
             false => self.db.append(self.group, records, done),
@@ -522,7 +527,7 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 tail.bytes -= w;
             }
             tail.history.truncate(keep.unwrap_or(0));
-            // A truncation after the last entry removes nothing.
+            // Truncating beyond the last entry removes nothing.
             tail.last = last.min(tail.last).max(tail.purged);
             if tail.last.is_none() {
                 tail.begins = None;
@@ -549,7 +554,8 @@ impl RaftLogStorage<Mainstem> for GroupLog {
                 return Ok(());
             }
             tail.purged = Some(upto);
-            // Compare by index: an uncommitted entry may be of a later term and yet lie before a snapshot.
+            // Compare indexes, not log ids: an uncommitted entry can have a later term than the snapshot but a lower
+            // index.
             if tail.last.is_none_or(|last| last.index <= upto.index) {
                 tail.last = Some(upto);
             }
@@ -568,9 +574,9 @@ impl RaftLogStorage<Mainstem> for GroupLog {
             LogIndex::new(upto.index),
             codec::encode_log_id(&upto),
             Box::new(move |res| {
-                // A failed write has poisoned the store, which ends the node; nothing waits for this one.
+                // Nothing waits for this write. A failure poisons the store, which stops the node.
                 if let Err(e) = res {
-                    tracing::error!(%group, error = %e, "purge of the log failed");
+                    tracing::error!(%group, error = %e, "failed to purge the log");
                 }
             }),
         );

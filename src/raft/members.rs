@@ -1,4 +1,4 @@
-//! The members of a group, their state, and changes of the membership.
+//! Group membership: replica status, membership changes and leadership transfer.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,88 +10,90 @@ use openraft::raft::Precondition;
 use openraft::{ChangeMembers, Instant as _, RaftMetrics};
 use tokio::sync::watch;
 
-use super::group::{Group, GroupStatus};
+use super::group::{Group, GroupStatus, leader_hint};
 use super::purge::{Others, Standing};
 use super::standing::{ReplicaReport, current_of};
 use super::types::{Mainstem, RaftInstant};
 use crate::base::RetryClass;
 use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 
-/// A replica that has missed this many heartbeats, and was silent for that time, does not get the leadership.
+/// Leadership is not transferred to a replica that has been silent for both this many heartbeats and
+/// [`MIN_SILENCE_LIMIT`].
 const SILENT_HEARTBEATS: u32 = 4;
 const SILENT_MIN: Duration = Duration::from_millis(600);
 
 type Metrics = RaftMetrics<Mainstem>;
 type WriteError = RaftError<Mainstem, ClientWriteError<Mainstem>>;
 
-/// The members of a group, as of the last entry that this replica has.
+/// A group's membership, according to the latest membership entry in the local log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// During a change, both the old and the new voters.
+    /// Includes both the old and the new voters during joint consensus.
     pub voters: BTreeSet<ReplicaId>,
     pub learners: BTreeSet<ReplicaId>,
-    /// A change of voters is under way.
+    /// Whether the group is in joint consensus.
     pub joint: bool,
-    /// Whether it is committed.
+    /// Whether this membership is committed.
     pub committed: bool,
-    /// The index of the entry with this membership.
+    /// Log index of the membership entry.
     pub index: LogIndex,
 }
 
 impl Members {
-    /// Whether the replica is a member.
+    /// Returns whether the replica is a voter or a learner.
     pub fn contains(&self, replica: ReplicaId) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)
     }
 }
 
-/// The leader, and since when this node knows it.
+/// The current leader, and when this node learned of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderView {
     pub term: Term,
     pub leader: Option<ReplicaId>,
-    /// For display.
+    /// Wall-clock time, for display only.
     pub since: SystemTime,
-    /// The same moment, for decisions, since the wall clock may jump.
+    /// The same time on the monotonic clock, for decisions.
     pub at: Instant,
 }
 
-/// The full state of a group.
+/// Detailed status of a group, as seen by the local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupReport {
     pub status: GroupStatus,
     pub members: Members,
     pub leader: LeaderView,
-    /// Only on the leader: how long ago a quorum answered last.
+    /// Time since a quorum last responded. Set only on the leader.
     pub last_quorum_ack: Option<Duration>,
-    /// Only on the leader: all other replicas, and itself.
+    /// Progress of every replica, including this one. Empty unless this replica is the leader.
     pub replicas: Vec<ReplicaReport>,
-    /// The log begins after this entry.
+    /// Index of the last purged entry.
     pub purged: Option<LogIndex>,
 }
 
-/// How recent a replica's state is, according to itself.
+/// A replica's own estimate of how up to date it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// How long ago it heard from its leader or, on the leader, a quorum answered. A replica that was cut off together
-    /// with its leader still hears from that leader. `None`: not since it started.
+    /// Time since the last heartbeat from the leader or, on the leader, since a quorum last responded. `None` if there
+    /// has been no contact since startup. A follower that is partitioned together with its leader still receives
+    /// heartbeats.
     pub heard: Option<Duration>,
-    /// The number of committed entries that it has not applied, as far as it knows.
+    /// Number of entries that the replica knows of but has not applied.
     pub unapplied: u64,
-    /// Their approximate size in the log.
+    /// Approximate size of those entries.
     pub lacks_bytes: u64,
 }
 
-/// Why a membership change was not made.
+/// Error returned by a membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    #[error("this replica of {group} does not lead it{}", leader.map(|l| format!("; replica {l} does")).unwrap_or_default())]
+    #[error("this replica is not the leader of {group}{}", leader_hint(*leader))]
     NotLeader { group: GroupId, leader: Option<ReplicaId> },
-    #[error("another change of {group}'s members is under way; wait for it to end: {reason}")]
+    #[error("another membership change of {group} is in progress; wait for it to finish: {reason}")]
     InProgress { group: GroupId, reason: String },
-    #[error("{group} cannot be changed like that: {reason}")]
+    #[error("the change to {group} was rejected: {reason}")]
     Refused { group: GroupId, reason: String },
-    #[error("{group} has not got there within {timeout:?}: {reason}")]
+    #[error("the change to {group} did not complete within {timeout:?}: {reason}")]
     TimedOut {
         group: GroupId,
         timeout: Duration,
@@ -99,13 +101,13 @@ pub enum ChangeError {
     },
     #[error("{group} has stopped: {reason}")]
     Stopped { group: GroupId, reason: String },
-    #[error("leadership of {group} was lost while the change was under way")]
+    #[error("leadership of {group} was lost while the change was in progress")]
     Unknown { group: GroupId },
 }
 
 impl ChangeError {
-    /// Whether the change could have been made. A membership change may always be repeated: the same one again changes
-    /// nothing.
+    /// Returns the retry class, which says whether the change may have taken effect. Membership changes are idempotent,
+    /// so retrying is always safe.
     pub fn retry_class(&self) -> RetryClass {
         match self {
             ChangeError::NotLeader { .. } | ChangeError::InProgress { .. } => RetryClass::DidNotHappen,
@@ -134,7 +136,7 @@ fn change_error(group: GroupId, error: WriteError) -> ChangeError {
             group,
             reason: e.to_string(),
         },
-        // Another change came first.
+        // A concurrent change won the race.
         RaftError::APIError(e @ ClientWriteError::PreconditionFailed(_)) => ChangeError::InProgress {
             group,
             reason: e.to_string(),
@@ -158,7 +160,7 @@ pub(super) fn members_of(metrics: &Metrics) -> Members {
     }
 }
 
-/// A group of one voter is its own quorum.
+/// Returns whether the group has a single voter, which is a quorum on its own.
 fn is_alone(metrics: &Metrics) -> bool {
     metrics.membership_config.membership().voter_ids().count() <= 1
 }
@@ -168,23 +170,24 @@ impl Group {
         self.raft().metrics().borrow_watched().clone()
     }
 
-    /// The members as of the last entry that this replica has.
+    /// Returns the latest membership in the local log.
     pub fn members(&self) -> Members {
         members_of(&self.metrics())
     }
 
-    /// Wakes when the leader changes or is lost.
+    /// Returns a receiver that is notified when the leader changes or is lost.
     pub fn watch_leader(&self) -> watch::Receiver<LeaderView> {
         self.leader.subscribe()
     }
 
-    /// The current full state.
+    /// Returns the detailed status of the group.
     pub fn report(&self) -> GroupReport {
         let metrics = self.metrics();
         let members = members_of(&metrics);
         let last = metrics.last_log_index.unwrap_or(0);
         let acks = metrics.heartbeat.clone().unwrap_or_default();
-        // A new leader knows what its predecessors acknowledged once an entry of its own term is committed.
+        // A new leader's commit index covers everything that its predecessors acknowledged only after it has committed
+        // an entry of its own term.
         let committed = metrics.cluster_committed;
         let committed = committed.filter(|id| id.leader_id.term == metrics.current_term);
         let replicas = metrics.replication.iter().flatten().map(|(id, matched)| {
@@ -216,17 +219,17 @@ impl Group {
         }
     }
 
-    /// On a leader: the replicas that answer and are up to date, or nearly, including itself.
+    /// Returns the replicas that are responsive and nearly up to date, including this one. Valid only on the leader.
     pub fn current(&self) -> BTreeSet<ReplicaId> {
         current_of(&self.report().replicas, self.replica)
     }
 
-    /// Whether this replica follows a leader that does not count it as current.
+    /// Returns whether this replica is a follower that its leader does not consider in sync.
     pub fn is_behind(&self) -> bool {
         self.hold.leader_news().is_some_and(|news| news.is_behind) && !self.status().is_leader
     }
 
-    /// How recent the applied state of this replica is.
+    /// Returns how up to date this replica's applied state is.
     pub fn freshness(&self) -> Freshness {
         let metrics = self.metrics();
         let heard = match (metrics.state.is_leader(), is_alone(&metrics)) {
@@ -236,7 +239,7 @@ impl Group {
         };
         let applied = metrics.last_applied.map(|id| id.index);
         let last = metrics.last_log_index;
-        // A replica that was away still lacks most entries, which its own log does not show.
+        // A replica that was offline cannot tell its lag from its own log, so use the leader's hints.
         let news = self
             .hold
             .leader_news()
@@ -255,14 +258,15 @@ impl Group {
         }
     }
 
-    /// Whether this replica has applied an entry of the present leader, whom it has heard since it started.
+    /// Returns whether this replica has had contact with the leader since startup and has applied an entry of the
+    /// current term.
     pub fn has_applied_present_term(&self) -> bool {
         let metrics = self.metrics();
         let applied = metrics.last_applied;
         self.freshness().heard.is_some() && applied.is_some_and(|id| id.leader_id.term == metrics.current_term)
     }
 
-    /// How far the other replicas are, for the purge of the log.
+    /// Returns the progress of the other replicas, which limits log purging.
     pub(super) fn others(&self) -> Others {
         let metrics = self.metrics();
         let members = members_of(&metrics);
@@ -277,13 +281,13 @@ impl Group {
             }
             Some(_) | None => match self.hold.leader_news() {
                 Some(news) => news.needed_after.map_or(Others::Unknown, Others::Behind),
-                // No heartbeat since the start: any replica may be behind.
+                // No heartbeat has arrived since startup, so any replica may be behind.
                 None => Others::Behind(0),
             },
         }
     }
 
-    /// On a leader: records how far the other replicas are. Each is informed with the next heartbeat.
+    /// Records the progress of the followers if this replica is the leader. The next heartbeat reports it to them.
     pub(super) fn update_standing(&self) {
         let report = self.report();
         let others = report.replicas.iter().filter(|other| other.replica != self.replica);
@@ -291,7 +295,7 @@ impl Group {
             let standing = Standing {
                 matched: other.matched.map_or(0, LogIndex::get),
                 lacks_bytes: other.lacks.bytes,
-                // A new leader does not know the state of the others yet.
+                // A new leader does not know a follower's progress yet, and must not report it as behind.
                 is_behind: !other.keeps_up() && (other.matched.is_some() || other.gets_snapshot),
             };
             (other.replica, standing)
@@ -300,26 +304,27 @@ impl Group {
             .set_standing(report.status.is_leader.then(|| standing.collect()));
     }
 
-    /// Whether this replica leads and a quorum has answered it within `age`. A group of one voter is its own quorum.
+    /// Returns whether this replica is the leader and a quorum has responded within `age`. A single voter is always a
+    /// quorum.
     pub fn leads_quorum(&self, age: Duration) -> bool {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader() && self.silence(&metrics).is_none_or(|silence| silence <= age)
     }
 
-    /// On a leader of several voters: the time since a quorum last answered, or since it leads if none has answered
-    /// yet.
+    /// Returns the time since a quorum last responded, or since the election if none has. Returns `None` unless this
+    /// replica leads a group with several voters.
     ///
-    /// openraft reports when the last request was *sent* that a quorum has answered. Under load that can be long ago
-    /// although answers arrive all the time: while that value advances, there is no silence.
+    /// openraft reports the *send* time of the last request that a quorum acknowledged. Under load that time can be old
+    /// even though responses keep arriving, so the silence is measured from when the value last advanced.
     pub fn quorum_silence(&self) -> Option<Duration> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         metrics.state.is_leader().then(|| self.silence(&metrics)).flatten()
     }
 
-    /// As [`quorum_silence`](Self::quorum_silence), for a replica that leads. Called for each entry, so it reads the
-    /// metrics without a copy.
+    /// Like [`quorum_silence`](Self::quorum_silence), but assumes that this replica is the leader. Runs for every
+    /// entry, so it borrows the metrics instead of cloning them.
     fn silence(&self, metrics: &Metrics) -> Option<Duration> {
         if is_alone(metrics) {
             return None;
@@ -331,7 +336,7 @@ impl Group {
         let mut seen = self.quorum_seen.lock();
         let since = match *seen {
             Some((known, since)) if known == sent => since,
-            // A new value: the answer has come since the last call, or was there at the first.
+            // The value advanced, so a response has arrived since the previous call.
             Some(_) => now,
             None => sent,
         };
@@ -340,22 +345,21 @@ impl Group {
         Some(sent.max(since).elapsed())
     }
 
-    /// Records that this replica was ordered to hand over.
+    /// Records that a leadership transfer was requested on this replica.
     pub fn record_order(&self) {
         self.hand_over.lock().ordered = Some(Instant::now());
     }
 
-    /// Whether the replica here was ordered to hand over within this time.
+    /// Returns whether a leadership transfer was requested on this replica within the given time.
     pub fn was_ordered(&self, within: Duration) -> bool {
         self.hand_over.lock().ordered.is_some_and(|at| at.elapsed() <= within)
     }
 
-    /// The interval between two heartbeats.
     pub fn heartbeat(&self) -> Duration {
         Duration::from_millis(self.raft().config().heartbeat_interval)
     }
 
-    /// On a leader: the number of voters that have answered within `age`, including itself.
+    /// Returns the number of voters that have responded within `age`, including this one. Valid only on the leader.
     pub fn answering(&self, age: Duration) -> usize {
         let metrics = self.metrics();
         let voters = members_of(&metrics).voters;
@@ -367,9 +371,10 @@ impl Group {
         others.count() + usize::from(voters.contains(&self.replica))
     }
 
-    /// Adds a replica that gets the log but does not vote. It must have been started with
-    /// [`Origin::Join`](super::group::Origin::Join). Returns when the change is committed; the replica may still be
-    /// behind then (see [`wait_caught_up`](Self::wait_caught_up)).
+    /// Adds a learner, which must have been started with [`StartMode::Join`](crate::raft::StartMode::Join).
+    ///
+    /// Returns once the change is committed. The learner may still be behind; see
+    /// [`wait_caught_up`](Self::wait_caught_up).
     pub async fn add_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
         let node = EmptyNode::new();
         let result = self.raft().add_learner(replica.get(), node, false).await;
@@ -377,7 +382,6 @@ impl Group {
         Ok(LogIndex::new(written.log_id.index))
     }
 
-    /// Removes a replica that does not vote.
     pub async fn remove_learner(&self, replica: ReplicaId) -> Result<LogIndex, ChangeError> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([replica.get()]));
         let result = self.raft().change_membership(change, false).await;
@@ -385,14 +389,14 @@ impl Group {
         Ok(LogIndex::new(written.log_id.index))
     }
 
-    /// Makes exactly these replicas the voters, in one joint change: new ones must be learners already; all others
-    /// leave the group. Returns when both the old and the new majority have committed the change.
+    /// Replaces the set of voters through joint consensus. New voters must already be learners, and voters that are not
+    /// listed leave the group. Returns once both the old and the new majority have committed the change.
     pub async fn change_membership(&self, voters: BTreeSet<ReplicaId>) -> Result<LogIndex, ChangeError> {
         self.change_membership_from(self.members().index, voters).await
     }
 
-    /// As [`change_membership`](Self::change_membership), but only if the membership is still that of the entry at
-    /// `known`, on which the decision was based.
+    /// Like [`change_membership`](Self::change_membership), but fails unless the latest membership entry is still the
+    /// one at index `known`, on which the caller based its decision.
     pub async fn change_membership_from(
         &self,
         known: LogIndex,
@@ -403,7 +407,7 @@ impl Group {
         if last.as_ref().map_or(0, |id| id.index) != known.get() {
             return Err(ChangeError::InProgress {
                 group: self.id,
-                reason: "its members were changed a moment ago".into(),
+                reason: "the membership changed concurrently".into(),
             });
         }
         let only_if = Precondition::LastMembershipLogId {
@@ -414,7 +418,7 @@ impl Group {
         Ok(LogIndex::new(written.log_id.index))
     }
 
-    /// Enters the unchanged membership into the log once more: after that, no earlier change can still take effect.
+    /// Commits the current membership again. Afterwards, no earlier uncommitted change can take effect.
     pub async fn confirm_members(&self) -> Result<LogIndex, ChangeError> {
         let none = ChangeMembers::AddVoterIds(BTreeSet::new());
         let result = self.raft().change_membership(none, false).await;
@@ -422,8 +426,8 @@ impl Group {
         Ok(LogIndex::new(written.log_id.index))
     }
 
-    /// On a leader: whether a majority of these replicas answers a request that is sent after the call. Earlier answers
-    /// say nothing about a replica that has failed since.
+    /// Returns whether a majority of `voters` responds to a heartbeat sent after this call. Earlier responses are
+    /// ignored, because a replica may have failed since. Returns `false` unless this replica is the leader.
     pub async fn is_answered_by(&self, voters: &BTreeSet<ReplicaId>, timeout: Duration) -> bool {
         let called_at = RaftInstant::now();
         let answered = |metrics: &Metrics| {
@@ -439,12 +443,12 @@ impl Group {
         let waited = self
             .raft()
             .wait(Some(timeout))
-            .metrics(over, "a majority answers")
+            .metrics(over, "a majority responds")
             .await;
         waited.is_ok_and(|metrics| metrics.state.is_leader() && answered(&metrics))
     }
 
-    /// The voters according to the last membership entry: one set, or two during a change, each of which needs a
+    /// Returns the voter sets of the latest membership. There are two during joint consensus, and each needs a
     /// majority.
     pub fn voter_sets(&self) -> Vec<BTreeSet<ReplicaId>> {
         let metrics = self.raft().metrics();
@@ -472,7 +476,8 @@ impl Group {
         })
     }
 
-    /// On the leader: waits until the replica has everything that the log held at the call.
+    /// Waits until `replica` has every entry that was in the log at the time of the call. Fails unless this replica is
+    /// the leader.
     pub async fn wait_caught_up(&self, replica: ReplicaId, timeout: Duration) -> Result<LogIndex, ChangeError> {
         let goal = self.log().last().map_or(0, |l| l.index);
         let caught_up = |m: &Metrics| {
@@ -491,14 +496,16 @@ impl Group {
         Ok(LogIndex::new(goal))
     }
 
-    /// Hands leadership to a voter that has caught up. No proposal is lost; proposals are refused during the hand-over,
-    /// which takes less than 100 ms if the other replica is healthy.
+    /// Transfers leadership to a voter, after waiting for it to catch up.
+    ///
+    /// No accepted proposal is lost. New proposals are rejected during the transfer, which takes less than 100 ms if
+    /// the target is healthy.
     pub async fn transfer_leader(&self, to: ReplicaId, timeout: Duration) -> Result<(), ChangeError> {
         let begun = tokio::time::Instant::now();
         let metrics = self.metrics();
         self.must_lead(&metrics)?;
         if to == self.replica {
-            // A leader that is cut off does not know that it was deposed: only a quorum can confirm that it leads.
+            // A partitioned leader does not know that it has been deposed, so confirm leadership with a quorum.
             return match tokio::time::timeout(timeout, self.read_barrier()).await {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err(_)) | Err(_) => Err(ChangeError::NotLeader {
@@ -510,10 +517,10 @@ impl Group {
         if !members_of(&metrics).voters.contains(&to) {
             return Err(ChangeError::Refused {
                 group: self.id,
-                reason: format!("replica {to} is no voter: only voters lead"),
+                reason: format!("replica {to} is not a voter and cannot become the leader"),
             });
         }
-        // A replica that failed a moment ago may have everything, but would leave the group without a leader.
+        // A replica that has just failed may look up to date, but would leave the group without a leader.
         let silence = metrics
             .heartbeat
             .as_ref()
@@ -522,7 +529,7 @@ impl Group {
         if silence.is_none_or(|at| at.elapsed() > silence_max.max(SILENT_MIN)) {
             return Err(ChangeError::Refused {
                 group: self.id,
-                reason: format!("replica {to} does not answer now: it would not lead"),
+                reason: format!("replica {to} is not responding and cannot become the leader"),
             });
         }
         self.wait_caught_up(to, timeout).await?;
@@ -548,7 +555,7 @@ impl Group {
             .map_err(|_| {
                 self.timed_out(
                     timeout,
-                    format!("replica {to} does not take over; can it reach the others?"),
+                    format!("replica {to} did not become the leader; check that it can reach the other replicas"),
                 )
             })?;
         if metrics.current_leader == Some(to.get()) {
@@ -560,8 +567,7 @@ impl Group {
         })
     }
 
-    /// Hands leadership to the voter that is least behind and has answered recently. Does nothing on a replica that
-    /// does not lead.
+    /// Transfers leadership to the most up-to-date voter that has responded recently. Does nothing on a follower.
     pub async fn step_down(&self, timeout: Duration) -> Result<(), ChangeError> {
         let report = self.report();
         if !report.status.is_leader {
@@ -571,13 +577,13 @@ impl Group {
             .replicas
             .iter()
             .filter(|r| r.voter && r.replica != self.replica && r.last_ack.is_some());
-        // A voter that has not answered for seconds may be down, however little it is behind.
+        // Rank by silence first: a voter that has been silent for seconds may be down, however small its lag.
         let best = others.min_by_key(|r| (r.last_ack.map(|a| a.as_secs()), r.lag));
         match best {
             Some(best) => self.transfer_leader(best.replica, timeout).await,
             None => Err(ChangeError::Refused {
                 group: self.id,
-                reason: "no other voter has answered: there is nobody to lead it".into(),
+                reason: "no other voter has responded, so none can become the leader".into(),
             }),
         }
     }

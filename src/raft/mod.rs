@@ -1,5 +1,6 @@
-//! The only module that uses openraft: type config, log store, state machine, group handle, registry, and the transport
-//! between nodes.
+//! Raft replication: the log store, the state machine adapter, the registry of local replicas and the peer transport.
+//!
+//! This is the only module that depends on openraft. See `docs/internals/replication.md`.
 
 mod catalog;
 mod checked;

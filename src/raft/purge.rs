@@ -1,10 +1,11 @@
-//! How far a replica's log may be purged. This node no longer needs entries that `state/` holds durably. But a replica
-//! that was away for a while is caught up far more cheaply from the log than by a snapshot, and one that is receiving a
-//! snapshot needs every entry after it.
+//! Decides how far a replica's log may be purged.
 //!
-//! Every replica keeps the entries that another one lacks, not only the leader, because the next leader must have them.
-//! Followers learn from the leader's heartbeats which entries these are. While all replicas are up to date, nothing is
-//! kept.
+//! The local replica no longer needs entries that are durable in `state/`, but other replicas may. Catching up from the
+//! log after a short outage is much cheaper than a snapshot, and a replica that is receiving a snapshot needs every
+//! entry after it.
+//!
+//! Followers retain the same entries as the leader, because any of them may become the next leader. The leader's
+//! heartbeats tell them which entries are needed. Nothing is retained while all replicas are up to date.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +17,26 @@ use super::lag_history::{LagHistory, LogLag};
 use super::laggards::Laggards;
 use crate::model::ReplicaId;
 
-/// How much of its log a replica keeps for others that are behind. A replica that is further behind gets a snapshot.
+/// Limits on the log retained for lagging replicas. A replica that lags beyond them gets a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogKeep {
-    /// This many bytes are kept for as long as they are needed …
+    /// Number of bytes retained regardless of age.
     pub bytes: u64,
-    /// … and up to this many of what was appended within `time`, for a short absence under full load.
+    /// Number of bytes retained if they were appended within `time`. Covers a short outage under full load.
     pub bytes_max: u64,
     pub time: Duration,
 }
 
 impl LogKeep {
     const TIME: Duration = Duration::from_secs(15);
-    /// `bytes_max`, as a multiple of `bytes`.
+    /// Ratio of `bytes_max` to `bytes`.
     const BURST: u64 = 8;
-    /// What a follower keeps if its leader does not report which replicas are behind, because its version is older.
+    /// Bytes that a follower retains if its leader runs an older version that does not report lagging replicas.
     const UNREPORTED_BYTES: u64 = 4 << 20;
-    /// The logs of all groups on a node together keep at most this fraction of the free space.
+    /// All logs on a node together retain at most 1/N of the free disk space.
     const SPACE_SHARE: u64 = 4;
 
-    /// Keeps `bytes`, and eight times as much of the last seconds.
+    /// Retains `bytes`, or up to eight times as much if it was appended in the last 15 seconds.
     pub const fn of(bytes: u64) -> Self {
         Self {
             bytes,
@@ -44,7 +45,7 @@ impl LogKeep {
         }
     }
 
-    /// The same, limited by this group's share of the free space.
+    /// Caps the limits at one group's share of the free disk space.
     pub fn within(self, free: u64, groups: usize) -> Self {
         let share = free / Self::SPACE_SHARE / (groups.max(1) as u64);
         Self {
@@ -54,7 +55,7 @@ impl LogKeep {
         }
     }
 
-    /// Whether a replica lacks more than is kept.
+    /// Returns whether the lag exceeds the retention limits.
     fn is_exceeded_by(&self, lacks: LogLag) -> bool {
         lacks.bytes >= self.bytes_max || (lacks.bytes >= self.bytes && lacks.time >= self.time)
     }
@@ -66,18 +67,18 @@ impl Default for LogKeep {
     }
 }
 
-/// The state of the group's other replicas, as far as this replica knows.
+/// Progress of the group's other replicas, as far as this replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Others {
-    /// There are no others.
+    /// No other replica needs the log.
     None,
-    /// The leader does not report how far the others are.
+    /// The leader does not report the progress of the other replicas.
     Unknown,
-    /// The replica that is furthest behind has everything up to this entry.
+    /// The slowest replica has every entry up to this index.
     Behind(u64),
 }
 
-/// The index up to which the other replicas allow a purge. `None`: there is no limit.
+/// Returns the highest index that may be purged given the progress of the other replicas, or `None` for no limit.
 pub(super) fn limit(others: Others, keep: LogKeep, history: &LagHistory, now: Instant) -> Option<u64> {
     match others {
         Others::None => None,
@@ -92,23 +93,23 @@ pub(super) fn limit(others: Others, keep: LogKeep, history: &LagHistory, now: In
     }
 }
 
-/// After a snapshot transfer, the entries after it are kept for this long, until the replica is seen to follow.
+/// Time for which a pin outlives its snapshot transfer, so that the replica can resume from the log.
 const LINGER: Duration = Duration::from_secs(10);
 
-/// The figures that a leader adds to each heartbeat.
+/// Replication progress that the leader attaches to each heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LeaderNews {
-    /// Some replica lacks entries after this one. `None`: the leader's version does not report it.
+    /// Some replica still needs the entries after this index. `None` if the leader's version does not report it.
     pub needed_after: Option<u64>,
-    /// The bytes of the log that the follower lacked.
+    /// The receiving follower's lag in bytes.
     pub lacks_bytes: u64,
-    /// The last committed entry.
+    /// The leader's commit index.
     pub committed: Option<u64>,
-    /// The follower does not count as up to date.
+    /// Whether the leader considers the receiving follower out of sync.
     pub is_behind: bool,
 }
 
-/// The state of another replica, from its leader's view.
+/// A follower's progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Standing {
     pub matched: u64,
@@ -118,29 +119,29 @@ pub(super) struct Standing {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The last decision. `None`: no limit.
+    /// Most recently computed purge limit. `None` means no limit.
     limit: Option<u64>,
-    /// Snapshots under way: entries after the index are needed; with an instant: until then.
+    /// Pins of snapshot transfers, as (id, index after which entries are needed, expiry once released).
     pins: Vec<(u64, u64, Option<Instant>)>,
     next_pin: u64,
-    /// On a leader: the last entry that all others have, and the state of each.
+    /// On a leader, the lowest matched index of all followers and the progress of each.
     standing: Option<(u64, BTreeMap<ReplicaId, Standing>)>,
-    /// On a follower: the figures in the leader's last heartbeat.
+    /// On a follower, the hints from the latest heartbeat.
     leader_news: Option<LeaderNews>,
     laggards: Laggards,
 }
 
-/// The part of this replica's log that the other replicas still need.
+/// Tracks the part of the local log that other replicas still need.
 #[derive(Debug, Default)]
 pub struct PurgeHold(Mutex<Inner>);
 
 impl PurgeHold {
-    /// Sets the [limit] that was decided last.
+    /// Stores the latest result of [`limit`].
     pub fn update(&self, limit: Option<u64>) {
         self.0.lock().limit = limit;
     }
 
-    /// On a leader: sets the state of the other replicas. `None`: this replica does not lead.
+    /// Stores the progress of the followers. Pass `None` if this replica is not the leader.
     pub(super) fn set_standing(&self, others: Option<BTreeMap<ReplicaId, Standing>>) {
         self.0.lock().standing = others.map(|others| {
             let needed_after = others.values().map(|other| other.matched).min();
@@ -148,8 +149,8 @@ impl PurgeHold {
         });
     }
 
-    /// The figures for the next heartbeat to a follower, except for the last committed entry. A new leader does not
-    /// know yet which replicas are behind, so everything may be needed.
+    /// Returns the hints for the next heartbeat to `follower`, without the commit index. A new leader does not know
+    /// which replicas are behind, so it reports the whole log as needed.
     pub fn news_for(&self, follower: ReplicaId) -> LeaderNews {
         let inner = self.0.lock();
         let (needed_after, others) = match &inner.standing {
@@ -165,17 +166,17 @@ impl PurgeHold {
         }
     }
 
-    /// Records the figures of the leader's heartbeat.
+    /// Stores the hints from a heartbeat.
     pub fn set_leader_news(&self, news: LeaderNews) {
         self.0.lock().leader_news = Some(news);
     }
 
-    /// The figures in the leader's last heartbeat.
+    /// Returns the hints from the latest heartbeat.
     pub fn leader_news(&self) -> Option<LeaderNews> {
         self.0.lock().leader_news
     }
 
-    /// How far the log may be purged, given what is durable. `None`: not at all.
+    /// Returns the highest index that may be purged, at most `durable`. Returns `None` if nothing may be purged.
     pub fn limit(&self, durable: u64) -> Option<u64> {
         let mut inner = self.0.lock();
         let now = Instant::now();
@@ -185,7 +186,7 @@ impl PurgeHold {
         (upto > 0).then_some(upto)
     }
 
-    /// Notes that the log, which ends with `last`, is to be purged up to here.
+    /// Records that the log, which ends at `last`, is due to be purged up to `upto`, and updates the laggards.
     pub(super) fn note_purge(&self, upto: u64, last: u64) {
         let inner = &mut *self.0.lock();
         let others = inner.standing.iter().flat_map(|(_, others)| others);
@@ -194,12 +195,12 @@ impl PurgeHold {
         inner.laggards.note(behind, Instant::now());
     }
 
-    /// Whether the stream of entries to this replica has to end, so that the log can be purged. True once.
+    /// Returns whether replication to this replica must be aborted so that the log can be purged, and clears the flag.
     pub(super) fn take_given_up(&self, replica: ReplicaId) -> bool {
         self.0.lock().laggards.take_given_up(replica)
     }
 
-    /// Keeps every entry after `index` as long as the pin lives, and a little longer.
+    /// Retains every entry after `index` until [`PIN_RELEASE_DELAY`] after the pin is dropped.
     pub fn pin(self: &Arc<Self>, index: u64) -> PurgePin {
         let mut inner = self.0.lock();
         let id = inner.next_pin;
@@ -209,7 +210,7 @@ impl PurgeHold {
     }
 }
 
-/// Keeps the log entries that a snapshot under way needs.
+/// Guard that retains the log entries needed by a snapshot transfer.
 #[derive(Debug)]
 pub struct PurgePin {
     hold: Arc<PurgeHold>,
@@ -233,7 +234,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A log of entries of 1 MiB each, from 1 on, `apart` from each other; and the time of the last one.
+    /// Builds a history of 1 MiB entries, indexed from 1 and spaced by `apart`. Also returns the time of the last
+    /// entry.
     fn log(entries: u64, apart: Duration) -> (LagHistory, Instant) {
         let (mut history, mut now) = (LagHistory::default(), Instant::now());
         for index in 1..=entries {
@@ -243,7 +245,6 @@ mod tests {
         (history, now)
     }
 
-    /// The next leader must be able to catch up the replica that is behind: a follower keeps what the leader keeps.
     #[test]
     fn the_log_is_kept_for_those_behind_up_to_a_bound() {
         let keep = LogKeep::default();
@@ -254,20 +255,20 @@ mod tests {
         assert_eq!(
             upto(Others::Behind(200)),
             Some(200),
-            "nothing is kept for those who have everything"
+            "nothing is retained when all replicas are up to date"
         );
         assert_eq!(upto(Others::Behind(40)), Some(40));
         let unreported = upto(Others::Unknown).expect("there are others");
         assert!(
             (190..=196).contains(&unreported),
-            "the leader's version tells nothing: {unreported}"
+            "retention without hints from the leader: {unreported}"
         );
         let (history, now) = log(1_000, slow);
         let kept = 1_000 - limit(Others::Behind(40), keep, &history, now).expect("there are others");
         assert!((256..=300).contains(&kept), "too far behind: {kept} MiB are kept");
     }
 
-    /// During a full load, the last few seconds are more than is kept for an hour.
+    /// Under full load, the burst limit retains more than the base limit.
     #[test]
     fn a_short_absence_is_borne_under_any_load() {
         let keep = LogKeep::default();
@@ -288,7 +289,7 @@ mod tests {
         let (history, now) = log(100, Duration::from_secs(1));
         assert!(
             limit(Others::Behind(40), full, &history, now) >= Some(100),
-            "a full disk keeps nothing"
+            "nothing is retained on a full disk"
         );
     }
 
@@ -306,7 +307,11 @@ mod tests {
             is_behind: lacks_bytes > 0,
         };
         let unknown = (Some(0), 0, false);
-        assert_eq!(news(id(2)), unknown, "a new leader does not know who is behind");
+        assert_eq!(
+            news(id(2)),
+            unknown,
+            "a new leader does not know which replicas are behind"
+        );
         let others = [(id(2), standing(90, 0)), (id(3), standing(40, 7 * MIB))];
         hold.set_standing(Some(others.into()));
         assert_eq!(news(id(2)), (Some(40), 0, false));
@@ -325,7 +330,7 @@ mod tests {
         let later = hold.pin(70);
         assert_eq!(hold.limit(100), Some(50));
         drop(pin);
-        assert_eq!(hold.limit(100), Some(50), "until the replica is seen to follow");
+        assert_eq!(hold.limit(100), Some(50), "the pin outlives its guard");
         drop(later);
         assert_eq!(hold.limit(30), Some(30));
     }

@@ -1,4 +1,4 @@
-//! The changes of an entry, recorded while it is applied.
+//! Records the changes that an entry makes while it is applied.
 
 use super::catalog::MetaChange;
 use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
@@ -6,7 +6,7 @@ use crate::model::{GroupId, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::StateBatch;
 use crate::wire::internal as pb;
 
-/// The shard that a command concerns.
+/// Returns the shard that a command targets.
 pub(super) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
     use pb::group_command::Op;
     let raw = match op {
@@ -28,21 +28,21 @@ pub(super) fn shard_of(op: &pb::group_command::Op) -> Option<ShardId> {
     Some(ShardId::new(raw))
 }
 
-/// The changes of an entry, to be made visible once they are written.
+/// The changes made by one entry. They are published to readers after they have been written.
 #[derive(Default)]
 pub(super) struct Touched {
     pub term: Term,
     pub shard: Option<ShardId>,
     pub holes: bool,
     pub batches: Vec<StoredBatch>,
-    /// Ids.
+    /// Ids of the consumers that were changed or removed.
     pub consumers: Vec<u64>,
-    /// The shard has just come from another group.
+    /// Whether the entry adopted the shard from another group.
     pub is_adopted: bool,
     pub meta: Vec<MetaChange>,
 }
 
-/// A sink that passes everything on, and keeps the batches for the recent tail.
+/// A sink that forwards every write to a [`StateBatch`] and records new batches, deletions and changed consumers.
 pub(super) struct Recording<'a> {
     pub inner: &'a mut StateBatch,
     pub batches: &'a mut Vec<StoredBatch>,
@@ -55,7 +55,7 @@ impl ShardSink for Recording<'_> {
         self.inner.put_batch(shard, batch);
         self.batches.push(batch.clone());
     }
-    /// Who has the batch as it was may keep it: what is deleted is looked up.
+    /// Not recorded. Cached copies of the old batch stay valid, because readers look up deletions separately.
     fn replace_batch(&mut self, shard: ShardId, batch: &StoredBatch) {
         self.inner.replace_batch(shard, batch);
     }

@@ -1,4 +1,4 @@
-//! The replicas that run on this node, and their common upkeep.
+//! [`Groups`], the registry that starts, stops and maintains the replicas on this node.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -30,15 +30,15 @@ use crate::storage::{Done, LogDb, LogMeta, StateDb, StorageError, Store};
 /// How often idle shards release the memory of their recent batches.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often replicas, leaders and queues between nodes are counted.
+/// How often the group gauges are sampled.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of events by which a slow listener may lag; after that it misses the oldest.
+/// Capacity of the event channel. A listener that lags further misses the oldest events.
 const EVENTS_MAX: usize = 1_024;
-/// How long the watchers may take to end.
+/// Time to wait for the watcher tasks at shutdown.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every replica on this node.
+/// The replicas on this node.
 pub struct Groups {
     context: GroupContext,
     log: LogDb,
@@ -47,9 +47,9 @@ pub struct Groups {
     pub(super) tasks: Tasks,
     events: broadcast::Sender<GroupEvent>,
     pub(super) ends: Ends,
-    /// The disk takes nothing any more, and gives no error.
+    /// Whether the disk has stalled: writes neither complete nor fail.
     pub(super) is_stuck: AtomicBool,
-    /// One start or stop at a time.
+    /// Serializes starting and stopping replicas.
     changing: tokio::sync::Mutex<()>,
     this: Weak<Groups>,
 }
@@ -57,16 +57,16 @@ pub struct Groups {
 /// Options for the replicas of a node.
 #[derive(Debug, Clone)]
 pub struct GroupsOptions {
-    /// Bounds the recent batches kept for tailing readers.
+    /// Memory budget for the recent batches that are cached for tailing readers.
     pub recent_bytes: usize,
     pub timings: RaftTimings,
     pub keep: LogKeep,
-    /// `None`: the groups of this node have one voter each.
+    /// The peer transport. `None` on a single node, where every group has one voter.
     pub peers: Option<Peers>,
 }
 
 impl Groups {
-    /// For a node without peers. `recent_bytes` bounds the recent batches kept for tailing readers.
+    /// Creates the registry for a node without peers. See [`GroupsOptions::recent_bytes`].
     pub fn new(store: &Store, recent_bytes: usize, observer: Arc<dyn MetaObserver>) -> Arc<Self> {
         let options = GroupsOptions {
             recent_bytes,
@@ -77,7 +77,7 @@ impl Groups {
         Self::with_options(store, options, observer)
     }
 
-    /// The replicas of a node.
+    /// Creates an empty registry.
     pub fn with_options(store: &Store, options: GroupsOptions, observer: Arc<dyn MetaObserver>) -> Arc<Self> {
         let tasks = Tasks::new("raft");
         let groups = Arc::new_cyclic(|this| Self {
@@ -112,19 +112,19 @@ impl Groups {
         groups
     }
 
-    /// Starts the only replica of a group, or returns the one that runs.
+    /// Starts the only replica of a single-voter group, or returns it if it is already running.
     pub async fn start(&self, id: GroupId, replica: ReplicaId) -> Result<Group, ProposeError> {
         self.start_as(id, replica, Origin::Found(BTreeSet::from([replica])))
             .await
     }
 
-    /// Starts a replica, or returns the running one. A replica that has ended by itself is started again, on its
-    /// existing data.
+    /// Starts a replica, or returns it if it is already running. A failed replica is restarted on its existing data.
     pub async fn start_as(&self, id: GroupId, replica: ReplicaId, origin: Origin) -> Result<Group, ProposeError> {
         self.start_at(id, replica, origin, LogIndex::new(0)).await
     }
 
-    /// As [`start_as`](Self::start_as); an empty replica accepts no entries at or below the floor, only a snapshot.
+    /// Like [`start_as`](Self::start_as), but with a log floor. An empty replica rejects entries at or below the floor
+    /// and must be initialised from a snapshot.
     pub async fn start_at(
         &self,
         id: GroupId,
@@ -138,39 +138,44 @@ impl Groups {
             if group.replica != replica {
                 let runs = group.replica;
                 return Err(stopped(format!(
-                    "replica {runs} of it runs here, {replica} cannot as well"
+                    "cannot start replica {replica}: replica {runs} is already running on this node"
                 )));
             }
             let Some(fault) = group.fault() else { return Ok(group) };
             if self.ends.is_damaged(id, replica) {
-                return Err(stopped(format!("replica {replica} cannot go on: {fault}")));
+                return Err(stopped(format!("replica {replica} has failed: {fault}")));
             }
-            // It keeps its place until another one has started: if no other replica has its data, it is still read.
+            // The failed replica stays registered until the new one has started. It still serves reads if no other
+            // replica has the data.
             if !self.shut_down(&group).await {
-                return Err(stopped("what its replica was at when it ended is not over yet".into()));
+                return Err(stopped("the failed replica has not finished its last write".into()));
             }
         }
         if let Origin::Found(members) = &origin
             && !members.contains(&replica)
         {
-            return Err(stopped(format!("replica {replica} is not among its first members")));
+            return Err(stopped(format!("replica {replica} is not one of the initial members")));
         }
-        // A log contains the votes and acknowledgements of one replica: no other replica may take it over.
+        // A log holds the votes and acknowledgements of one replica, so no other replica may reuse it.
         let meta = self.log.meta(id).map_err(|e| stopped(e.to_string()))?;
         if let Some(retired) = meta.retired.filter(|retired| replica <= *retired) {
-            // This replica's votes and acknowledgements went with its log. An old copy of the catalog may still name
+            // The replica's votes and acknowledgements were deleted with its log, but a stale catalog may still list
             // it.
             return Err(stopped(format!(
-                "replica {retired} was removed from here: {replica} does not come back"
+                "cannot start replica {replica}: replica {retired} was removed from this node"
             )));
         }
         match meta.owner.filter(|owner| *owner != replica) {
             Some(owner) => {
                 return Err(stopped(format!(
-                    "the log here is that of replica {owner}, not of {replica}"
+                    "the log on this node belongs to replica {owner}, not to replica {replica}"
                 )));
             }
-            None if meta.quarantined => return Err(stopped("what a former replica has left here is set aside".into())),
+            None if meta.quarantined => {
+                return Err(stopped(
+                    "the data of a former replica is quarantined on this node".into(),
+                ));
+            }
             None if meta.owner.is_none() => {
                 let owned = self.ask_log(|done| self.log.own(id, replica, done)).await;
                 owned.map_err(|e| stopped(e.to_string()))?;
@@ -206,10 +211,9 @@ impl Groups {
         Group::start(id, replica, origin, &self.options, log, machine).await
     }
 
-    /// Records that a replica has ended, or could not start. Damage found `since` then may be the cause.
+    /// Records that a replica failed or could not start. Damage found at or after `since` is treated as the cause.
     fn note_end(&self, id: GroupId, replica: ReplicaId, ran: Duration, since: Instant, is_only_voter: bool) {
-        // If the store as a whole has stopped, it is checked at the next start of the node, and the replica is not at
-        // fault.
+        // If the whole store has failed, the replica is not at fault. The store is checked when the node next starts.
         if self.log.meta(id).is_err() {
             return;
         }
@@ -222,7 +226,7 @@ impl Groups {
         self.ends.note(id, end);
     }
 
-    /// A replica has ended: by itself, unless it was ordered to.
+    /// Called when a replica has stopped. Records a failure unless this node asked it to stop.
     pub(super) fn has_ended(&self, group: &Group, ran: Duration, since: Instant) {
         if !group.is_stopping() {
             let is_only_voter = group.members().voters == BTreeSet::from([group.replica]);
@@ -231,21 +235,22 @@ impl Groups {
         }
     }
 
-    /// Ends a replica that was removed from its group, and deletes its data. Data that remains after a crash is set
-    /// aside, and deleted by the next call. Afterwards the group may have another replica here.
+    /// Stops a replica that was removed from its group and deletes its data, so that the node can host a new replica of
+    /// the group. If the node crashes midway, the remaining data stays quarantined and the next call deletes it.
     pub async fn clear_out(&self, id: GroupId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.end(id).await?;
         for shard in self.directory().all() {
             self.directory().abandon(shard.shard, id);
         }
-        // The order matters: a log whose purged part is missing from the state would count as damaged.
+        // Quarantine the log first. A purged log without the matching state would be reported as damaged.
         if !self.log.meta(id)?.quarantined {
             self.ask_log(|done| self.log.set_aside(id, done)).await?;
         }
         let (state, directory, here) = (self.context.state.clone(), self.directory().clone(), self.log.groups());
         let dropped = run_blocking(move || {
-            // A sealed shard stays for the replica that will adopt it, whose log may be behind.
+            // Keep a sealed shard for the local replica that will adopt it, which may not have applied the adoption
+            // yet.
             let goes =
                 |record: &[u8]| !ShardMachine::target_in(record).is_some_and(|candidate| here.contains(&candidate));
             for (shard, ..) in state.shards()?.iter().filter(|(_, owner, _)| *owner == id) {
@@ -261,8 +266,8 @@ impl Groups {
         self.ask_log(|done| self.log.clear(id, retired, done)).await
     }
 
-    /// Removes a shard that is sealed in a group and that no group will adopt here. The group's replica here ends, and
-    /// has to be started again.
+    /// Deletes a sealed shard that no local group will adopt. This stops the group's replica, which the caller must
+    /// restart.
     pub async fn drop_sealed(&self, id: GroupId, shard: ShardId) -> Result<(), StorageError> {
         let _changing = self.changing.lock().await;
         self.end(id).await?;
@@ -284,44 +289,47 @@ impl Groups {
         rx.await.map_err(|_| StorageError::Closed)?
     }
 
-    /// The replicas that have data here, running or not; `None` if the owner of the data is not known.
+    /// Returns every group that has data on this node, running or not, with the replica that owns the data if known.
     pub fn left_here(&self) -> Vec<(GroupId, Option<ReplicaId>)> {
         let mut groups: BTreeSet<GroupId> = self.log.groups().into_iter().chain(self.log.quarantined()).collect();
         groups.extend(self.context.state.applied_groups().into_iter().map(|(group, _)| group));
         groups.iter().map(|group| (*group, self.owner(*group))).collect()
     }
 
-    /// The replica of a group that runs here, or whose log is here.
+    /// Returns the group's replica that runs on this node, or else the one that owns the local log.
     pub fn owner(&self, id: GroupId) -> Option<ReplicaId> {
         let running = self.get(id).map(|group| group.replica);
         running.or_else(|| self.log.meta(id).ok()?.owner)
     }
 
-    /// Whether the group's data here belongs to another replica.
+    /// Returns whether `replica` cannot use the group's local data, because the data is quarantined or belongs to
+    /// another replica, or because `replica` was removed.
     pub fn is_other(&self, id: GroupId, replica: ReplicaId) -> bool {
         let meta = self.log.meta(id).unwrap_or_default();
         meta.quarantined || meta.owner.is_some_and(|owner| owner != replica) || meta.retired >= Some(replica)
     }
 
-    /// Whether the group's data here is set aside, and not yet deleted.
+    /// Returns whether the group's local data is quarantined and not yet deleted.
     pub fn is_aside(&self, id: GroupId) -> bool {
         self.log.meta(id).is_ok_and(|meta| meta.quarantined)
     }
 
-    /// Whether a replica of the group may be started here: none runs, and what ended the last one may be over.
+    /// Returns whether a replica of the group may be started: none is running, and any restart delay has elapsed.
     pub fn may_start(&self, id: GroupId) -> bool {
         let runs = self.get(id).is_some_and(|group| group.fault().is_none());
         !runs && self.ends.may_start(id)
     }
 
-    /// Whether this replica never runs here, though the catalog may place it here: it has ended for good, its data was
-    /// set aside or deleted, or another replica of its group runs here.
+    /// Returns whether the replica must be replaced even if the catalog places it on this node. That is the case if it
+    /// keeps failing, its data was quarantined or deleted, or another replica of its group runs here.
     pub fn never_runs(&self, id: GroupId, replica: ReplicaId) -> bool {
-        // What one that has just ended had acknowledged, others may lack yet.
+        // A failure is reported only after a delay, because other replicas may still be missing entries that this one
+        // acknowledged.
         self.is_without(id, replica) || (!self.runs(id) && self.ends.is_over(id, replica))
     }
 
-    /// The same, except for a replica that has ended again and again, and may run yet.
+    /// Like [`needs_replacement`](Self::needs_replacement), but excludes undamaged replicas that keep failing and may
+    /// still recover.
     pub fn is_unrecoverable(&self, id: GroupId, replica: ReplicaId) -> bool {
         self.is_without(id, replica) || (!self.runs(id) && self.ends.is_damaged(id, replica))
     }
@@ -330,7 +338,8 @@ impl Groups {
         self.get(id).is_some_and(|group| group.fault().is_none())
     }
 
-    /// Whether a replica has no data here: it was set aside or deleted, or is another one's.
+    /// Returns whether the replica has no local data, because it was quarantined or deleted or belongs to another
+    /// replica.
     fn is_without(&self, id: GroupId, replica: ReplicaId) -> bool {
         if let Some(running) = self.get(id).filter(|group| group.fault().is_none()) {
             return running.replica != replica;
@@ -340,15 +349,15 @@ impl Groups {
         meta.is_ok_and(|meta| meta.retired >= Some(replica) || is_aside(&meta))
     }
 
-    /// Ends a replica and keeps its data. True if there was one.
+    /// Stops a replica and keeps its data. Returns whether the group had a replica on this node.
     pub async fn stop(&self, id: GroupId) -> bool {
         let _changing = self.changing.lock().await;
         let ended = self.end(id).await;
         ended.unwrap_or(true)
     }
 
-    /// True if there was one. A replica that is still writing keeps its place: no other replica may open its data, and
-    /// nothing may delete it.
+    /// Stops and unregisters a replica, and returns whether there was one. A replica that is still writing stays
+    /// registered, so that its data is neither opened nor deleted.
     async fn end(&self, id: GroupId) -> Result<bool, StorageError> {
         let group = self.groups.write().remove(&id);
         let Some(group) = group else { return Ok(false) };
@@ -357,7 +366,7 @@ impl Groups {
             group.set_stuck_at_end();
             self.groups.write().insert(id, group);
         }
-        // Readers of its shards must look elsewhere.
+        // Wake the readers of its shards so that they move to another replica.
         self.nudge(id);
         match has_stopped_writing {
             true => Ok(true),
@@ -365,16 +374,16 @@ impl Groups {
         }
     }
 
-    /// Ends a replica's tasks. True: it has stopped writing, and another one may open its log and its state.
+    /// Stops a replica's tasks. Returns whether it has stopped writing, so that its log and state may be reopened.
     async fn shut_down(&self, group: &Group) -> bool {
         group.shutdown().await;
-        // Its last writes may still be queued for the log, and would come after what is read from it now. A log that is
-        // set aside accepts nothing, and has nothing queued.
+        // Wait for the replica's queued log writes, so that none lands after the log is reopened. This fails on a
+        // quarantined log, which has no queued writes.
         let _ = self.ask_log(|done| self.log.own(group.id, group.replica, done)).await;
         group.has_stopped_writing()
     }
 
-    /// Events of the replicas here: new leaders, removals, ends.
+    /// Subscribes to events of the local replicas: leader changes, removals and stops.
     pub fn events(&self) -> broadcast::Receiver<GroupEvent> {
         self.events.subscribe()
     }
@@ -383,13 +392,13 @@ impl Groups {
         self.groups.read().get(&id).cloned()
     }
 
-    /// The number of damaged records found so far.
+    /// Returns the number of damaged records found so far.
     pub fn damage_found(&self) -> u64 {
         self.state().damage_found()
     }
 
-    /// The replicas here that cannot continue, with the reason. If the store as a whole has stopped, it is checked at
-    /// the next start of the node.
+    /// Returns the failed replicas with their reasons. A failure of the whole store is not included; the store is
+    /// checked when the node next starts.
     pub fn faults(&self) -> Vec<(GroupId, ReplicaId, String)> {
         let groups = self.groups.read();
         let faulty = groups.values().filter(|group| self.log.meta(group.id).is_ok());
@@ -398,17 +407,18 @@ impl Groups {
             .collect()
     }
 
-    /// Whether a working replica of the group runs here. One that has ended still serves its data if no other has it.
+    /// Returns whether a healthy replica of the group runs on this node. On a node without peers, a failed replica
+    /// still counts, because no other replica has the data.
     pub fn holds(&self, id: GroupId) -> bool {
         self.is(id, |group| self.goes_on(group))
     }
 
-    /// Whether there is a replica of the group here of which this holds. Cheaper than [`get`](Self::get).
+    /// Returns whether the group has a local replica that satisfies `test`. Cheaper than [`get`](Self::get).
     pub fn is(&self, id: GroupId, test: impl FnOnce(&Group) -> bool) -> bool {
         self.groups.read().get(&id).is_some_and(test)
     }
 
-    /// The group's replica here, if it works.
+    /// Returns the group's local replica if it [is serving](Self::is_serving).
     pub fn serving(&self, id: GroupId) -> Option<Group> {
         let groups = self.groups.read();
         groups.get(&id).filter(|group| self.goes_on(group)).cloned()
@@ -418,7 +428,7 @@ impl Groups {
         self.options.peers.is_none() || (group.fault().is_none() && !self.is_stuck())
     }
 
-    /// Makes the readers of a group's shards check whether they can still read here.
+    /// Wakes the readers of a group's shards so that they check whether they can still read locally.
     pub(super) fn nudge(&self, id: GroupId) {
         let all = self.directory().all();
         all.iter()
@@ -430,28 +440,28 @@ impl Groups {
         self.groups.read().values().cloned().collect()
     }
 
-    /// The other nodes; `None`: this node has no peers.
+    /// Returns the peer transport, or `None` on a node without peers.
     pub fn peers(&self) -> Option<&Peers> {
         self.options.peers.as_ref()
     }
 
-    /// The snapshots being sent and received, the oldest first.
+    /// Returns the snapshot transfers in progress in both directions, oldest first.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
         self.peers().map(Peers::snapshots).unwrap_or_default()
     }
 
-    /// The shards that have a replica here.
+    /// Returns the directory of shards that have a replica on this node.
     pub fn directory(&self) -> &Arc<ShardDirectory> {
         &self.context.directory
     }
 
-    /// The state database that the replicas apply to.
+    /// Returns the state database that the replicas write to.
     pub fn state(&self) -> &StateDb {
         &self.context.state
     }
 
-    /// Runs until cancelled: counts leaders; after each flush of `state/` purges the log entries that are now durable
-    /// there; and releases the memory of recent batches of idle shards.
+    /// Runs periodic maintenance until cancelled. Samples the gauges, purges the logs after each flush of `state/`, and
+    /// frees the cached batches of idle shards.
     pub async fn upkeep(self: Arc<Self>, token: CancellationToken) {
         let mut flushed = self.context.state.flush_generation();
         let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
@@ -471,8 +481,8 @@ impl Groups {
                     for shard in self.context.directory.all() {
                         shard.sweep_recent();
                     }
-                    // Entries that others needed before may no longer be needed. And a group that was busy purging
-                    // ignored the last request, so ask again.
+                    // Retry the purge: lagging replicas may have caught up, and openraft ignores a request that arrives
+                    // while it is already purging.
                     self.purge_durable().await;
                 }
                 changed = flushed.changed() => {
@@ -485,7 +495,7 @@ impl Groups {
         }
     }
 
-    /// Purges logs up to their floors, even if little was written and no flush is due.
+    /// Purges every log up to its floor, flushing `state/` first if necessary.
     pub async fn purge_to_floors(&self) {
         let reached =
             |group: &Group| group.is_below_floor() && self.context.state.applied_index(group.id) >= Some(group.floor());
@@ -496,7 +506,7 @@ impl Groups {
         }
         if !below.iter().all(durable) {
             let state = self.context.state.clone();
-            // A failed flush has poisoned the store, which ends the node.
+            // A failed flush poisons the store, which stops the node.
             if !matches!(run_blocking(move || state.flush()).await, Ok(Ok(()))) {
                 return;
             }
@@ -516,19 +526,19 @@ impl Groups {
                 continue;
             };
             if let Err(e) = group.purge_durable(durable, free, count).await {
-                tracing::warn!(group = %group.id, error = %e, "the log could not be purged");
+                tracing::warn!(group = %group.id, error = %e, "failed to purge the log");
             }
         }
     }
 
-    /// Ends every replica.
+    /// Stops every replica.
     pub async fn shutdown(&self) {
         let groups = std::mem::take(&mut *self.groups.write());
         for group in groups.into_values() {
             group.shutdown().await;
         }
         if let Err(e) = self.tasks.drain(TIMEOUT).await {
-            tracing::warn!(error = %e, "tasks of the replicas had to be aborted");
+            tracing::warn!(error = %e, "aborted replica tasks that did not stop in time");
         }
     }
 }
@@ -557,13 +567,13 @@ impl Replicas for Groups {
     }
 }
 
-/// Starts the election of new leaders for groups led by a node whose process has ended.
+/// Starts an early election in every group whose leader was on a node that has exited.
 async fn follow_ends(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
     let mut ended = peers.ended();
     loop {
         let node = match token.run_until_cancelled(ended.recv()).await {
             Some(Ok(node)) => node,
-            // The leaders in missed events are replaced when their leases end.
+            // For missed events, the election starts when the leader's lease expires.
             Some(Err(broadcast::error::RecvError::Lagged(_))) => continue,
             Some(Err(broadcast::error::RecvError::Closed)) | None => return,
         };
@@ -580,11 +590,11 @@ async fn follow_ends(peers: Peers, groups: Weak<Groups>, token: CancellationToke
                 });
             }
         }
-        tracing::info!(%node, led_there, "the process of a node has ended: its groups get other leaders");
+        tracing::info!(%node, led_there, "a peer's process has exited; electing new leaders for its groups");
     }
 }
 
-/// When a peer is connected again, the groups led here contact it at once instead of at their next attempt.
+/// Resets the replication backoff of local leaders whenever a peer reconnects, so that they contact it immediately.
 async fn follow_connections(peers: Peers, groups: Weak<Groups>, token: CancellationToken) {
     let mut connected = peers.connected();
     while let Some(Ok(())) = token.run_until_cancelled(connected.changed()).await {
@@ -593,7 +603,7 @@ async fn follow_connections(peers: Peers, groups: Weak<Groups>, token: Cancellat
             if group.status().is_leader
                 && let Err(e) = group.raft().trigger().reset_backoff([]).await
             {
-                tracing::debug!(group = %group.id, error = %e, "the group has ended");
+                tracing::debug!(group = %group.id, error = %e, "failed to reset the backoff because the replica has stopped");
             }
         }
     }

@@ -1,5 +1,7 @@
-//! Recovery of a group that has lost most of its voters for good: one replica, on a node that is not running, becomes
-//! the only voter. Entries that only the other replicas had are lost.
+//! Offline recovery of a group that has permanently lost its quorum.
+//!
+//! A rescue makes one replica, on a stopped node, the group's only voter. Entries that only the other replicas had are
+//! lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,16 +19,16 @@ use crate::model::{GroupId, LogIndex, ReplicaId, Term};
 use crate::storage::{Done, StorageError, Store};
 use crate::wire::internal as pb;
 
-/// The state of a group's replica on a node that is not running.
+/// The Raft state of a replica on a stopped node.
 pub struct Left {
     group: GroupId,
     owner: Option<ReplicaId>,
     last: LogId,
-    /// After a power failure, the log may lack the end of what is applied.
+    /// Whether the applied state is ahead of the log, which can happen after a power failure.
     is_log_behind: bool,
     voted: u64,
     members: Membership,
-    /// The highest cluster version that the log shows.
+    /// Highest cluster version found in the log.
     version: u32,
 }
 
@@ -34,7 +36,7 @@ fn failed(e: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::other(e)
 }
 
-/// The cluster version that all nodes knew when a command was written.
+/// Returns the cluster version that was in effect when the command was written, or that the command sets.
 fn version_of(command: &Proposal) -> io::Result<u32> {
     let command = pb::GroupCommand::decode(command.0.clone()).map_err(failed)?;
     if let Some(pb::group_command::Op::Meta(meta)) = &command.op
@@ -46,7 +48,7 @@ fn version_of(command: &Proposal) -> io::Result<u32> {
 }
 
 impl Left {
-    /// Reads the replica's state; `None`: the group has no data here.
+    /// Reads the replica's state. Returns `None` if the group has no log on this node.
     pub fn read(store: &Store, group: GroupId) -> io::Result<Option<Self>> {
         let log = GroupLog::open(store.log().clone(), group)?;
         let Some(last) = log.last() else { return Ok(None) };
@@ -58,9 +60,9 @@ impl Left {
             .map(|marker| marker.membership.membership().clone())
             .unwrap_or_default();
         let mut version = 1;
-        // As in every replica, the last membership in the log counts, committed or not.
+        // As usual in Raft, the last membership in the log applies, whether or not it is committed.
         for entry in log.read_range(0, last.index + 1, usize::MAX)? {
-            // A snapshot may have been installed over the log, with later members.
+            // Ignore applied membership entries: a snapshot with a later membership may have been installed over them.
             let is_applied = applied.is_some_and(|applied| entry.log_id.index <= applied.index);
             match entry.payload {
                 EntryPayload::Membership(later) if !is_applied => members = later,
@@ -81,38 +83,40 @@ impl Left {
         }))
     }
 
-    /// The replica that the log belongs to; `None`: a version made it that did not record this.
+    /// Returns the replica that owns the log, or `None` if the log was created by a version that did not record the
+    /// owner.
     pub fn owner(&self) -> Option<ReplicaId> {
         self.owner
     }
 
-    /// The end of its log. Of two replicas, Raft would elect the one with the later end; terms are
-    /// compared first, then leaders, since a term can have two.
+    /// Returns the term, leader and index of the last entry. Raft would elect the replica with the greatest tuple. The
+    /// leader breaks ties because openraft allows more than one leader per term.
     pub fn end(&self) -> (Term, u64, LogIndex) {
         let leader = self.last.leader_id;
         (Term::new(leader.term), leader.node_id, LogIndex::new(self.last.index))
     }
 
-    /// The voters: one set, or two of which each needs a majority.
+    /// Returns the voter sets. There are two during joint consensus, and each needs a majority.
     pub fn voter_sets(&self) -> Vec<BTreeSet<ReplicaId>> {
         let sets = self.members.get_joint_config().iter();
         sets.map(|set| set.iter().map(|id| ReplicaId::new(*id)).collect())
             .collect()
     }
 
-    /// The highest cluster version that the log shows. It may have been raised in entries that are purged.
+    /// Returns the highest cluster version found in the log. Purged entries may have set a higher one.
     pub fn version(&self) -> u32 {
         self.version
     }
 
-    /// Makes a replica, the owner of this log, the only voter; `first` is then applied before anything else. Durable on return.
+    /// Makes `replica`, which must own this log, the only voter. `first` is appended right after the membership change.
+    /// The change is durable when this method returns.
     pub fn make_only_voter(
         &self,
         store: &Store,
         replica: ReplicaId,
         first: Option<pb::GroupCommand>,
     ) -> io::Result<()> {
-        // A new term, so that no other replica has an entry with this id.
+        // Use a new term so that the log ids differ from those of every other replica.
         let term = self.voted.max(self.last.leader_id.term) + 1;
         let leader_id = LeaderId {
             term,
@@ -129,7 +133,7 @@ impl Left {
         });
         let (log, group) = (store.log(), self.group);
         if self.is_log_behind {
-            // The new entry follows what is applied, and the log goes on from there.
+            // Move the start of the log up to the applied state, so that the new entry follows it.
             let upto = LogIndex::new(self.last.index);
             wait(|done| log.purge(group, upto, codec::encode_log_id(&self.last), done))?;
         }
@@ -139,11 +143,11 @@ impl Left {
     }
 }
 
-/// Waits for a write of the committer.
+/// Submits a log write and blocks until it completes.
 fn wait(write: impl FnOnce(Done)) -> io::Result<()> {
     let (sender, receiver) = mpsc::sync_channel::<Result<(), StorageError>>(1);
     write(Box::new(move |result| {
-        // The caller waits for the result.
+        // Cannot fail, because the caller is blocked on the receiver.
         let _ = sender.send(result);
     }));
     receiver.recv().map_err(failed)?.map_err(failed)

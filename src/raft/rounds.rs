@@ -1,14 +1,15 @@
-//! Lets callers share the result of work that began after they asked for it, such as a leader's round of heartbeats before a read.
+//! Coalesces concurrent requests for work that must start after the request, such as the round of heartbeats before a
+//! linearizable read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
 
-/// One round runs at a time. All who come meanwhile share the next one.
+/// Runs one round at a time. All callers that arrive during a round share the next one.
 #[derive(Debug)]
 pub(super) struct Rounds<T> {
     begun: AtomicU64,
-    /// The last round that has ended, with its number. Locked while one runs.
+    /// Number and result of the last completed round. Locked while a round runs.
     last: Mutex<Option<(u64, T)>>,
 }
 
@@ -22,7 +23,8 @@ impl<T> Default for Rounds<T> {
 }
 
 impl<T: Clone> Rounds<T> {
-    /// The result of a round that begins after this call: `round`, or that of another caller. Safe to cancel.
+    /// Returns the result of a round that starts after this call: either `round` or another caller's. This method is
+    /// cancel safe.
     pub async fn next(&self, round: impl Future<Output = T>) -> T {
         let too_early = self.begun.load(Ordering::SeqCst);
         let mut last = self.last.lock().await;
@@ -51,9 +53,9 @@ mod tests {
         let (mut second, mut third) = (Box::pin(rounds.next(async { 2 })), Box::pin(rounds.next(async { 3 })));
         assert!((&mut first).now_or_never().is_none());
         assert!((&mut second).now_or_never().is_none() && (&mut third).now_or_never().is_none());
-        end.send(()).expect("it waits");
+        end.send(()).expect("the first round is waiting");
         assert_eq!((first.await, second.await, third.await), (1, 2, 2));
-        // One that is given up answers nobody.
+        // A cancelled round produces no result.
         assert!(rounds.next(std::future::pending()).now_or_never().is_none());
         assert_eq!(rounds.next(async { 4 }).await, 4);
     }

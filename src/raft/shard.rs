@@ -1,5 +1,6 @@
-//! What a replica publishes about a shard to the layers above: positions, figures and the most recent batches. Only
-//! apply writes it.
+//! The view of each shard that the upper layers read: positions, statistics and cached recent batches.
+//!
+//! Only the state machine writes to this view.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Bound;
@@ -19,46 +20,46 @@ use crate::wire::internal::SourceStamp;
 /// The state of a shard as of the last applied entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Positions {
-    /// First retained sequence, inclusive. Advanced by trims.
+    /// First retained sequence. Advanced by trims.
     pub floor: Sequence,
     /// Next sequence to be written. Advanced by publishes.
     pub tail: Sequence,
     /// Term of the last applied entry that touched the shard.
     pub term: Term,
-    /// Retained messages.
+    /// Number of retained messages.
     pub messages: u64,
-    /// Their stored size.
+    /// Stored size of the retained messages.
     pub bytes: u64,
     /// Append time of the oldest retained message.
     pub first_time: Option<TimeUs>,
     /// Append time of the newest message, retained or not.
     pub last_time: Option<TimeUs>,
-    /// Revision of the config in force.
+    /// Revision of the current configuration.
     pub revision: Revision,
-    /// When an expire entry would next remove something.
+    /// Deadlines at which an expire entry would next remove something.
     pub due: Due,
-    /// The stream is removed, but may be restored: nothing is written, and no linearizable read is served.
+    /// Whether the stream is deleted but can still be restored. A closed shard rejects writes and linearizable reads.
     pub closed: bool,
-    /// Age limit of its messages, in microseconds.
+    /// Maximum message age in microseconds.
     pub max_age_us: Option<u64>,
-    /// How long message ids and producers are remembered.
+    /// How long message ids and idle producers are remembered for deduplication.
     pub duplicate_window_us: u64,
     pub producer_idle_us: u64,
-    /// The shard was removed: nothing may be read or written any more.
+    /// Whether the shard has been removed. A removed shard rejects all reads and writes.
     pub removed: bool,
-    /// The value of [`gone`](Self::gone) when messages above the floor were last deleted, or a later one. A read that
-    /// was made at this value or later misses none of the deletions.
+    /// The value of [`removed_messages`](Self::removed_messages) at or after the last deletion above the floor. A read
+    /// made at this value or later reflects every deletion.
     pub last_deletion: u64,
-    /// The number of remembered message ids.
+    /// Number of message ids in the deduplication window.
     pub ids: u64,
-    /// How many message ids were purged: other clusters' copies have to forget them as well.
+    /// Number of message ids purged so far. Copies in other clusters must purge them too.
     pub ids_purged: u64,
-    /// Messages may wait there for their time.
+    /// Whether the shard may hold scheduled messages.
     pub has_schedules: bool,
 }
 
 impl Positions {
-    /// The state of a shard before its first entry.
+    /// Returns the state of a shard before its first entry.
     pub const fn initial() -> Self {
         Self {
             floor: Sequence::FIRST,
@@ -82,7 +83,7 @@ impl Positions {
         }
     }
 
-    /// The state after an entry of this term, on the assumption that it deleted messages.
+    /// Returns the state after an entry of `term`. Conservatively assumes that the entry deleted messages.
     pub(super) fn of(machine: &ShardMachine, term: Term) -> Self {
         let positions = Self {
             floor: machine.floor(),
@@ -110,14 +111,14 @@ impl Positions {
         }
     }
 
-    /// The number of messages that were trimmed or deleted so far. It never decreases, and is the same in all replicas
-    /// that have applied the same entries.
+    /// Returns the number of messages trimmed or deleted so far. The count never decreases, and is equal on all
+    /// replicas that have applied the same entries.
     pub fn gone(&self) -> u64 {
         self.tail.since(Sequence::FIRST).saturating_sub(self.messages)
     }
 }
 
-/// The memory budget for the recent batches of all shards of a node.
+/// Memory budget shared by the recent-batch caches of all shards on a node.
 #[derive(Debug)]
 pub struct RecentBudget {
     used: AtomicUsize,
@@ -125,7 +126,7 @@ pub struct RecentBudget {
 }
 
 impl RecentBudget {
-    /// A budget of `limit` bytes.
+    /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Self> {
         Arc::new(Self {
             used: AtomicUsize::new(0),
@@ -133,45 +134,45 @@ impl RecentBudget {
         })
     }
 
-    /// Bytes in use.
+    /// Returns the number of bytes in use.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 }
 
-/// The newest batches of a shard: consecutive, ending at the tail.
+/// Cache of a shard's newest batches. The batches are contiguous and end at the tail.
 #[derive(Debug, Default)]
 struct Recent {
     batches: VecDeque<StoredBatch>,
     bytes: usize,
-    /// Set by each push, cleared by the sweep: a shard without a push between two sweeps releases its memory.
+    /// Set by each push and cleared by each sweep. The cache is freed if there is no push between two sweeps.
     fresh: bool,
 }
 
-/// The group of a shard whose replica has left this node. No real group has this id.
+/// Placeholder owner of a shard whose replica has left this node. No real group has this id.
 const NOWHERE: GroupId = GroupId::new(u64::MAX);
 
-/// The public handle of a shard on this node.
+/// The handle through which the upper layers observe a shard on this node.
 #[derive(Debug)]
 pub struct ShardHandle {
     pub shard: ShardId,
-    /// The group whose replica here applies to the shard. Changes when another group adopts it.
+    /// The group that owns the shard on this node. Changes when another group adopts the shard.
     group: AtomicU64,
-    /// The group that the shard came from; 0: none.
+    /// The previous owner, or 0 if there is none.
     former: AtomicU64,
-    /// The group that will adopt the sealed shard; 0: it is not sealed.
+    /// The group that will adopt the shard, or 0 if the shard is not sealed.
     target: AtomicU64,
-    /// The last move that the catalog is known to have given up; 0: none.
+    /// Id of the last shard move that the catalog is known to have aborted, or 0.
     given_up: AtomicU64,
     positions: watch::Sender<Positions>,
-    /// Of every message below the published tail.
+    /// Epochs of all messages below the published tail.
     epochs: Mutex<Epochs>,
     consumers: RwLock<ConsumerStatuses>,
-    /// How far other streams were gathered into this one, at the published tail or before.
+    /// Position reached in each source stream, as of the published tail or earlier.
     gathered: Mutex<Arc<[SourceStamp]>>,
     recent: Mutex<Recent>,
     budget: Arc<RecentBudget>,
-    /// What this node publishes to it as its leader.
+    /// Publishes that this node has proposed as the leader and not yet applied.
     pub coming: Arc<Coming>,
     pub subscriptions: Arc<Subscriptions>,
 }
@@ -195,25 +196,26 @@ impl ShardHandle {
         })
     }
 
-    /// The group that owns the shard, as far as its replicas here have applied.
+    /// Returns the group that owns the shard, according to the entries applied on this node.
     pub fn group(&self) -> GroupId {
         GroupId::new(self.group.load(Ordering::Acquire))
     }
 
-    /// Whether the shard went from this group to its current one.
+    /// Returns whether the shard moved from `group` to its current owner.
     pub fn came_from(&self, group: GroupId) -> bool {
         let owner = self.group();
         self.former.load(Ordering::Acquire) == group.get() && owner != group && owner != NOWHERE
     }
 
-    /// The group that will adopt the shard, if it is sealed here and not adopted yet.
+    /// Returns the group that will adopt the shard, if the shard is sealed and not yet adopted.
     pub fn target(&self) -> Option<GroupId> {
         Some(self.target.load(Ordering::Acquire))
             .filter(|id| *id != 0)
             .map(GroupId::new)
     }
 
-    /// The catalog has given its moves up to this one up: no replica has adopted the shard for them, or ever will.
+    /// Records that the catalog aborted the moves up to `move_id`. No replica has adopted the shard for those moves,
+    /// and none will.
     pub fn give_up(&self, move_id: u64) {
         self.given_up.fetch_max(move_id, Ordering::AcqRel);
     }
@@ -227,9 +229,9 @@ impl ShardHandle {
         self.target.store(target.get(), Ordering::Release);
     }
 
-    /// Assigns the shard to this group's replica here, sealed for `target` or not sealed. Its readers continue.
+    /// Sets the owning group, and the move target if the shard is sealed. Readers are not interrupted.
     ///
-    /// The target is written last: a reader that finds no target then finds the current group, not the former one.
+    /// The target is stored last, so a reader that sees no target also sees the new owner.
     pub(super) fn hand_over(&self, to: GroupId, target: Option<GroupId>) {
         let from = self.group.swap(to.get(), Ordering::AcqRel);
         if from != to.get() {
@@ -238,62 +240,63 @@ impl ShardHandle {
         self.target.store(target.map_or(0, GroupId::get), Ordering::Release);
     }
 
-    /// The group responsible for the shard, if it is not `asked`: the one that adopted it, or is going to.
+    /// Returns the group that has adopted or will adopt the shard, unless that group is `asked`.
     pub fn went_on_from(&self, asked: GroupId) -> Option<GroupId> {
         let target = self.target();
         let owner = self.group();
         target.or(Some(owner)).filter(|next| *next != asked)
     }
 
-    /// The replica's data of this shard is gone from this node: no replica writes to this handle any more, even if the
-    /// group gets another one here. Readers look elsewhere.
+    /// Detaches the handle after the shard's local data was removed, and sends its readers to another replica. The
+    /// handle is never written again, even if the group gets a new replica on this node.
     pub(super) fn abandon(&self) {
         self.hand_over(NOWHERE, None);
         self.clear_recent();
         self.nudge();
     }
 
-    /// Wakes the waiting readers although nothing has changed, because the shard's replica has left this node.
+    /// Wakes waiting readers without a change, so that they notice that the replica has left this node.
     pub(super) fn nudge(&self) {
         self.positions.send_modify(|_| ());
     }
 
-    /// The state as of the last applied entry.
+    /// Returns the state as of the last applied entry.
     pub fn positions(&self) -> Positions {
         *self.positions.borrow()
     }
 
-    /// Wakes when an apply has changed them.
+    /// Returns a receiver that is notified when the positions change.
     pub fn watch(&self) -> watch::Receiver<Positions> {
         self.positions.subscribe()
     }
 
-    /// The epochs of all messages below the tail that is returned with them.
+    /// Returns a tail and the epochs of all messages below it.
     pub fn epochs(&self) -> (Epochs, Sequence) {
-        // The tail first: epochs are published before it.
+        // Read the tail first, because epochs are published before it.
         let tail = self.positions().tail;
         (self.epochs.lock().clone(), tail)
     }
 
-    /// How far other streams were gathered into this one. Everything up to there is below the tail that is published now.
+    /// Returns the position reached in each source stream. Every message up to those positions is below the current
+    /// tail.
     pub fn gathered(&self) -> Arc<[SourceStamp]> {
         self.gathered.lock().clone()
     }
 
-    /// The same, with a tail below which all of that is.
+    /// Returns the source positions together with a tail that covers them.
     pub fn gathered_below(&self) -> (Arc<[SourceStamp]>, Sequence) {
         let gathered = self.gathered();
         (gathered, self.positions().tail)
     }
 
-    /// For apply only: called after the positions are published.
+    /// Publishes the source positions. The state machine calls this after [`publish`](Self::publish).
     pub(super) fn publish_gathered(&self, machine: &ShardMachine) {
         if machine.has_gathered() {
             *self.gathered.lock() = machine.gathered().into();
         }
     }
 
-    /// For apply only: called before the positions are published.
+    /// Publishes the epochs. The state machine calls this before [`publish`](Self::publish).
     pub(super) fn publish_epochs(&self, epochs: &Epochs) {
         let mut known = self.epochs.lock();
         if *known != *epochs {
@@ -301,7 +304,7 @@ impl ShardHandle {
         }
     }
 
-    /// For apply only: called after the write to `state/`, before the answers.
+    /// Publishes the positions. The state machine calls this after writing to `state/` and before responding.
     pub(super) fn publish(&self, positions: Positions) {
         self.subscriptions.advance(positions.tail, || {
             self.positions
@@ -309,22 +312,22 @@ impl ShardHandle {
         });
     }
 
-    /// A consumer, as of the last applied entry.
+    /// Returns a consumer's status as of the last applied entry.
     pub fn consumer(&self, id: u64) -> Option<Arc<ConsumerStatus>> {
         self.consumers.read().get(id)
     }
 
-    /// Up to `max` consumers in name order, starting at `from`.
+    /// Returns up to `max` consumers in name order, starting at `from`.
     pub fn consumers_by_name(&self, from: Bound<&str>, max: usize) -> Vec<Arc<ConsumerStatus>> {
         self.consumers.read().by_name(from, max)
     }
 
-    /// All consumers, by id.
+    /// Returns all consumers in id order.
     pub fn consumers(&self) -> Vec<Arc<ConsumerStatus>> {
         self.consumers.read().all()
     }
 
-    /// For apply only.
+    /// Publishes the status of the `changed` consumers.
     pub(super) fn publish_consumers(&self, machine: &ShardMachine, changed: &[u64]) {
         if changed.is_empty() {
             return;
@@ -332,12 +335,12 @@ impl ShardHandle {
         self.consumers.write().update(machine, changed);
     }
 
-    /// For apply only.
+    /// Publishes the status of every consumer.
     pub(super) fn publish_all_consumers(&self, machine: &ShardMachine) {
         *self.consumers.write() = ConsumerStatuses::of(machine);
     }
 
-    /// For apply only: adds a batch that was just written.
+    /// Caches a batch that has just been written.
     pub(super) fn push_recent(&self, batch: StoredBatch) {
         self.subscriptions.record(&batch);
         let mut recent = self.recent.lock();
@@ -363,12 +366,12 @@ impl ShardHandle {
         recent.batches.clear();
     }
 
-    /// For apply only: drops all recent batches, for example when deletions have changed what a batch delivers.
+    /// Empties the cache of recent batches, for example after a snapshot replaced the shard's data.
     pub(super) fn clear_recent(&self) {
         self.clear_locked(&mut self.recent.lock());
     }
 
-    /// Called regularly: a shard without new batches since the last call releases its memory for the others.
+    /// Frees the cache if no batch was added since the previous call. Called periodically.
     pub(super) fn sweep_recent(&self) {
         let mut recent = self.recent.lock();
         if !std::mem::take(&mut recent.fresh) {
@@ -376,8 +379,8 @@ impl ShardHandle {
         }
     }
 
-    /// Recent batches, starting with the one that holds `from`, up to about `bytes_max`; `None` if that one is no
-    /// longer in memory.
+    /// Returns about `bytes_max` of cached batches, starting with the one that contains `from`. Returns `None` if that
+    /// batch is not cached.
     pub fn recent_from(&self, from: Sequence, bytes_max: usize) -> Option<Vec<StoredBatch>> {
         let recent = self.recent.lock();
         if recent.batches.front().is_none_or(|b| b.base > from) {
@@ -403,16 +406,16 @@ impl Drop for ShardHandle {
     }
 }
 
-/// The number of locks that all shards share.
+/// Number of lock stripes shared by all shards.
 const APPLYING: usize = 1_024;
 
-/// Every shard that has a replica on this node. Each has one handle, whichever groups' replicas have owned it.
+/// The shards that have a replica on this node. A shard keeps its handle when it moves between groups.
 #[derive(Debug)]
 pub struct ShardDirectory {
     shards: RwLock<HashMap<ShardId, Arc<ShardHandle>>>,
-    /// Held by a replica while it changes a shard: two groups never change one at the same time.
+    /// Striped locks, held while a replica changes a shard, so that two groups never change it concurrently.
     applying: Box<[Mutex<()>]>,
-    /// Shards that a group's replica here is taking over from a snapshot: they are hidden meanwhile.
+    /// Shards that are hidden while a snapshot is installed, with the group that is installing it.
     arriving: Mutex<HashMap<ShardId, GroupId>>,
 }
 
@@ -435,23 +438,23 @@ impl ShardDirectory {
         self.shards.read().values().cloned().collect()
     }
 
-    /// Until the guard is dropped, no other group's replica changes the shard or its published state.
+    /// Locks the shard. No other replica can change its data or published state until the guard is dropped.
     pub(crate) fn applying(&self, shard: ShardId) -> MutexGuard<'_, ()> {
         self.applying[shard.get() as usize % APPLYING].lock()
     }
 
-    /// Whether an entry may be between its write to `state/` and the publication of its positions.
+    /// Returns whether an entry may have been written to `state/` without its positions being published yet.
     pub fn is_applying(&self, shard: ShardId) -> bool {
         self.applying[shard.get() as usize % APPLYING].is_locked()
     }
 
-    /// Blocks until the shard's positions include whatever has been read of it from `state/`.
+    /// Blocks until the shard's published positions cover everything that has been read from `state/` so far.
     pub fn wait_for_apply(&self, shard: ShardId) {
         drop(self.applying(shard));
     }
 
-    /// The shard's handle, which belongs to this group from now on. To be called while the [lock](Self::applying) is
-    /// held. A handle of another group's replica here is taken over, so that readers of the shard continue.
+    /// Returns the shard's handle and assigns it to `group`. An existing handle is reused, so that its readers
+    /// continue. The caller must hold the shard's [lock](Self::lock).
     pub(super) fn handle(
         &self,
         shard: ShardId,
@@ -474,31 +477,31 @@ impl ShardDirectory {
         self.shards.write().remove(&shard);
     }
 
-    /// Hides a shard whose data here is about to be replaced by a snapshot for this group's replica. To be called while
-    /// the lock is held. Readers must not take data that is missing meanwhile for deleted: they look elsewhere.
+    /// Hides a shard whose data is about to be replaced by a snapshot of `group`, so that readers move to another
+    /// replica and do not mistake missing data for deletions. The caller must hold the shard's lock.
     pub(super) fn begin_arrival(&self, shard: ShardId, group: GroupId) {
         self.arriving.lock().insert(shard, group);
         self.take_away(shard, |_| true);
     }
 
-    /// Ends the hiding of this group's shards: everything in the snapshot is published.
+    /// Marks the group's snapshot installation as finished. All of its shards must have been published again.
     pub(super) fn end_arrivals(&self, group: GroupId) {
         self.arriving.lock().retain(|_, to| *to != group);
     }
 
-    /// The group whose replica here owns the shard, or is taking it over.
+    /// Returns the group that owns the shard on this node or is installing it from a snapshot.
     pub(super) fn owner(&self, shard: ShardId) -> Option<GroupId> {
         let arriving = || self.arriving.lock().get(&shard).copied();
         self.get(shard).map(|handle| handle.group()).or_else(arriving)
     }
 
-    /// Hides a shard whose data was removed from this group's replica here.
+    /// Detaches a shard whose local data was removed, if `group` owns it.
     pub(super) fn abandon(&self, shard: ShardId, group: GroupId) {
         let _applying = self.applying(shard);
         self.take_away(shard, |owner| owner == group);
     }
 
-    /// Hides the shard here if its current group matches `whose`. To be called while the lock is held.
+    /// Detaches the shard if its owner satisfies `is_owner`. The caller must hold the shard's lock.
     fn take_away(&self, shard: ShardId, whose: impl FnOnce(GroupId) -> bool) {
         if let Some(handle) = self.get(shard).filter(|handle| whose(handle.group())) {
             self.remove(shard);
@@ -555,8 +558,8 @@ mod tests {
         assert_eq!(budget.used(), 0);
     }
 
-    /// The handle in the directory is the one that is written to, also if a group gets a shard back after its replica
-    /// here was replaced by another one.
+    /// The directory always holds the handle that is written to, even if a group regains a shard after its local
+    /// replica was replaced.
     #[test]
     fn a_shard_has_one_handle() {
         let budget = RecentBudget::new(1 << 20);
@@ -567,7 +570,7 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &show(b)));
         assert_eq!((first.group(), first.came_from(a)), (b, true));
         first.push_recent(batch(1, 10, 100));
-        // The replica of another group cannot remove it.
+        // Only the owning group can detach the shard.
         directory.abandon(shard, a);
         assert!(directory.get(shard).is_some());
         directory.abandon(shard, b);
@@ -580,11 +583,14 @@ mod tests {
             (second.group(), second.went_on_from(a), second.went_on_from(b)),
             (a, None, Some(a))
         );
-        assert!(Arc::ptr_eq(&second, &directory.get(shard).expect("it is there")));
-        // The former handle does not pass for the new one, though its group has a replica here again.
+        assert!(Arc::ptr_eq(
+            &second,
+            &directory.get(shard).expect("the shard is in the directory")
+        ));
+        // The old handle stays detached, although its group has a local replica again.
         assert!(first.group() != a && first.group() != b && !first.came_from(b));
         assert_eq!(budget.used(), 0);
-        // A shard that is being replaced by a snapshot is hidden too, though its future group is known.
+        // A shard that is being installed from a snapshot is hidden, but its owner is known.
         directory.begin_arrival(shard, b);
         assert!(directory.get(shard).is_none());
         assert_eq!((directory.owner(shard), second.group()), (Some(b), NOWHERE));

@@ -1,5 +1,7 @@
-//! Snapshots of a group. The sending node holds a view of `state/` until the transfer has read it; the receiving node
-//! collects a set of files that `state/` takes over.
+//! Snapshot data of a group.
+//!
+//! On the sender, a snapshot is a consistent view of `state/` that is held for the duration of the transfer. On the
+//! receiver, it is a set of staged files that `state/` ingests.
 
 use std::io;
 use std::sync::mpsc::SyncSender;
@@ -15,26 +17,26 @@ use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
 use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, Stretch};
 
-/// Chunks queued between reading them from disk and sending or writing them.
+/// Capacity of the queue between the chunk reader and the sender or writer.
 const CHUNKS_WAITING: usize = 4;
-/// Pieces queued between the view and the sender.
+/// Capacity of the queue between the piece reader and the sender.
 const PIECES_WAITING: usize = 64;
-/// How often the free space is measured during a transfer.
+/// How often the free disk space is checked during a transfer.
 const ROOM_LOOK: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// A snapshot of a group.
 #[derive(Debug)]
 pub struct GroupSnapshot {
-    /// The number of shards in the group when the snapshot was taken.
+    /// Number of shards in the group when the snapshot was taken.
     pub shards: usize,
-    /// The approximate size.
+    /// Approximate size.
     pub bytes: u64,
     pub(super) content: Content,
 }
 
 #[derive(Debug)]
 pub(super) enum Content {
-    /// Stands for the durable state of this node; contains no data.
+    /// Refers to this node's durable state and carries no data.
     Local,
     /// A view of this node's state.
     Pinned(Pin),
@@ -60,14 +62,14 @@ impl GroupSnapshot {
     }
 }
 
-/// An order for the thread that holds a view.
+/// A request to the thread that holds a view.
 enum Order {
     /// Send all pieces, followed by `None`.
     Pieces(mpsc::Sender<Option<Piece>>),
     Export(Vec<Stretch>, mpsc::Sender<Exporting>),
 }
 
-/// A part of an export.
+/// An item in the output of an export.
 #[derive(Debug)]
 pub(super) enum Exporting {
     Chunk(Bytes),
@@ -75,13 +77,13 @@ pub(super) enum Exporting {
     End(Exported),
 }
 
-/// A consistent view of a group's state, held by a thread until this is dropped.
+/// A consistent view of a group's state. A dedicated thread holds the view until this value is dropped.
 pub(super) struct Pin {
     group: GroupId,
-    /// The marker as of the view.
+    /// The applied marker at the time of the view.
     pub marker: Marker,
     pub shards: ExportedShards,
-    /// A sealed shard in the view that another group may adopt, if there is one.
+    /// A sealed shard in the view that another group may still adopt, if any.
     pub sealed: Option<ShardId>,
     state: StateDb,
     orders: SyncSender<Order>,
@@ -90,7 +92,7 @@ pub(super) struct Pin {
 
 impl std::fmt::Debug for Pin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Pin")
+        f.debug_struct("PinnedView")
             .field("group", &self.group)
             .field("marker", &self.marker)
             .finish_non_exhaustive()
@@ -98,7 +100,7 @@ impl std::fmt::Debug for Pin {
 }
 
 impl Pin {
-    /// Takes a view; `None` if nothing of the group was ever applied.
+    /// Takes a view. Returns `None` if the group has never applied an entry.
     pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
         let (orders, orders_rx) = std::sync::mpsc::sync_channel::<Order>(1);
@@ -106,7 +108,7 @@ impl Pin {
         let work = tokio::task::spawn_blocking(move || {
             db.view_group(group, |view| {
                 let sealed = view.find_shards(ShardMachine::move_in)?;
-                // The caller may be gone: then no order will come.
+                // If the caller has been cancelled, the request channel is closed and the loop ends.
                 let _ = taken_tx.send(
                     view.applied()
                         .map(|(_, raw)| (raw.clone(), view.shards().clone(), sealed)),
@@ -133,17 +135,19 @@ impl Pin {
         }
     }
 
-    /// Why the view must not be sent to another replica. A replica that receives a sealed shard might have adopted it
-    /// already, in its other group, and changed it since. Every node has what the adoption needs anyway.
+    /// Returns the reason why the view must not be sent yet, if it contains a sealed shard.
+    ///
+    /// The receiving node may already have adopted and changed that shard in its new group. The shard never needs to be
+    /// sent, because every node already has the data that the adoption needs.
     pub fn held_by(&self) -> Option<String> {
         let shard = self.sealed?;
         Some(format!(
-            "{shard} is on its way to another group; it is sent without it in a moment"
+            "{shard} is moving to another group; the snapshot will be retried after the move"
         ))
     }
 
-    /// Returns when this node is about to run out of space: neither the log nor trimmed messages release any during a transfer. Publishes
-    /// are refused before that, which may let the transfer end.
+    /// Completes when this node is about to run out of disk space. Neither log purges nor trims free space during a
+    /// transfer. Publishes are rejected before this point, which may allow the transfer to finish.
     pub async fn has_used_up_room(&self) {
         let least = self.state.reserve().min(self.state.free().unwrap_or(0) / 2);
         while self.state.free().unwrap_or(u64::MAX) >= least {
@@ -151,24 +155,24 @@ impl Pin {
         }
     }
 
-    /// Returns all pieces of the view, followed by `None`. If the queue ends without it, the view has
+    /// Streams all pieces of the view, followed by `None`. If the channel closes early, the view has
     /// [failed](Self::failure).
     pub fn pieces(&self) -> mpsc::Receiver<Option<Piece>> {
         let (tx, rx) = mpsc::channel(PIECES_WAITING);
-        // The thread either waits for the order or has failed; in that case the queue ends early.
+        // The thread is either idle or has failed. If it has failed, the channel closes early.
         let _ = self.orders.try_send(Order::Pieces(tx));
         rx
     }
 
-    /// Reads these stretches, which must be united. If the queue ends without [`Exporting::End`], the view has
-    /// [failed](Self::failure).
+    /// Streams the given key ranges, which must be sorted and disjoint. If the channel closes before
+    /// [`ExportItem::End`], the view has [failed](Self::failure).
     pub fn export(&self, stretches: Vec<Stretch>) -> mpsc::Receiver<Exporting> {
         let (tx, rx) = mpsc::channel(CHUNKS_WAITING);
         let _ = self.orders.try_send(Order::Export(stretches, tx));
         rx
     }
 
-    /// The reason why the view has failed.
+    /// Returns the error with which the view failed.
     pub async fn failure(self) -> io::Error {
         drop(self.orders);
         failure(settled(self.work).await)
@@ -182,7 +186,7 @@ impl Pin {
             to.stage_group(group, shards, || match chunks.blocking_recv() {
                 Some(Exporting::Chunk(data)) => Ok(Some(data)),
                 Some(Exporting::End(_)) => Ok(None),
-                None => Err("the copy of the state is not complete".into()),
+                None => Err("the copy of the state is incomplete".into()),
             })
         });
         settled(writing)
@@ -195,13 +199,13 @@ impl Pin {
 fn failure(result: Result<Result<(), StorageError>, JoinError>) -> io::Error {
     match result {
         Ok(Err(e)) => io::Error::other(e),
-        Ok(Ok(())) => io::Error::other("the view of the state was let go"),
+        Ok(Ok(())) => io::Error::other("the view of the state was released"),
         Err(e) => io::Error::other(e),
     }
 }
 
 fn obey(view: &GroupView<'_>, order: Order) -> Result<(), StorageError> {
-    // If the receiver has gone, the order is done.
+    // A dropped receiver cancels the request.
     match order {
         Order::Pieces(to) => {
             if view.pieces(|piece| to.blocking_send(Some(piece)).is_ok())? {

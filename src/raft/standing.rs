@@ -1,5 +1,6 @@
-//! The state of a group's replicas from their leader's view, and which of them are *current*. This one rule applies
-//! everywhere: health and reports, metrics, drains, the planner, hand-overs, and whether a read uses a replica.
+//! Decides which replicas are *in sync*, from the leader's point of view.
+//!
+//! Health reports, metrics, drains, the planner, leadership transfers and read routing all use this one rule.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,42 +8,42 @@ use std::time::Duration;
 use super::lag_history::LogLag;
 use crate::model::{LogIndex, ReplicaId};
 
-/// A replica without an answer for this long counts as away.
+/// A replica that has not responded for this long is considered offline.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// An amount that is sent in a moment, however many entries it consists of.
+/// A lag up to this size is negligible, however many entries it contains.
 const LITTLE_BYTES: u64 = 4 << 20;
-/// Under load, more than that is always under way. A replica that gets everything within this time keeps up.
+/// A larger lag is normal under load, and is accepted if the oldest missing entry is no older than this.
 const MOMENT: Duration = Duration::from_secs(2);
-/// A replica that lacks an entry for this long does not get it: its disk is stuck.
+/// A replica that has been missing an entry for this long is assumed to have a stalled disk, however small its lag.
 const STUCK: Duration = Duration::from_secs(15);
 
-/// One replica, from the leader's view.
+/// A replica's progress, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaReport {
     pub replica: ReplicaId,
     pub voter: bool,
-    /// Everything up to this entry is synced there.
+    /// Highest index that the replica has fsynced.
     pub matched: Option<LogIndex>,
-    /// The number of entries that it lacks.
+    /// Lag in entries.
     pub lag: u64,
-    /// It lacks nothing that was ever acknowledged.
+    /// Whether the replica has every committed entry.
     pub complete: bool,
-    /// How many bytes it lacks, and how long it has lacked the first of them.
+    /// Lag in bytes and time.
     pub lacks: LogLag,
-    /// It is too far behind for the log, and is getting a snapshot.
+    /// Whether the replica is receiving a snapshot because it is too far behind for the log.
     pub gets_snapshot: bool,
-    /// Time since its last answer; `None`: none since this leader leads.
+    /// Time since the replica's last response, or `None` if it has not responded to this leader.
     pub last_ack: Option<Duration>,
 }
 
 impl ReplicaReport {
-    /// Whether the replica can be reached.
+    /// Returns whether the replica has responded recently.
     pub fn answers(&self) -> bool {
         self.last_ack.is_some_and(|ack| ack <= ANSWER_MAX)
     }
 
-    /// Whether it has everything except for what was appended a moment ago. This is judged by bytes: the number of
-    /// entries does not tell how long the rest takes.
+    /// Returns whether the replica is missing only recent entries. The lag is measured in bytes and time, because an
+    /// entry count does not predict how long catching up takes.
     pub fn keeps_up(&self) -> bool {
         let lacks = &self.lacks;
         let is_little = lacks.bytes <= LITTLE_BYTES || lacks.time <= MOMENT;
@@ -50,11 +51,11 @@ impl ReplicaReport {
     }
 }
 
-/// The replicas that answer and are up to date, or nearly, including the leader.
+/// Returns the replicas that are responsive and nearly up to date, including the leader.
 pub fn current_of(replicas: &[ReplicaReport], leader: ReplicaId) -> BTreeSet<ReplicaId> {
     let answers = |replica: &&ReplicaReport| replica.replica == leader || replica.answers();
-    // If a voter does not answer any more, entries that were acknowledged because of its sync may be missing on others:
-    // of these, only replicas that lack nothing count.
+    // If a voter is unresponsive, entries that were committed with its acknowledgement may be missing on the other
+    // followers. A voter then counts only if it has every committed entry.
     let all_answer = replicas
         .iter()
         .filter(|replica| replica.voter)
@@ -74,7 +75,7 @@ mod tests {
     const KIB: u64 = 1 << 10;
     const MIB: u64 = 1 << 20;
 
-    /// One of four replicas, of which the fourth is a learner.
+    /// Builds the report of one of four replicas. Replica 4 is a learner.
     fn replica(id: u64, lacks_bytes: u64, ack_ms: u64) -> ReplicaReport {
         ReplicaReport {
             replica: ReplicaId::new(id),
@@ -97,7 +98,8 @@ mod tests {
         current.into_iter().map(ReplicaId::get).collect()
     }
 
-    /// While a voter is away, only the leader may have the entries that this voter acknowledged last.
+    /// While a voter is offline, the leader may hold the only reachable copy of the entries that the voter acknowledged
+    /// last.
     #[test]
     fn nearly_everything_is_enough_while_every_voter_answers() {
         let (leader, away) = (replica(1, 0, 0), replica(3, 0, 9_000));
@@ -112,7 +114,7 @@ mod tests {
         assert_eq!(
             current(&[leader, replica(2, 0, 10), away, replica(4, 7 * KIB, 10)]),
             [1, 2, 4],
-            "a learner has acknowledged nothing to anybody"
+            "a learner never contributes to a commit"
         );
     }
 
@@ -124,7 +126,7 @@ mod tests {
             current(&[replica(1, 0, 0), second, replica(3, 0, 10)]).contains(&2)
         };
         assert!(is_current(|_| {}));
-        assert!(is_current(|r| r.lag = 50_000), "small ones");
+        assert!(is_current(|r| r.lag = 50_000), "many small entries");
         assert!(!is_current(|r| (r.lag, r.lacks.bytes) = (178, 178 * MIB)));
         let under_load = |r: &mut ReplicaReport| {
             r.lacks = LogLag {
@@ -133,10 +135,10 @@ mod tests {
                 older: false,
             }
         };
-        assert!(is_current(under_load), "it is a second behind at full load");
-        assert!(!is_current(|r| r.lacks.time = STUCK * 2), "its disk takes nothing");
+        assert!(is_current(under_load), "one second behind at full load");
+        assert!(!is_current(|r| r.lacks.time = STUCK * 2), "stalled disk");
         assert!(!is_current(|r| r.gets_snapshot = true));
-        assert!(!is_current(|r| r.lacks.older = true), "how much that is nobody knows");
+        assert!(!is_current(|r| r.lacks.older = true), "lag of unknown size");
         assert!(!is_current(|r| r.matched = None));
     }
 }

@@ -1,7 +1,8 @@
-//! openraft's state machine: entries → the pure machines → one atomic write to `state/` each, with the applied marker.
+//! Implements openraft's state machine on top of the pure state machines in [`machine`].
 //!
-//! `state/` has no WAL: after a crash it is older than the log, and openraft applies the difference again. The writes
-//! of an apply depend only on the entries and on the group's own state, so applying again gives the same result.
+//! Each entry results in one atomic write to `state/`, which includes the applied marker. `state/` has no WAL, so after
+//! a crash it is behind the log and openraft replays the difference. Replay is deterministic, because the writes depend
+//! only on the entries and the group's own state.
 
 mod builder;
 
@@ -53,7 +54,7 @@ async fn flush(state: &StateDb) -> io::Result<()> {
         .map_err(io_error)
 }
 
-/// Larger writes may take a while, or wait for a flush, and must not block the other tasks of this thread.
+/// Writes of at least this size may be slow or wait for a flush, so they must not block the thread's other tasks.
 const BLOCKING_BYTES: usize = 64 << 10;
 
 fn write(state: &StateDb, batch: StateBatch) -> io::Result<()> {
@@ -69,20 +70,20 @@ fn machine_error(group: GroupId, id: &LogId, e: impl std::fmt::Display) -> io::E
     io::Error::new(io::ErrorKind::InvalidData, format!("{group}: entry {id}: {e}"))
 }
 
-/// How often a replica that waits for another one's seal checks without being woken.
+/// How often a replica that waits for another group's seal rechecks without being notified.
 const SEAL_LOOK: Duration = Duration::from_secs(1);
 
-/// The parts of its node that a group needs.
+/// Node-wide resources shared by all groups.
 #[derive(Clone)]
 pub struct GroupContext {
     pub state: StateDb,
     pub directory: Arc<ShardDirectory>,
     pub recent: Arc<RecentBudget>,
-    /// Only the meta group publishes to it.
+    /// Used only by the catalog group.
     pub catalog: Arc<CatalogPublisher>,
-    /// Woken when a replica here has applied a seal or installed a snapshot: another one may be waiting for that.
+    /// Notified when a local replica applies a seal or installs a snapshot, which another replica may be waiting for.
     pub seals: Arc<Notify>,
-    /// Ends waits that would otherwise outlive their replica.
+    /// Cancels waits that would otherwise outlive their replica.
     pub token: CancellationToken,
 }
 
@@ -92,12 +93,12 @@ pub struct GroupStateMachine {
     context: GroupContext,
     log: GroupLog,
     machine: machine::GroupMachine,
-    /// The true position of `state/`. Entries at or below it are skipped.
+    /// The actual position of `state/`. Entries at or below it are skipped.
     applied: Option<LogId>,
-    /// The last entry that openraft knows to be applied. No snapshot goes beyond it: openraft would purge too much.
+    /// The last entry that openraft knows to be applied. A snapshot beyond it would make openraft purge too much.
     known_applied: Option<LogId>,
     membership: StoredMembership,
-    /// The last snapshot that the state was installed from. The log begins after it.
+    /// The last installed snapshot. The log starts after it.
     installed: Option<LogId>,
     /// The part of the log that must be kept for other replicas.
     hold: Arc<PurgeHold>,
@@ -105,7 +106,7 @@ pub struct GroupStateMachine {
     snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
     checked: Arc<Checked>,
     apply_duration: metrics::Histogram,
-    /// Cancelled to end the replica.
+    /// Cancelled to stop the replica.
     stop: CancellationToken,
     /// Cancelled when this replica has stopped writing.
     ended: CancellationToken,
@@ -113,7 +114,7 @@ pub struct GroupStateMachine {
 }
 
 impl GroupStateMachine {
-    /// Loads the group's content of `state/`.
+    /// Loads the group's state from `state/`.
     pub fn open(group: GroupId, context: GroupContext, log: GroupLog) -> io::Result<Self> {
         let state = &context.state;
         let marker = match state.applied(group).map_err(io_error)? {
@@ -130,7 +131,7 @@ impl GroupStateMachine {
         if let Some(meta) = machine.meta() {
             context.catalog.show(meta, applied.map_or(0, |id| id.index));
         }
-        // Once the log is purged, openraft must find a snapshot; the content of `state/` at the start is durable.
+        // openraft requires a snapshot if the log has been purged. At startup, everything in `state/` is durable.
         let reported = reported(applied, marker.installed, &log);
         let snapshot = log.purged().and(reported).map(|id| SnapshotMeta {
             last_log_id: Some(id),
@@ -154,42 +155,42 @@ impl GroupStateMachine {
             ended,
         };
         opened.show_all()?;
-        // Ends the hiding of shards from an installation that was interrupted, and changed nothing.
+        // Clean up after a snapshot installation that was interrupted before it changed anything.
         opened.context.directory.end_arrivals(group);
         Ok(opened)
     }
 
-    /// Cancelled to end the replica: all its waits end.
+    /// Returns the token that stops the replica and interrupts its waits.
     pub fn stop(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Cancelled when this replica has stopped writing to the state.
+    /// Returns the token that is cancelled once the replica has stopped writing.
     pub fn ended(&self) -> CancellationToken {
         self.ended.clone()
     }
 
-    /// The last snapshot that the state was installed from. The log must begin after it before anything is started.
+    /// Returns the last installed snapshot. The log must be aligned with it before the replica starts.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
     }
 
-    /// The group's members as of the last applied entry.
+    /// Returns the membership as of the last applied entry.
     pub fn membership(&self) -> &StoredMembership {
         &self.membership
     }
 
-    /// The part of the log that must be kept for other replicas. The group's handle keeps it up to date.
+    /// Returns the tracker of log entries that other replicas need. [`Group`](crate::raft::Group) keeps it up to date.
     pub fn hold(&self) -> Arc<PurgeHold> {
         self.hold.clone()
     }
 
-    /// The digests of the group's shards from their last check.
+    /// Returns the digests from the latest consistency check.
     pub fn checked(&self) -> Arc<Checked> {
         self.checked.clone()
     }
 
-    /// Ensures that the replica can start although others here, for which it would wait, have not started yet.
+    /// Defers committed entries that depend on another group, so that this replica can start before that group does.
     pub fn defer_waiting_entries(&self) -> io::Result<()> {
         match load::first_that_waits(&self.log, self.applied, &self.context.state)? {
             Some(index) => self.log.forget_committed(index),
@@ -201,7 +202,7 @@ impl GroupStateMachine {
         reported(self.applied, self.installed, &self.log)
     }
 
-    /// After `state/` was replaced: reads everything from it again and publishes it.
+    /// Reloads and republishes the group's state after a snapshot has replaced it.
     fn reload(&mut self) -> io::Result<()> {
         let loaded = load::machine(self.group, &self.context.state, &self.context.directory)?;
         let before = std::mem::replace(&mut self.machine, loaded);
@@ -248,7 +249,7 @@ impl GroupStateMachine {
             .handle(shard, (self.group, target), &context.recent, at)
     }
 
-    /// Removes a shard from this group's published state. If it went to another group, its data stays.
+    /// Removes a shard from the directory, unless another group has adopted it.
     fn retire(&self, shard: ShardId) {
         let directory = &self.context.directory;
         if let Some(handle) = directory.get(shard).filter(|handle| handle.group() == self.group) {
@@ -260,7 +261,7 @@ impl GroupStateMachine {
         }
     }
 
-    /// Waits until this node's own replica of another group has applied the entry that the command builds on.
+    /// Waits until the local replica of another group has applied the entry that `command` depends on, if any.
     async fn wait_for_others(&self, command: &pb::GroupCommand) -> io::Result<()> {
         loop {
             let mut woken = std::pin::pin!(self.context.seals.notified());
@@ -272,25 +273,25 @@ impl GroupStateMachine {
                 () = woken => {}
                 () = tokio::time::sleep(SEAL_LOOK) => {}
                 () = self.stop.cancelled() => {
-                    return Err(io::Error::other(format!("{}: ended while it waited for {group}", self.group)));
+                    return Err(io::Error::other(format!("{}: stopped while waiting for {group}", self.group)));
                 }
             }
         }
     }
 
-    /// A shard goes to another group only after every replica here has applied its seal: an error if that is violated.
+    /// Checks the invariant that another group adopts a shard only after this replica has applied its seal.
     fn must_own(&self, id: &LogId, shard: ShardId) -> io::Result<()> {
         let owner = self.context.directory.owner(shard);
         let elsewhere = owner.is_some_and(|owner| owner != self.group);
         let open = |machine: &ShardMachine| machine.seal().is_none();
         if elsewhere && self.machine.shard(shard).is_some_and(open) {
-            let why = format!("another group has {shard}, which was not sealed here");
+            let why = format!("{shard} belongs to another group but was not sealed in this one");
             return Err(machine_error(self.group, id, why));
         }
         Ok(())
     }
 
-    /// Applies a command and writes its changes, together with the applied marker, which is set already.
+    /// Applies a command and writes its changes together with the applied marker.
     fn apply_command(&mut self, id: &LogId, command: &pb::GroupCommand, mut batch: StateBatch) -> io::Result<Applied> {
         let shard = command.op.as_ref().and_then(shard_of);
         let directory = self.context.directory.clone();
@@ -346,14 +347,14 @@ impl GroupStateMachine {
         Ok((Applied::Command(outcome), touched))
     }
 
-    /// Publishes the changes after they are written.
+    /// Publishes an entry's changes after they have been written.
     fn publish(&mut self, touched: Touched) {
         if let Some(shard) = touched.shard {
             match self.machine.shard(shard) {
                 None => self.retire(shard),
                 Some(machine) => {
                     if let Some(seal) = machine.seal() {
-                        // Nothing of it changes here any more; another group's replica may own its handle by now.
+                        // A sealed shard no longer changes in this group, and another group may already own its handle.
                         let handle = self.context.directory.get(shard);
                         if let Some(handle) = handle.filter(|handle| handle.group() == self.group) {
                             handle.leave_to(GroupId::new(seal.to_group));
@@ -362,7 +363,7 @@ impl GroupStateMachine {
                     }
                     let mut at = Positions::of(machine, touched.term);
                     let handle = self.handle(shard, machine, at);
-                    // Recent batches stay: readers look up deletions by themselves.
+                    // Deletions do not invalidate cached batches, because readers look up deletions separately.
                     if !touched.holes {
                         at.last_deletion = handle.positions().last_deletion;
                     }
@@ -390,8 +391,10 @@ impl GroupStateMachine {
     }
 }
 
-/// The last applied entry that the log has. After a power failure, `state/` may be ahead of the log; if openraft knew,
-/// it would purge up to there. `None` if the log does not begin after the installed snapshot yet.
+/// Returns the applied position to report to openraft.
+///
+/// After a power failure `state/` may be ahead of the log, and openraft would purge the log up to that position. The
+/// position is therefore clamped to the end of the log, provided that the log is aligned with the installed snapshot.
 fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) -> Option<LogId> {
     if log.reaches_back() && installed <= log.purged() {
         applied.min(log.last())
@@ -400,8 +403,8 @@ fn reported(applied: Option<LogId>, installed: Option<LogId>, log: &GroupLog) ->
     }
 }
 
-/// The membership to report with it: not a later one, or openraft would take the log's own entry of the same change for
-/// an old one.
+/// Returns the membership to report, with its log id clamped to `reported`. Otherwise openraft would treat the log's
+/// entry for the same change as outdated.
 fn members_at(reported: Option<LogId>, members: &StoredMembership) -> StoredMembership {
     StoredMembership::new(reported.min(*members.log_id()), members.membership().clone())
 }
@@ -424,10 +427,10 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             let (entry, responder) = next?;
             let id = entry.log_id;
             self.known_applied = Some(id);
-            // The queue may be long, and after the stop this data is opened by another replica, or deleted.
+            // Do not drain a long queue: once stopped, this data may be opened by another replica or deleted.
             if self.stop.is_cancelled() {
                 return Err(io::Error::other(format!(
-                    "{}: ended before {id} was applied",
+                    "{}: stopped before {id} was applied",
                     self.group
                 )));
             }
@@ -441,7 +444,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 && self.log.purged().is_some_and(|purged| purged.index > last.index)
             {
                 let why = format!(
-                    "it does not follow the last applied entry, {last}, and the log no longer has those between"
+                    "it does not follow the last applied entry, {last}, and the entries in between have been purged"
                 );
                 return Err(machine_error(self.group, &id, why));
             }
@@ -475,7 +478,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         if !force {
-            // Triggered by this node after a flush: the snapshot covers what is durable, nothing has to be written.
+            // Triggered after a flush. The snapshot covers only durable state, so nothing has to be written.
             let durable = self.context.state.durable_applied(self.group)?.get();
             let index = self.hold.limit(durable.min(self.known_applied?.index))?;
             let upto = |made: &SnapshotMeta| Some(made.last_log_id?.index);
@@ -484,7 +487,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
                 return None;
             }
             if self.membership.log_id().is_some_and(|id| id.index > index) {
-                // The membership at that entry is no longer known; the next flush will do.
+                // The membership at that index is no longer known. Wait for the next flush.
                 return None;
             }
             let last_log_id = match self.log.id_at(index) {
@@ -518,7 +521,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         self.try_create_snapshot_builder(true)
             .await
-            .expect("a forced builder is always made")
+            .expect("a forced snapshot builder is always created")
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: GroupSnapshot) -> Result<(), io::Error> {
@@ -527,8 +530,8 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
             if let Content::Received(staged) = snapshot.content {
                 staged.discard();
             }
-            // The log is purged up to the snapshot all the same. So the purged entries must be durable here, and if
-            // this replica leads, it must have a snapshot that covers them.
+            // openraft still purges the log up to the snapshot. The purged entries must therefore be durable, and this
+            // replica needs a snapshot that covers them in case it becomes the leader.
             flush(&self.context.state).await?;
             stands_for(&self.snapshot, meta);
             return Ok(());
@@ -545,11 +548,11 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         self.membership = meta.last_membership.clone();
         self.installed = meta.last_log_id;
         let index = LogIndex::new(meta.last_log_id.map_or(0, |l| l.index));
-        // A shard that is sealed here and missing in the snapshot was adopted on the sending node. The replica of its
-        // new group here may be behind and still has to find it here.
+        // A shard that is sealed here but absent from the snapshot has been adopted on the sender. Keep it, because the
+        // local replica of its new group may not have applied the adoption yet.
         let sealed = self.machine.shards().filter(|shard| shard.seal().is_some());
         let sealed: BTreeSet<ShardId> = sealed.map(ShardMachine::shard).collect();
-        // From here on, no other group's replica here changes these shards.
+        // From here on, no other local replica changes these shards.
         for shard in staged.shard_ids() {
             let _applying = self.context.directory.applying(shard);
             self.context.directory.begin_arrival(shard, self.group);
@@ -568,7 +571,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
         if self.snapshot.lock().is_none() {
             return Ok(None);
         }
-        // The current state is sent: nothing is applied while this runs.
+        // Take a view of the current state. No entry is applied concurrently.
         let Some(pin) = Pin::new(&self.context.state, &self.context.directory, self.group).await? else {
             return Ok(None);
         };
@@ -586,7 +589,7 @@ impl RaftStateMachine<Mainstem> for GroupStateMachine {
     }
 }
 
-/// Records that the durable content of `state/` is a snapshot up to that entry, unless there is a later one.
+/// Records `meta` as the current snapshot, unless there already is a later one.
 fn stands_for(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta) {
     let mut current = snapshot.lock();
     if current.as_ref().and_then(|m| m.last_log_id) < meta.last_log_id {
@@ -594,5 +597,5 @@ fn stands_for(snapshot: &Mutex<Option<SnapshotMeta>>, meta: &SnapshotMeta) {
     }
 }
 
-/// Groups by id, for the registry.
+/// The registry's groups, by id.
 pub(super) type GroupMap = BTreeMap<GroupId, super::group::Group>;

@@ -22,7 +22,7 @@ struct Subscriber {
     /// Live [`Subscription`]s. A consumer's dispatcher can overlap with its successor.
     handles: usize,
     wake: Arc<Notify>,
-    /// Nothing is known about the messages below this sequence.
+    /// Matches are tracked only from this sequence on.
     since: Sequence,
     /// The start of the first batch from `since` on that may match.
     first: Option<Sequence>,
@@ -76,7 +76,7 @@ impl State {
         self.tail = end;
     }
 
-    /// The subscribers that a record of the batch matches. `None` if the batch cannot be parsed.
+    /// Returns the subscribers that match a record of the batch, or `None` if the batch cannot be parsed.
     fn matching(&self, batch: &StoredBatch) -> Option<HashSet<u64>> {
         let view = BatchView::trusted(batch.batch.clone()).ok()?;
         let (mut matched, mut seen_filters) = (HashSet::new(), HashSet::new());
@@ -139,8 +139,8 @@ impl Subscriptions {
         }
     }
 
-    /// The first sequence from `next` on that may match the consumer's filters, or `tail` if no message can. `tail` must have been
-    /// published. For a consumer without a subscription, the result is `next`.
+    /// Returns the first sequence from `next` on that may match the consumer's filters, or `tail` if none can. `tail`
+    /// must have been published. Returns `next` for a consumer without a subscription.
     pub fn first_candidate(&self, consumer: u64, next: Sequence, tail: Sequence) -> Sequence {
         let mut state = self.0.lock();
         let subscriber = state.subscribers.get_mut(&consumer);
@@ -195,7 +195,7 @@ impl Subscription {
         self.wake.notified().await;
     }
 
-    /// Whether the shard's latest batches have all matched.
+    /// Returns whether the shard's latest batches have all matched.
     pub fn expects_match(&self) -> bool {
         let state = self.all.0.lock();
         let subscriber = state.subscribers.get(&self.consumer);

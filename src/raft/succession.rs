@@ -1,17 +1,16 @@
-//! A leader whose process has ended is replaced without waiting for its lease to end.
+//! Fast failover: replaces a leader whose process has exited without waiting for its lease to expire.
 //!
-//! A follower refuses votes until it has heard nothing of its leader for a while, because a leader that only seems to
-//! be gone would be disturbed needlessly. If the sessions to and from the leader's node have ended and its peer
-//! listener refuses connections, there is no leader left to disturb: the follower gives up the lease and asks the
-//! others, in turn, whether they would vote for it. They agree only if they have found the same, so one broken link
-//! deposes no leader.
+//! A follower normally rejects votes until the leader's lease has expired, so that a slow leader is not disrupted. If
+//! the sessions to and from the leader's node have closed and its peer listener refuses connections, the leader is
+//! gone. Each follower then drops the lease, and the followers take turns to start a pre-vote. A follower grants the
+//! pre-vote only if it has also detected the exit, so one broken link cannot depose a leader.
 //!
-//! The lease does not return before the next term, even if the leader is heard again: it is given up only if the
-//! leader's node has also ended its sessions to this one.
+//! A dropped lease is not renewed until the next term, even if the leader sends heartbeats again. For that reason it is
+//! dropped only if the leader's node has also closed its own sessions to this node.
 //!
-//! Correctness does not depend on this detection. It is an ordinary election, only an earlier one: terms, logs and
-//! votes are checked as always, and no read relies on a lease. Reads do rely on one thing: that no replica votes for
-//! another leader within [`RECENT`] of its last answer to this one. See docs/decisions/0045 and 0049.
+//! Safety does not depend on this detection. The election is an ordinary one that starts earlier, and no read relies on
+//! the lease. Reads rely only on a replica not voting for another leader within [`VOTE_DELAY`] of its last response to
+//! the current one. See `docs/internals/replication.md`.
 
 use std::time::{Duration, Instant};
 
@@ -24,31 +23,30 @@ use super::transport::RECENT;
 use super::types::Vote;
 use crate::model::ReplicaId;
 
-/// The delay before the first candidate asks for votes, so that the others have noticed the end too: probing the
-/// listener takes up to 20 ms. A candidate that asks too early is refused, and its next turn comes only after all the
-/// others.
+/// Delay before the first candidate's turn, so that the other followers can detect the exit too. Probing the listener
+/// takes up to 20 ms. A candidate that starts too early is rejected and must wait for all other turns.
 const BEGIN: Duration = Duration::from_millis(30);
-/// The time until the next candidate's turn: enough for two rounds of votes with a sync each. Two candidates at once
-/// could each vote for themselves; and the first may have less of the log than the second.
+/// Interval between candidates' turns, long enough for a pre-vote and a vote including their fsyncs. Concurrent
+/// candidates could split the vote. Later turns are needed because the first candidate's log may be out of date.
 const TURN: Duration = Duration::from_millis(40);
-/// How often each candidate asks. After that, the usual election timeout applies.
+/// Number of attempts per candidate. After that, the normal election timeout applies.
 const ATTEMPTS: usize = 5;
-/// No replica has this id.
+/// A placeholder id that no replica has.
 const NO_REPLICA: u64 = 0;
-/// A leader that still leads so long after it has handed over does not hear of its successor.
+/// A leadership transfer has failed if the old leader has not seen a new term after this time.
 const HAND_OVER_MAX: Duration = Duration::from_secs(5);
 
-/// What is known of the hand-overs of a replica.
+/// State of a replica's leadership transfers.
 #[derive(Debug, Default)]
 pub(super) struct HandOver {
-    /// When it was last ordered to hand over.
+    /// When a transfer was last requested.
     pub ordered: Option<Instant>,
-    /// The vote by which it led when it last began to, and when that was.
+    /// The leader's vote and the time when the current transfer started.
     begun: Option<(Vote, Instant)>,
 }
 
 impl HandOver {
-    /// A repetition does not put its end off.
+    /// Records the start of a transfer. Repeating a transfer in the same term does not extend its timeout.
     pub fn begin(&mut self, vote: Vote) {
         let earlier = self.begun.filter(|(earlier, _)| *earlier == vote);
         self.begun = earlier.or(Some((vote, Instant::now())));
@@ -56,8 +54,11 @@ impl HandOver {
 }
 
 impl Group {
-    /// Ends the term of a leader whose hand-over has led nowhere. openraft lets it neither go on nor ask for votes, and the other
-    /// replica's request may never arrive. A vote for nobody in the next term makes it a follower, and an ordinary election follows.
+    /// Ends the term of a leader whose leadership transfer has timed out.
+    ///
+    /// During a transfer, openraft lets the leader neither accept proposals nor start an election, and the target's
+    /// vote request may never arrive. Voting for [`NO_REPLICA`] in the next term makes the leader a follower, and a
+    /// normal election follows.
     pub(super) fn end_failed_hand_over(&self) {
         let Some((former, at)) = self.hand_over.lock().begun else {
             return;
@@ -70,13 +71,14 @@ impl Group {
                 last_log_id: self.log().last(),
                 leadership_transfer: true,
             };
-            // Its answer waits for the disk. If it is not even queued, the next check does that.
+            // Do not wait for the response, which needs a disk write. If the request was not queued, the next check
+            // retries.
             drop(self.raft().vote(request).now_or_never());
         }
     }
 }
 
-/// Elects a successor of the leader `dead`, whose process has ended.
+/// Elects a successor to the leader `dead`, whose process has exited.
 pub(super) async fn succeed(group: Group, dead: ReplicaId) {
     let metrics = group.metrics();
     let voters = members_of(&metrics).voters;
@@ -84,13 +86,13 @@ pub(super) async fn succeed(group: Group, dead: ReplicaId) {
         return;
     }
     let former = metrics.vote;
-    // If the leader is alive after all, it may still be using this replica's last answer.
+    // If the leader is in fact alive, it may still rely on this replica's last response.
     tokio::time::sleep(RECENT).await;
-    // The message by which a leader hands over to a follower: its lease is over. It names no replica, so that none
-    // becomes a candidate because of it.
+    // A transfer request makes openraft drop the leader's lease. The request names no replica, so it starts no
+    // election.
     let over = TransferLeaderRequest::new(former, NO_REPLICA, None);
     if group.raft().handle_transfer_leader(over).await.is_err() {
-        // The replica here has ended.
+        // The local replica has stopped.
         return;
     }
     let candidates: Vec<ReplicaId> = voters.into_iter().filter(|id| *id != dead).collect();
@@ -100,7 +102,7 @@ pub(super) async fn succeed(group: Group, dead: ReplicaId) {
     tokio::time::sleep(BEGIN + TURN * turn).await;
     let round = TURN * u32::try_from(candidates.len()).unwrap_or(u32::MAX);
     for _ in 0..ATTEMPTS {
-        // Another replica asks for votes, or leads, in a later term.
+        // Another replica has started an election or become the leader.
         if group.metrics().vote != former {
             return;
         }
@@ -111,7 +113,8 @@ pub(super) async fn succeed(group: Group, dead: ReplicaId) {
     }
 }
 
-/// The position of this replica's turn. It varies by group, so that not all leaderships go to one node.
+/// Returns this replica's position in the order of turns. The order varies by group to spread the new leaders over the
+/// nodes.
 fn turn_of(candidates: &[ReplicaId], own: ReplicaId, group: u64) -> Option<u32> {
     let place = candidates.iter().position(|id| *id == own)?;
     let first = usize::try_from(group).unwrap_or(0) % candidates.len();

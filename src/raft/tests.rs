@@ -1,4 +1,5 @@
-//! openraft's storage suite over the real storage, and one test for each known pitfall on a single node.
+//! Single-node tests of the log store and the state machine: openraft's storage suite, and regression tests for known
+//! pitfalls.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -99,7 +100,7 @@ fn entry(index: u64, op: pb::group_command::Op) -> Entry {
     }
 }
 
-/// Entry 1: membership. Entry 2: creates the shard. From 3 on: one message each.
+/// Builds entries 1 to `upto`: a membership, the creation of the shard, and then one message per entry.
 fn entries(upto: u64) -> Vec<Entry> {
     let mut out = vec![
         Entry {
@@ -151,7 +152,7 @@ fn entries(upto: u64) -> Vec<Entry> {
     out
 }
 
-/// Appends and waits for the sync. Every log begins with entry 0.
+/// Appends entries and waits for the fsync. Prepends entry 0 if the log is empty.
 async fn append(log: &mut GroupLog, mut entries: Vec<Entry>) {
     if log.last().is_none() {
         let blank = Entry {
@@ -204,7 +205,7 @@ fn stored(store: &Store) -> Vec<(Sequence, Bytes)> {
         .collect()
 }
 
-/// The founder that it has voted for is gone.
+/// The replica voted for a founder that then failed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_has_only_voted_founds_its_group() {
     let dir = tempfile::tempdir().unwrap();
@@ -218,7 +219,7 @@ async fn a_replica_that_has_only_voted_founds_its_group() {
     groups.shutdown().await;
 }
 
-/// A reader never skips a missing entry; purged entries are absent only at the front.
+/// A reader never skips a missing entry, except for purged entries at the front.
 #[tokio::test(flavor = "multi_thread")]
 async fn purged_entries_are_absent_at_the_front_only() {
     let dir = tempfile::tempdir().unwrap();
@@ -236,11 +237,11 @@ async fn purged_entries_are_absent_at_the_front_only() {
             .collect();
         assert_eq!(got, (5..=10).collect::<Vec<_>>());
         assert!(!reader.limited_get_log_entries(5, 11).await.unwrap().is_empty());
-        // The answer for another replica begins with the first entry it lacks, or is empty.
+        // A read for replication starts exactly at the requested entry, or is empty.
         assert!(reader.limited_get_log_entries(4, 11).await.unwrap().is_empty());
     }
     let gap = log.append(entries(12).split_off(11), IOFlushed::noop()).await;
-    assert!(gap.unwrap_err().to_string().contains("hole"));
+    assert!(gap.unwrap_err().to_string().contains("would leave a gap"));
 }
 
 /// A log whose entries are all purged can be opened, and continues after them.
@@ -292,7 +293,7 @@ async fn state_ahead_of_the_log_is_clamped_and_not_applied_twice() {
     assert_eq!(after[6].0, Sequence::new(7));
 }
 
-/// The log's own entry of that change comes once more: it must count as the later one.
+/// The log entry for the same change will be replicated again, and openraft must not treat it as outdated.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_state_is_ahead_with_are_reported_no_later_than_the_log_ends() {
     let dir = tempfile::tempdir().unwrap();
@@ -320,7 +321,6 @@ async fn members_that_state_is_ahead_with_are_reported_no_later_than_the_log_end
     assert_eq!(members.membership().get_joint_config(), &vec![both]);
 }
 
-/// A committed position beyond the durable log is clamped.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_committed_index_beyond_the_log_is_clamped() {
     let dir = tempfile::tempdir().unwrap();
@@ -329,7 +329,7 @@ async fn a_committed_index_beyond_the_log_is_clamped() {
         let (mut log, _machine) = open_group(&store);
         append(&mut log, entries(5)).await;
         log.save_committed(Some(id(9))).await.unwrap();
-        // The commit position is written with the next synced write.
+        // The commit index is written with the next synced write.
         append(&mut log, vec![]).await;
         log.save_vote(&super::types::Vote::new(2, 1)).await.unwrap();
         tokio::task::block_in_place(|| store.close()).unwrap();
@@ -339,7 +339,7 @@ async fn a_committed_index_beyond_the_log_is_clamped() {
     assert_eq!(log.read_committed().await.unwrap(), Some(id(5)));
 }
 
-/// A snapshot that is not forced covers only what a flush has made durable, so the log is never purged beyond it.
+/// An unforced snapshot covers only flushed state, so the log is never purged beyond it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_purged_no_further_than_state_is_durable() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The types with which openraft is configured.
+//! The openraft type configuration.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use openraft::impls::EmptyNode;
 
 use crate::machine::GroupOutcome;
 
-/// An encoded `GroupCommand`. It stays encoded from the proposer to apply, so that a batch is never copied on the way.
+/// An encoded `GroupCommand`. It stays encoded from proposal to apply, so batches are never copied.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);
 
@@ -24,12 +24,12 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The answer of an apply.
+/// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Applied {
-    /// For blank and membership entries, and entries that were applied before.
+    /// A blank or membership entry, or an entry that had already been applied.
     Done,
-    /// For a command.
+    /// The outcome of a command.
     Command(GroupOutcome),
 }
 
@@ -43,7 +43,7 @@ impl fmt::Display for Applied {
 }
 
 openraft::declare_raft_types!(
-    /// Replica ids are raft node ids; addresses are not in the membership.
+    /// Replica ids serve as openraft's node ids. Addresses are not part of the membership.
     pub Mainstem:
         D = Proposal,
         R = Applied,
@@ -52,7 +52,7 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// An instant of openraft's clock.
+/// An instant on openraft's clock.
 pub type RaftInstant = openraft::alias::InstantOf<Mainstem>;
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<LeaderId>;

@@ -1,4 +1,4 @@
-//! One watcher per replica: publishes the current leader, and stops a replica that was removed from its group.
+//! The watcher task of a replica. Publishes leader changes and stops the replica when it is removed from its group.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant, SystemTime};
@@ -22,16 +22,17 @@ pub enum GroupEvent {
         term: Term,
         leader: Option<ReplicaId>,
     },
-    /// The replica here is no longer a member, and was stopped.
+    /// The local replica was removed from the group and has been stopped.
     Removed { group: GroupId, replica: ReplicaId },
-    /// The replica here has ended: it was ordered to, or had an error that is in the log.
+    /// The local replica has stopped, either on request or because of an error that has been logged.
     Stopped { group: GroupId, replica: ReplicaId },
 }
 
-/// Damage that was found this recently may be why a replica ends. Older damage may be another replica's.
+/// Damage found within this window before a failure is treated as its cause. Older damage may belong to another
+/// replica.
 const DAMAGE_COUNTS_FOR: Duration = Duration::from_secs(20);
 
-/// Runs until the replica ends.
+/// Runs until the replica stops.
 pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast::Sender<GroupEvent>) {
     // There may be no listener.
     let notify = |event| drop(events.send(event));
@@ -39,7 +40,7 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
     let (id, replica) = (group.id, group.replica);
     let changes = metrics::counter!(names::RAFT_LEADER_CHANGES_TOTAL);
     let begun = tokio::time::Instant::now();
-    // Whether a leader was known before: the first one is not a change.
+    // The first leader does not count as a change.
     let mut was_led = false;
     let mut was_member = false;
     loop {
@@ -77,11 +78,11 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             });
         }
         let names = |config: &StoredMembership| config.nodes().any(|(n, _)| *n == replica.get());
-        // The next leader may undo an uncommitted proposal, so only a committed membership makes this replica a member.
+        // Only a committed membership counts, because the next leader may discard an uncommitted one.
         was_member |= names(&now.committed_membership_config);
         let committed = now.membership_config.log_id() == now.committed_membership_config.log_id();
-        // A replica that catches up sees old memberships, from before it was a member. A leader that was removed still
-        // has to announce that its removal is committed; openraft ends its leadership then.
+        // A replica that is catching up sees old memberships from before it joined, hence `was_member`. A removed
+        // leader must first replicate the commit of its removal, after which openraft makes it step down.
         if was_member && !names(&now.membership_config) && committed && !now.state.is_leader() {
             tracing::info!(group = %id, %replica, "this replica was removed from its group");
             if let Some(groups) = groups.upgrade() {
@@ -91,7 +92,7 @@ pub(super) async fn watch(groups: Weak<Groups>, group: Group, events: broadcast:
             return;
         }
         if metrics.changed().await.is_err() {
-            // Its last view is outdated, above all that it leads.
+            // Clear the stale view, which may claim that this replica is the leader.
             group.leader.send_modify(|view| {
                 view.leader = None;
                 view.since = SystemTime::now();

@@ -1,4 +1,4 @@
-//! Makes snapshots for openraft.
+//! Implements openraft's snapshot builder.
 
 use std::io;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use crate::raft::snapshot::GroupSnapshot;
 use crate::raft::types::Mainstem;
 use crate::storage::StateDb;
 
-/// Makes a snapshot: a durable point of `state/`.
+/// Builds a snapshot, which is just a durable position of `state/`.
 pub struct Builder {
     pub(super) meta: SnapshotMeta,
     pub(super) shards: usize,
     pub(super) snapshot: Arc<Mutex<Option<SnapshotMeta>>>,
-    /// Present if the point is not durable yet.
+    /// The database to flush, if the position is not durable yet.
     pub(super) flush: Option<StateDb>,
 }
 

@@ -1,4 +1,4 @@
-//! A shard that moves from one group to another and back, on a node with replicas of both.
+//! Moves a shard to another group and back, on a node with replicas of both groups.
 
 use pb::group_command::Op;
 
@@ -7,7 +7,7 @@ use crate::raft::load;
 
 const OTHER: GroupId = GroupId::new(8);
 
-/// Moves the shard from one group to the other; the entries for it have this index in each group.
+/// Moves the shard between two groups. The seal and adopt entries both use `index`.
 async fn hand(
     store: &Store,
     from: (&mut GroupStateMachine, GroupId),
@@ -35,8 +35,7 @@ async fn hand(
     apply(to.0, vec![entry(index, adopt)]).await;
 }
 
-/// A replica of the shard's temporary group was stopped and started again in between: the shard's handle must still be
-/// the one that is written to, and its readers must be notified.
+/// The replica of the intermediate group restarts between the moves. The original handle must still receive updates.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_that_comes_back_is_seen_as_it_is() {
     let dir = tempfile::tempdir().unwrap();

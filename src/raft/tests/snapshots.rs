@@ -1,4 +1,4 @@
-//! Installation of a snapshot: pitfalls B and E, and the state after a crash in between.
+//! Tests of snapshot installation, including a crash between the installation and the log purge.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +15,8 @@ fn id_of(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
-/// Entries 1 to 5 are of term 1, as everywhere; those from 6 on are of another term, and differ from those of term 1.
+/// Builds entries 1 to `upto`. Entries up to 5 are in term 1. Later entries are in `term`, and their content differs by
+/// term.
 fn entries_of(term: u64, upto: u64) -> Vec<Entry> {
     let mut all = entries(upto);
     for entry in all.iter_mut().skip(5) {
@@ -41,7 +42,7 @@ fn export(store: &Store) -> Vec<u8> {
     out
 }
 
-/// A store that has applied entries up to `upto` of the given term, and a snapshot of it.
+/// Returns a store that has applied `entries_of(term, upto)`, and a snapshot of it.
 async fn donor(dir: &std::path::Path, term: u64, upto: u64) -> (Arc<Store>, Snap) {
     let store = open_store(dir);
     let (mut log, mut machine) = open_group(&store);
@@ -54,7 +55,7 @@ async fn donor(dir: &std::path::Path, term: u64, upto: u64) -> (Arc<Store>, Snap
     (store, snapshot)
 }
 
-/// A store, with access to what the group's replica publishes.
+/// Opens a store together with its shard directory and state machine.
 fn receiver(dir: &std::path::Path) -> (Arc<Store>, Arc<ShardDirectory>, GroupStateMachine) {
     let store = open_store(dir);
     let log = GroupLog::open(store.log().clone(), GROUP).unwrap();
@@ -64,8 +65,8 @@ fn receiver(dir: &std::path::Path) -> (Arc<Store>, Arc<ShardDirectory>, GroupSta
     (store, directory, machine)
 }
 
-/// Everything in (last applied, snapshot index] is replaced, including log entries that the snapshot's leader does not
-/// have. The installation is durable when it returns, even if the remaining steps are never done.
+/// A snapshot replaces everything up to its index, including conflicting log entries. The installation is durable when
+/// it returns, even if the log is never purged.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_install_replaces_everything_and_is_durable() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -73,7 +74,7 @@ async fn an_install_replaces_everything_and_is_durable() {
     {
         let store = open_store(dirs[1].path());
         let (mut log, mut machine) = open_group(&store);
-        // 6 to 12 were never committed.
+        // Entries 6 to 12 were never committed.
         append(&mut log, entries_of(1, 12)).await;
         apply(&mut machine, entries_of(1, 5)).await;
         assert_ne!(export(&store), export(&donor));
@@ -84,7 +85,7 @@ async fn an_install_replaces_everything_and_is_durable() {
         assert_eq!(export(&store), export(&donor));
         assert_eq!(stored(&store), stored(&donor));
         assert_eq!(machine.applied_state().await.unwrap().0, Some(id_of(3, 20)));
-        // The crash comes before the log is purged.
+        // Simulate a crash before the log is purged.
     }
     let store = open_store(dirs[1].path());
     assert_eq!(export(&store), export(&donor));
@@ -100,15 +101,15 @@ async fn an_install_replaces_everything_and_is_durable() {
     assert_eq!(log.try_get_log_entries(0..=30).await.unwrap().len(), 2);
     assert_eq!(stored(&store).len(), 20);
     drop((log, machine, store));
-    // Open it again: there is nothing left to repair.
+    // After another restart, there is nothing left to repair.
     let store = open_store(dirs[1].path());
     let (mut log, machine) = open_group(&store);
     log.begin_behind(machine.installed().unwrap()).await.unwrap();
     assert_eq!(log.last(), Some(id_of(3, 22)));
 }
 
-/// A replica whose state is ahead of its log takes no data from a snapshot that it has already applied, but purges its
-/// log up to there: if it leads later, it has a snapshot to send.
+/// A replica whose state is ahead of its log discards a snapshot that it has already applied, but still purges its log.
+/// It must then have a snapshot to send if it becomes the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_is_applied_already_can_be_sent_on() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -128,7 +129,6 @@ async fn a_snapshot_that_is_applied_already_can_be_sent_on() {
     assert!(store.state().durable_applied(GROUP) >= Some(LogIndex::new(8)));
 }
 
-/// Entries after the snapshot that its leader has are kept.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_goes_on_behind_the_snapshot_is_kept() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -145,8 +145,8 @@ async fn a_log_that_goes_on_behind_the_snapshot_is_kept() {
     assert_eq!((log.last(), log.purged()), (Some(id_of(3, 25)), Some(id_of(3, 20))));
 }
 
-/// A snapshot that is not ahead of the applied state changes nothing; an applied shard that is missing in a newer
-/// snapshot is removed.
+/// A shard that is absent from a newer snapshot is removed. A snapshot that is not ahead of the applied state changes
+/// nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_published_follows_an_install() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -180,8 +180,8 @@ async fn what_is_published_follows_an_install() {
     assert_eq!(directory.get(SHARD).unwrap().positions().tail, tail);
 }
 
-/// A reader of a shard never misses published messages while a snapshot replaces the data here: it is notified to look
-/// elsewhere before anything is removed.
+/// A reader never misses published messages during an installation, because its handle is detached before any data is
+/// removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reader_misses_nothing_during_an_install() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];

@@ -1,7 +1,8 @@
-//! A pipelined append stream: requests are sent as they come, up to a window; answers are returned in order. Polling
-//! the answers drives the sending, so that no task is needed per stream.
+//! Pipelined append streams.
 //!
-//! A request that only announces a commit waits briefly for entries that can carry the announcement.
+//! Requests are sent without waiting for responses, up to a window, and responses are returned in order. Polling the
+//! responses also drives the sending, so a stream needs no task of its own. A request that only advances the commit
+//! index is held briefly, so that the next entries can carry the commit index instead.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -19,15 +20,14 @@ use crate::base::clock::since_boot_us;
 use crate::raft::types::{LogId, Mainstem};
 use crate::wire::internal as pb;
 
-/// The most unanswered requests of a stream.
+/// Maximum number of in-flight requests per stream.
 pub(super) const REQUESTS_MAX: usize = 64;
 
-/// An answer that took less time than this went to the replica's current leader: so soon afterwards, the replica votes
-/// for no other one.
+/// Minimum time between a replica's response to its leader and its vote for another candidate. A response that arrives
+/// within this time of its request therefore proves that the leader is still current.
 pub(in crate::raft) const RECENT: Duration = Duration::from_millis(50);
-/// At least this often, the leader gets an answer that shows that a replica follows. Otherwise, when requests follow
-/// each other closely, a replica that is slightly slower than the others would hear of each commit with the next
-/// request, and none of its answers would be passed on.
+/// Maximum interval between responses that are passed on to openraft. Without this limit, a slightly slower replica
+/// under load would learn of each commit with the next request, and all of its responses would be suppressed.
 const SHOWN_EVERY: Duration = Duration::from_millis(50);
 
 type AppendResult = Result<StreamAppendResult<Mainstem>, RPCError<Mainstem>>;
@@ -37,16 +37,16 @@ pub(super) fn unreachable(text: impl ToString) -> RPCError<Mainstem> {
     RPCError::Unreachable(Unreachable::from_string(text))
 }
 
-/// A request that is sent and not answered. Holds its share of the peer's budget.
+/// A request that is awaiting its response. Holds a share of the peer's budget.
 struct Flight {
     bytes: usize,
     at: Instant,
-    /// The same on the clock that goes on while the machine sleeps: the answer may have waited here meanwhile.
+    /// Send time on a clock that keeps running during system suspend, when a response may sit unread.
     boot_us: u64,
-    /// The last entry that the replica has, according to the answer.
+    /// The last entry that the replica will have once it has accepted this request.
     last: Option<LogId>,
-    /// The commit announced by a later request without entries: openraft would take the answer to this request for one
-    /// to that as well.
+    /// The commit index of a later request without entries, if there is one. openraft would treat the response to this
+    /// request as a response to that one too.
     followed: Option<Option<LogId>>,
     _place: OwnedSemaphorePermit,
 }
@@ -57,56 +57,58 @@ impl Flight {
         self.at.elapsed().max(slept)
     }
 
-    /// openraft counts an answer as one to every request that adds no entries to it, including requests made since, and
-    /// takes the time of the last one as proof that this leader led then. But the answer may be older than that
-    /// request, and than the next leader. So an answer that a later one will follow is not passed on, unless it is
-    /// known to be recent and a client may be waiting for the commit. The later answer covers the same entries.
+    /// Returns whether the response must be hidden from openraft.
     ///
-    /// After a new session in the same term that does not hold: the replica may have taken the end of the former one for the end of this
-    /// leader, and vote for another at once.
+    /// openraft matches a response to every request that adds no further entries, including requests made later, and
+    /// takes the time of the last one as proof of leadership. The response may predate that request and the election of
+    /// a new leader. A response is therefore suppressed if a later one will cover the same entries, unless it arrived
+    /// within [`VOTE_DELAY`] and a client may be waiting for the commit.
+    ///
+    /// That exception does not apply after a reconnect in the same term. The replica may have mistaken the end of the
+    /// previous session for the leader's exit, and may vote for another candidate immediately.
     fn is_no_answer_to_the_next(&self, last: &Option<LogId>, is_reconnected: bool) -> bool {
         let Some(commit) = &self.followed else { return false };
         *last >= self.last && (commit >= last || self.age() >= RECENT || is_reconnected)
     }
 }
 
-/// A request that waits for its share of the peer's budget.
+/// A request that is waiting for its share of the peer's budget.
 struct Waiting {
     append: pb::Append,
     bytes: usize,
     place: Pin<Box<dyn Future<Output = SendPermit> + Send>>,
 }
 
-/// A request that [may wait](Appending::may_wait). The next one replaces it and carries its commit. The missing answer
-/// does not matter, because a later answer covers everything before.
+/// A commit-only request that is [held back](Pipeline::can_hold). The next request replaces it and carries its commit
+/// index. It needs no response of its own, because a later response covers everything before it.
 struct Held {
     request: AppendEntriesRequest<Mainstem>,
-    /// When it is sent at the latest, if no other request comes before.
+    /// Time at which the request is sent if no other request has replaced it.
     until: Instant,
 }
 
 struct Appending<S> {
     stream: AppendStream,
-    /// The replica had another session with this leader before.
+    /// Whether this leader had an earlier session with the replica.
     is_reconnected: bool,
-    /// Sent before the input.
+    /// Sent before any request from `input`.
     first: Option<AppendEntriesRequest<Mainstem>>,
     input: S,
     input_ended: bool,
     waiting: Option<Waiting>,
     held: Option<Held>,
-    /// The last entry that was sent, or the one before the first; `None`: nothing was sent.
+    /// The last log id covered by the requests sent so far. The outer `None` means that nothing has been sent.
     sent: Option<Option<LogId>>,
     flight: VecDeque<Flight>,
     flight_bytes: usize,
-    /// When the last answer came, or the first unanswered request was sent.
+    /// Time of the last response, or of the first request after an idle period.
     quiet_since: Instant,
-    /// When an answer was last passed on.
+    /// When a response was last passed on to openraft.
     shown: Instant,
 }
 
-/// The answers to `first` and then `input`, in order. Ends with the input, with an answer that ends the stream, or
-/// after an error.
+/// Sends `first` followed by `input`, and yields the responses in order. The stream ends after the input, a rejection
+/// or an error.
 pub(super) fn append<S>(
     stream: AppendStream,
     is_reconnected: bool,
@@ -172,7 +174,7 @@ where
                     };
                     self.quiet_since = Instant::now();
                     let Some(done) = self.flight.pop_front() else {
-                        return Some((Err(unreachable("an answer to nothing")), None));
+                        return Some((Err(unreachable("received a response without a request")), None));
                     };
                     self.flight_bytes -= done.bytes;
                     let result = convert::appended_from_pb(result);
@@ -228,7 +230,7 @@ where
                 }
                 () = tokio::time::sleep_until(deadline), if busy => {
                     let text = format!(
-                        "node {} has not answered {} append requests for {:?}",
+                        "node {} has not responded to {} append requests for {:?}",
                         self.stream.session.node,
                         self.flight.len(),
                         self.timeout(),
@@ -248,8 +250,8 @@ where
         }
     }
 
-    /// Whether a request only announces a commit, to a replica whose next answer covers all entries before it anyway,
-    /// and that has answered recently.
+    /// Returns whether the request can be held back: it carries no entries, earlier requests cover everything before
+    /// it, and a response was passed on recently.
     fn may_wait(&self, request: &AppendEntriesRequest<Mainstem>) -> bool {
         request.entries.is_empty()
             && self.sent == Some(request.prev_log_id)
@@ -257,7 +259,7 @@ where
             && self.shown.elapsed() < SHOWN_EVERY
     }
 
-    /// Handles a request from the input: sends it at once if the peer's budget allows it.
+    /// Sends a request, or queues it if the peer's budget is exhausted.
     fn take(&mut self, request: &AppendEntriesRequest<Mainstem>) -> Result<(), String> {
         if self.idle() {
             self.quiet_since = Instant::now();
@@ -291,7 +293,7 @@ where
     }
 }
 
-/// Returns when the held request has to be sent.
+/// Completes when the held request is due to be sent.
 async fn due(held: Option<&Held>) {
     match held {
         Some(held) => tokio::time::sleep_until(held.until).await,
@@ -299,7 +301,8 @@ async fn due(held: Option<&Held>) {
     }
 }
 
-/// The budget share of the waiting request. The future stays in place, so that it keeps its position in the queue.
+/// Waits for the queued request's permit. The future is polled in place so that it keeps its position in the
+/// semaphore's queue.
 async fn place_of(waiting: &mut Option<Waiting>) -> SendPermit {
     match waiting {
         Some(waiting) => waiting.place.as_mut().await,

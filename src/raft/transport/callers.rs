@@ -1,4 +1,4 @@
-//! The sessions of other nodes to this one: a process that has ended has none left.
+//! Counts inbound sessions per peer. A peer whose process has exited has none.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use tokio::sync::watch;
 
 use crate::model::NodeId;
 
-/// The number of sessions that each of the other nodes has to this one.
+/// The number of open sessions from each peer to this node.
 #[derive(Debug)]
 pub(super) struct Callers(watch::Sender<HashMap<NodeId, usize>>);
 
-/// Counts a session for as long as this lives.
+/// Counts one session until it is dropped.
 pub(super) struct Calling<'a> {
     callers: &'a Callers,
     node: NodeId,
@@ -27,7 +27,7 @@ impl Callers {
         Calling { callers: self, node }
     }
 
-    /// Whether the node has no session to this one, or ends its last one within `timeout`.
+    /// Returns whether the node has no inbound session, or closes its last one within `timeout`.
     pub async fn has_left(&self, node: NodeId, timeout: Duration) -> bool {
         let mut sessions = self.0.subscribe();
         let left = sessions.wait_for(|sessions| !sessions.contains_key(&node));

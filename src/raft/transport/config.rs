@@ -1,4 +1,4 @@
-//! Settings of the transport, and this node's identity.
+//! Transport settings and the node's identity.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,17 +10,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::model::NodeId;
 
-/// A node's identity. Sent to every peer, which checks it.
+/// A node's identity, which every peer verifies during the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
     pub cluster_id: String,
     pub node: NodeId,
-    /// Created with the data directory: distinguishes an emptied disk from its former content.
+    /// Generated with the data directory. Detects a disk that was wiped or replaced.
     pub store_id: u128,
-    /// Raised at each start: distinguishes an older copy of the disk.
+    /// Incremented at each start. Detects an older copy of the disk.
     pub incarnation: u64,
-    /// A random number for each start, this one's last: distinguishes an older copy that has been started equally often
-    /// since.
+    /// A random number for each recent start, ending with the current one. Detects an older copy of the disk that has
+    /// been started often enough to catch up in `incarnation`.
     pub starts: Vec<u64>,
 }
 
@@ -29,7 +29,7 @@ pub trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
 
-/// Connects to peers by another way than plain TCP.
+/// A custom connector for peer connections, used instead of plain TCP.
 pub trait Dial: std::fmt::Debug + Send + Sync {
     /// Connects to an address from the [`PeerMap`](super::PeerMap).
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>>;
@@ -45,64 +45,61 @@ pub trait Dial: std::fmt::Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct PeerConfig {
     pub identity: PeerIdentity,
-    /// The cluster's secret. Never sent.
+    /// The cluster's shared secret. It is never sent over the network.
     pub token: Vec<u8>,
-    /// Whether the token may be empty: then every client that reaches the listener and knows the cluster's id is
-    /// admitted.
+    /// Whether the token may be empty. With an empty token, anyone who can reach the listener and knows the cluster id
+    /// is accepted.
     pub allow_empty_token: bool,
-    /// How to connect to peers, for example over TLS; `None`: plain TCP.
+    /// Connector for peers, for example with TLS. `None` means plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
-    /// The timeout for a connection attempt.
     pub connect_timeout: Duration,
-    /// The timeout for a handshake.
     pub handshake_timeout: Duration,
-    /// A connection that is idle for this long is probed …
+    /// Idle time after which a connection is probed.
     pub keepalive_interval: Duration,
-    /// … and closed if the probe has no answer after this time.
+    /// Time to wait for the response to a probe before closing the connection.
     pub keepalive_timeout: Duration,
-    /// An append stream with unanswered requests is given up when no answer comes for this long. It must be longer than
-    /// a slow disk takes to sync, because the requests are sent again.
+    /// Time without a response after which an append stream is aborted. Must exceed the fsync time of a slow disk,
+    /// because the requests are then resent.
     pub append_timeout: Duration,
-    /// How long the announcement of a commit may wait when there is nothing else to send to a follower: while requests
-    /// follow each other closely, the next one carries it.
+    /// Maximum time for which a commit-only request is held back so that the next append can carry the commit index.
     pub commit_hold: Duration,
-    /// The pause between two connection attempts: this at first, …
+    /// Initial delay between connection attempts.
     pub reconnect_min: Duration,
-    /// … doubling up to this, each randomly extended by up to a half.
+    /// Maximum delay between connection attempts. The delay doubles after each attempt, and up to 50% jitter is added.
     pub reconnect_max: Duration,
-    /// The pause after the peer refused this node: an early retry would not help.
+    /// Delay before reconnecting after a rejected handshake, where an early retry would not help.
     pub refused_retry: Duration,
-    /// The most unanswered bytes per peer, over all groups; a larger request is sent alone.
+    /// Maximum in-flight bytes per peer, across all groups. A larger request is sent on its own.
     pub inflight_bytes_max: usize,
-    /// The most unanswered bytes of one append stream, within that limit.
+    /// Maximum in-flight bytes per append stream.
     pub stream_bytes_max: usize,
-    /// Messages are gathered into frames up to this size; a larger message is sent alone. An urgent message waits at
-    /// most for the frame that is being sent.
+    /// Maximum size of a frame of batched messages. A larger message is sent on its own. An urgent message waits for at
+    /// most one frame.
     pub frame_bytes_max: usize,
-    /// The most sessions and transfers that may be open to this node at a time.
+    /// Maximum number of concurrent inbound sessions and snapshot transfers.
     pub sessions_max: usize,
-    /// The rate limit for snapshots, over all transfers together, separately for sending and receiving; 0: no limit.
+    /// Rate limit shared by all snapshot transfers, applied separately to each direction. 0 means unlimited.
     pub snapshot_bytes_per_second: u64,
-    /// A transfer without progress for this long is given up.
+    /// Time without progress after which a snapshot transfer is aborted.
     pub snapshot_stall_timeout: Duration,
-    /// The most transfers that are received at a time.
+    /// Maximum number of snapshots received concurrently.
     pub snapshots_received_max: usize,
 }
 
-/// Why a [`PeerConfig`] is not accepted.
+/// Error returned for an invalid [`PeerConfig`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerConfigError {
     #[error(
-        "the cluster's token is empty: give every node of the cluster the same secret, or allow an empty token \
-         explicitly where the network is trusted"
+        "the cluster's token is empty: set the same secret on every node, or explicitly allow an empty token if the \
+         network is trusted"
     )]
     EmptyToken,
-    #[error("this node has no cluster yet: found or join one before peers are spoken with")]
+    #[error("this node is not part of a cluster: create or join one before connecting to peers")]
     NoCluster,
 }
 
 impl PeerConfig {
-    /// The defaults for a node.
+    /// Returns the default settings.
     pub fn new(identity: PeerIdentity, token: impl Into<Vec<u8>>) -> Self {
         Self {
             identity,
@@ -128,7 +125,7 @@ impl PeerConfig {
         }
     }
 
-    /// Checks that the settings can be used.
+    /// Validates the settings.
     pub fn check(&self) -> Result<(), PeerConfigError> {
         if self.token.is_empty() && !self.allow_empty_token {
             return Err(PeerConfigError::EmptyToken);

@@ -1,5 +1,4 @@
-//! Conversion between openraft's messages and `peer.proto`. Payloads of entries are shared when sent and sliced when
-//! received, never encoded again.
+//! Converts between openraft's messages and `peer.proto`. Entry payloads are shared or sliced, never re-encoded.
 
 use std::io;
 
@@ -13,7 +12,7 @@ use crate::wire::internal as pb;
 const ENTRY_OVERHEAD: usize = 48;
 
 fn missing(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a request without {what}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the request is missing {what}"))
 }
 
 fn vote(vote: Option<&pb::Vote>) -> io::Result<Vote> {
@@ -71,14 +70,14 @@ pub fn appended_to_pb(result: &StreamAppendResult<Mainstem>) -> pb::appended::Re
     }
 }
 
-/// `Err`: the text of the other side's error.
+/// Converts a response, or returns the peer's error message.
 pub fn appended_from_pb(result: Option<pb::appended::Result>) -> Result<StreamAppendResult<Mainstem>, String> {
     match result {
         Some(pb::appended::Result::Matched(m)) => Ok(Ok(m.last.as_ref().map(log_id_from_pb))),
         Some(pb::appended::Result::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(log_id_from_pb(&at)))),
         Some(pb::appended::Result::HigherVote(vote)) => Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote)))),
         Some(pb::appended::Result::Error(text)) => Err(text),
-        None => Err("an answer of a kind this version does not know".into()),
+        None => Err("unknown response type, probably from a newer version".into()),
     }
 }
 

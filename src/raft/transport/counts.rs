@@ -1,4 +1,4 @@
-//! Metrics of the sessions with other nodes.
+//! Metrics for peer sessions.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use metrics::{Counter, Gauge, Histogram};
 
 use crate::base::metric_names as names;
 
-/// Counters of a session's calling side.
+/// Metrics for the client side of a session.
 pub(super) struct CallCounts {
     answered: Counter,
     lost: Counter,
@@ -36,7 +36,7 @@ impl CallCounts {
         self.round_trip.record(took.as_secs_f64());
     }
 
-    /// Records how a call ended. `None`: the caller stopped waiting.
+    /// Records whether a call received a response. `None` means that the caller stopped waiting.
     pub fn ended(&self, answered: Option<bool>) {
         match answered {
             Some(true) => self.answered.increment(1),
@@ -46,17 +46,17 @@ impl CallCounts {
     }
 }
 
-/// Bytes of frames received from other nodes.
+/// Returns the counter of bytes received from peers.
 pub(super) fn received_bytes() -> Counter {
     metrics::counter!(names::RAFT_PEER_RECEIVED_BYTES_TOTAL)
 }
 
-/// Bytes of frames sent to other nodes.
+/// Returns the counter of bytes sent to peers.
 pub(super) fn sent_bytes() -> Counter {
     metrics::counter!(names::RAFT_PEER_SENT_BYTES_TOTAL)
 }
 
-/// Counts an open session that this node has made, for as long as this lives.
+/// Counts one open outbound session until it is dropped.
 pub(super) struct Up(Gauge);
 
 impl Up {

@@ -1,6 +1,8 @@
-//! The called side of a session after its handshake: requests go to the replicas here, and answers return in order per
-//! append stream. There is one task per session: requests to slow replicas stay in their own queues, which the caller's
-//! windows bound, and do not hold up the others.
+//! The server side of an established session. Routes requests to the local replicas and sends their responses, in order
+//! for each append stream.
+//!
+//! Each session has one task. Requests for a slow replica wait in its own queue, which the caller's window bounds, and
+//! do not block other replicas.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -31,30 +33,30 @@ use crate::raft::state_machine::GroupStateMachine;
 use crate::raft::types::Mainstem;
 use crate::wire::internal as pb;
 
-/// The most append streams of a session.
+/// Maximum number of append streams per session.
 const STREAMS_MAX: usize = 65_536;
-/// The most calls of a session under way.
+/// Maximum number of in-flight calls per session.
 const CALLS_MAX: usize = 16_384;
-/// How long the answer to a heartbeat waits for data that is being synced.
+/// Maximum time for which a heartbeat response waits for pending fsyncs.
 const SYNC_MAX: Duration = Duration::from_millis(10);
-/// A larger answer is not sent in the urgent lane, which is for heartbeats.
+/// Maximum size of a response in the urgent lane, which must stay fast for heartbeats.
 const URGENT_BYTES_MAX: usize = 16 << 10;
 
 pub(in crate::raft) type RaftHandle = Raft<Mainstem, GroupStateMachine>;
 
-/// Finds the replicas of this node.
+/// Gives the transport access to the local replicas.
 pub(in crate::raft) trait Replicas: Send + Sync + 'static {
-    /// The replica, if it runs here. The caller logs the text of an error.
+    /// Returns the replica if it runs on this node. The error is sent to the caller, which logs it.
     fn find(&self, group: GroupId, replica: ReplicaId) -> Result<RaftHandle, String>;
 
-    /// The replica of a group here has accepted a heartbeat with these figures from its leader.
+    /// Called when the group's local replica has accepted a heartbeat with these hints.
     fn heard_leader(&self, group: GroupId, news: LeaderNews);
 
-    /// Whether the replica here must not start with the entries from this one on, because it waits for a snapshot.
+    /// Returns whether the local replica must reject a log that starts at `from`, because it needs a snapshot.
     fn refuses(&self, group: GroupId, from: u64) -> bool;
 }
 
-/// The queued requests of one stream on their way to the replica.
+/// Requests of one append stream that the replica has not read yet.
 #[derive(Default)]
 struct Requests {
     waiting: VecDeque<AppendEntriesRequest<Mainstem>>,
@@ -66,7 +68,7 @@ struct Requests {
 struct RequestQueue(Arc<Mutex<Requests>>);
 
 impl RequestQueue {
-    /// False: the queue holds more than the protocol allows.
+    /// Queues a request. Returns `false` if the caller has exceeded its window.
     fn push(&self, request: AppendEntriesRequest<Mainstem>) -> bool {
         let waker = {
             let mut requests = self.0.lock();
@@ -82,7 +84,7 @@ impl RequestQueue {
         true
     }
 
-    /// Ends the stream and drops the requests that have not reached the replica: the caller no longer waits for them.
+    /// Ends the stream and drops the queued requests, which the caller no longer waits for.
     fn close(&self) {
         let waker = {
             let mut requests = self.0.lock();
@@ -114,12 +116,12 @@ impl Stream for RequestQueue {
 
 type Answers = BoxStream<'static, (u64, pb::appended::Result)>;
 
-/// The requests of one session that are under way.
+/// The in-flight requests of one session.
 pub(super) struct Dispatch {
     from: NodeId,
     replicas: Arc<dyn Replicas>,
     services: Arc<Services>,
-    /// Limits the calls of services under way.
+    /// Limits the number of concurrent service calls.
     service_calls: Arc<Semaphore>,
     outbox: Outbox,
     received: metrics::Counter,
@@ -143,8 +145,8 @@ impl Dispatch {
         }
     }
 
-    /// Sends the answers that are ready. Returns when the caller has stopped reading; until then it runs for ever. May
-    /// be cancelled.
+    /// Sends responses as they become ready. Returns only if the caller has stopped reading. This method is cancel
+    /// safe.
     pub async fn answer(&mut self) {
         loop {
             tokio::select! {
@@ -183,10 +185,10 @@ impl Dispatch {
         }
     }
 
-    /// Handles requests. `Err`: the caller violates the protocol, or has stopped reading.
+    /// Handles a frame of requests. Fails if the caller violates the protocol or has stopped reading.
     pub fn requests(&mut self, frame: pb::PeerFrame) -> Result<(), &'static str> {
         if frame.handshake.is_some() {
-            return Err("a handshake in the middle of a session");
+            return Err("unexpected handshake in an established session");
         }
         self.received.increment(frame.encoded_len() as u64);
         for message in frame.messages {
@@ -237,9 +239,9 @@ impl Dispatch {
                     self.call(call.call, work.boxed())?;
                 }
                 Some(pb::peer_message::Kind::Appended(_) | pb::peer_message::Kind::Answer(_)) => {
-                    return Err("an answer where requests are expected");
+                    return Err("received a response instead of a request");
                 }
-                None => return Err("a request of a kind this version does not know"),
+                None => return Err("unknown request type, probably from a newer version"),
             }
         }
         Ok(())
@@ -255,7 +257,7 @@ impl Dispatch {
         work: BoxFuture<'static, Result<pb::call_answer::Result, String>>,
     ) -> Result<(), &'static str> {
         if self.calls.len() >= CALLS_MAX {
-            return Err("more calls than allowed");
+            return Err("too many calls in flight");
         }
         let answer = work.map(move |result| pb::CallAnswer {
             call,
@@ -269,7 +271,7 @@ impl Dispatch {
         let id = append.stream;
         if let Some(open) = append.open.take() {
             if self.streams.len() >= STREAMS_MAX || self.streams.contains_key(&id) {
-                return Err("more append streams than allowed, or one twice");
+                return Err("too many append streams, or a duplicate stream id");
             }
             match self.find(open.group_id, open.to_replica) {
                 Ok(raft) => {
@@ -285,18 +287,18 @@ impl Dispatch {
                     return self
                         .appended(id, pb::appended::Result::Error(text))
                         .then_some(())
-                        .ok_or("it reads no answers");
+                        .ok_or("the peer is not reading responses");
                 }
             }
         }
-        // The stream has ended here: the caller knows that, or soon will.
+        // The stream was closed on this side. The caller has been notified or will be shortly.
         let Some((group, queue)) = self.streams.get(&id) else {
             return Ok(());
         };
         let request = convert::append_from_pb(append).map_err(|e| e.to_string());
         let request = request.and_then(|request| match begins_a_log(&request) {
             Some(from) if self.replicas.refuses(*group, from) => Err(format!(
-                "{group}: the replica here is empty, and takes a snapshot, not entry {from}"
+                "{group}: the replica is empty and needs a snapshot; it cannot start from entry {from}"
             )),
             Some(_) | None => Ok(request),
         });
@@ -309,19 +311,19 @@ impl Dispatch {
                 self.close(id);
                 self.appended(id, pb::appended::Result::Error(text))
                     .then_some(())
-                    .ok_or("it reads no answers")
+                    .ok_or("the peer is not reading responses")
             }
         }
     }
 }
 
-/// The first entry of a request that starts a log.
+/// Returns the index of the first entry if the request starts a log.
 fn begins_a_log(request: &AppendEntriesRequest<Mainstem>) -> Option<u64> {
     let first = request.entries.first()?;
     request.prev_log_id.is_none().then_some(first.log_id.index)
 }
 
-/// The approximate size of an answer on the wire.
+/// Returns the approximate encoded size of a response.
 fn answer_bytes(answer: &pb::CallAnswer) -> usize {
     match &answer.result {
         Some(pb::call_answer::Result::Service(pb::ServiceAnswer {
@@ -339,20 +341,20 @@ impl Drop for Dispatch {
     }
 }
 
-/// openraft answers a heartbeat only when everything is synced that the replica has accepted before. If that takes
-/// longer than the heartbeat interval, leaders would get no answers, and could neither lead nor serve reads. So after a
-/// short wait the answer only says whether this replica follows that leader now. The answers to appends report what is
-/// synced.
+/// Handles a heartbeat without letting a slow disk delay the response.
+///
+/// openraft responds to a heartbeat only after all previously accepted entries are fsynced. If that took longer than
+/// the heartbeat interval, the leader could neither keep its quorum nor serve reads. After a short wait, the response
+/// therefore only confirms that this replica follows the leader. Append responses report what has been fsynced.
 async fn heartbeat(raft: RaftHandle, call: &pb::Heartbeat) -> Result<pb::HeartbeatAnswer, String> {
     let request = convert::heartbeat_from_pb(call).map_err(|e| e.to_string())?;
     let (vote, prev) = (request.vote, request.prev_log_id.map(|id| id.index));
     let answered = raft.append_entries(request);
     let follows = async {
         tokio::time::sleep(SYNC_MAX).await;
-        // Uses the current vote, not that of when the request arrived: the replica may have voted for another one
-        // since.
+        // Check the current vote, because the replica may have voted for another candidate since the request arrived.
         let follows = raft.with_raft_state(move |state| *state.vote_ref() == vote).await;
-        // A log that has lost entries which the leader knows it had is reported as such.
+        // If the log is missing entries that the leader expects, wait for openraft to report the conflict.
         let has_all = raft.metrics().borrow_watched().last_log_index >= prev;
         if !matches!(follows, Ok(true)) || !has_all {
             std::future::pending::<()>().await;
@@ -389,7 +391,7 @@ async fn transfer(raft: RaftHandle, call: &pb::TransferCall) -> Result<pb::call_
         .from_leader
         .as_ref()
         .map(vote_from_pb)
-        .ok_or("a transfer without a vote")?;
+        .ok_or("the transfer request is missing a vote")?;
     let last = call.last.as_ref().map(log_id_from_pb);
     let request = TransferLeaderRequest::new(from, call.to_leader, last);
     let answer = raft.handle_transfer_leader(request).await.map_err(|e| e.to_string())?;

@@ -1,5 +1,7 @@
-//! Both sides prove that they hold the cluster's token, by an HMAC over both sides' messages, and check each other's
-//! identity. The token is never sent; nothing of a session is accepted before.
+//! The peer handshake.
+//!
+//! Each side proves that it holds the cluster token with an HMAC over both hello messages, and verifies the other's
+//! identity. The token is never sent, and no session traffic is accepted before the handshake completes.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -18,62 +20,61 @@ const NONCE_BYTES: usize = 32;
 const CALLER: &[u8] = b"mainstem peer 1 caller";
 const CALLED: &[u8] = b"mainstem peer 1 called";
 
-/// Why two nodes do not communicate.
+/// The reason why a handshake was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeRefusal {
     #[error(
-        "node {node} belongs to cluster {given:?}, this one to {own:?}: nodes of one cluster only speak with each \
-         other; check the address, or the data directory of the node that was moved"
+        "node {node} belongs to cluster {given:?}, but this node belongs to cluster {own:?}; check the peer address \
+         and the node's data directory"
     )]
     OtherCluster { node: NodeId, given: String, own: String },
     #[error(
-        "node {given} answered where node {wanted} was meant: the address is out of date; correct it, or wait until \
-         the cluster's metadata has it"
+        "expected node {wanted} at this address, but reached node {given}: the address is out of date; correct it, \
+         or wait for the cluster metadata to update"
     )]
     OtherNode { wanted: NodeId, given: NodeId },
-    #[error("node {node} holds another token: all nodes of a cluster have the same; give it the cluster's token")]
+    #[error("node {node} has a different cluster token; configure the same token on every node")]
     Token { node: NodeId },
     #[error(
-        "node {node} comes with store {given:032x}, but is known with store {known:032x}: its disk was emptied or \
-         replaced, and what it had acknowledged is gone; let it join as a new node and remove the old one"
+        "node {node} has store id {given:032x}, but is known with store id {known:032x}: its disk was emptied or \
+         replaced, and the data that it acknowledged is lost; join it as a new node and remove the old one"
     )]
     OtherStore { node: NodeId, known: u128, given: u128 },
     #[error(
-        "node {node} comes with incarnation {given}, but {known} was seen: this is an older copy of its disk, or a \
-         process that was replaced; stop it, and start the newest one"
+        "node {node} has incarnation {given}, but incarnation {known} was seen before: it is an older copy of the \
+         disk, or an outdated process; stop it and start the newest one"
     )]
     OlderIncarnation { node: NodeId, known: u64, given: u64 },
     #[error(
-        "node {node} knows nothing of its start as incarnation {known}, which was seen: this is an older copy of its \
-         disk, which was started again; stop it, and start the newest one, or let it join with an empty disk as a new \
-         node and remove the old one"
+        "node {node} has no record of its earlier start as incarnation {known}: it runs on an older copy of its \
+         disk; stop it and start the newest copy, or join it as a new node with an empty disk and remove the old one"
     )]
     OtherPast { node: NodeId, known: u64 },
     #[error(
-        "node {node} was removed from the cluster, for good: stop it; to use its machine again, start it with an empty data \
-         directory"
+        "node {node} was permanently removed from the cluster; stop it, and start it with an empty data directory to \
+         reuse the machine"
     )]
     Removed { node: NodeId },
     #[error(
-        "node {node} speaks peer protocol {their_min} to {their_max}, this one {PROTOCOL_MIN} to {PROTOCOL_MAX}: they \
-         have none in common; upgrade the older one first"
+        "node {node} supports peer protocol versions {their_min} to {their_max}, but this node supports \
+         {PROTOCOL_MIN} to {PROTOCOL_MAX}; upgrade the older node"
     )]
     Protocol {
         node: NodeId,
         their_min: u32,
         their_max: u32,
     },
-    #[error("what was sent is not a handshake of this protocol: {0}")]
+    #[error("malformed handshake: {0}")]
     Malformed(&'static str),
-    #[error("as many sessions as allowed are open")]
+    #[error("too many peer sessions are open")]
     Busy,
-    /// The other side refused; the text is its own.
-    #[error("refused by the other node: {text}")]
+    /// The peer rejected the handshake with this message.
+    #[error("rejected by the peer: {text}")]
     ByPeer { reason: pb::PeerRefusal, text: String },
 }
 
 impl HandshakeRefusal {
-    /// Encodes the refusal for the wire.
+    /// Encodes the error for the wire.
     pub(super) fn to_pb(&self) -> pb::PeerRefused {
         let reason = match self {
             HandshakeRefusal::OtherCluster { .. } => pb::PeerRefusal::OtherCluster,
@@ -95,7 +96,7 @@ impl HandshakeRefusal {
         }
     }
 
-    /// Whether the other node reports that this one was removed.
+    /// Returns whether the peer reports that this node has been removed from the cluster.
     pub(super) fn is_removal(&self) -> bool {
         matches!(self, HandshakeRefusal::ByPeer { reason, .. } if *reason == pb::PeerRefusal::Removed)
     }
@@ -122,7 +123,7 @@ fn hello(identity: &PeerIdentity, to: NodeId) -> pb::PeerHello {
     }
 }
 
-/// The bytes that a proof covers: the role, and the hellos of both sides. Fields added by later versions are not
+/// Returns the bytes that a proof covers: the role and both hello messages. Fields added by later versions are not
 /// included.
 fn transcript(role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHello) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
@@ -162,7 +163,7 @@ fn holds(token: &[u8], role: &[u8], caller: &pb::PeerHello, called: &pb::PeerHel
     mac(token, role, caller, called).is_some_and(|m| m.verify_slice(proof).is_ok())
 }
 
-/// The checks that need no proof.
+/// Validates the parts of a hello that do not depend on the proof.
 fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer, u32), HandshakeRefusal> {
     let node = NodeId::new(theirs.node_id);
     if theirs.nonce.len() != NONCE_BYTES {
@@ -179,7 +180,7 @@ fn check_hello(config: &PeerConfig, theirs: &pb::PeerHello) -> Result<(KnownPeer
         });
     }
     if theirs.starts.len() > crate::storage::STARTS_MAX {
-        return Err(HandshakeRefusal::Malformed("it tells of too many starts"));
+        return Err(HandshakeRefusal::Malformed("too many start records"));
     }
     let protocol = theirs.protocol_max.min(PROTOCOL_MAX);
     if protocol < theirs.protocol_min.max(PROTOCOL_MIN) {
@@ -202,26 +203,26 @@ fn step(step: pb::handshake::Step) -> pb::Handshake {
     pb::Handshake { step: Some(step) }
 }
 
-/// Wraps a refusal for sending.
+/// Builds the handshake message that reports a rejection.
 pub(super) fn refused(refusal: &HandshakeRefusal) -> pb::Handshake {
     step(pb::handshake::Step::Refused(refusal.to_pb()))
 }
 
-/// The calling side.
+/// The client side of a handshake.
 pub(super) struct Caller {
     to: NodeId,
     own: pb::PeerHello,
 }
 
 impl Caller {
-    /// The first frame to send.
+    /// Starts a handshake and returns the first message to send.
     pub fn begin(config: &PeerConfig, to: NodeId) -> (Self, pb::Handshake) {
         let own = hello(&config.identity, to);
         let first = step(pb::handshake::Step::Hello(own.clone()));
         (Self { to, own }, first)
     }
 
-    /// Handles the welcome; returns the peer and the proof to send.
+    /// Verifies the server's welcome. Returns the peer's identity and the proof to send.
     pub fn welcome(
         &self,
         config: &PeerConfig,
@@ -250,17 +251,17 @@ impl Caller {
         Ok((peer, step(pb::handshake::Step::Proof(proof))))
     }
 
-    /// Handles the last answer.
+    /// Checks the server's final message.
     pub fn accepted(answer: Option<pb::Handshake>) -> Result<(), HandshakeRefusal> {
         match answer.and_then(|h| h.step) {
             Some(pb::handshake::Step::Accepted(_)) => Ok(()),
             Some(pb::handshake::Step::Refused(refused)) => Err(HandshakeRefusal::from_pb(&refused)),
-            Some(_) | None => Err(HandshakeRefusal::Malformed("expected to be accepted")),
+            Some(_) | None => Err(HandshakeRefusal::Malformed("expected an acceptance")),
         }
     }
 }
 
-/// The called side.
+/// The server side of a handshake.
 pub(super) struct Called {
     own: pb::PeerHello,
     theirs: pb::PeerHello,
@@ -269,12 +270,12 @@ pub(super) struct Called {
 }
 
 impl Called {
-    /// The calling node, according to its hello.
+    /// Returns the node id that the client claims in its hello.
     pub fn node(&self) -> NodeId {
         self.peer.node
     }
 
-    /// Handles the hello; returns the welcome to send.
+    /// Validates the client's hello and returns the welcome to send.
     pub fn hello(config: &PeerConfig, first: Option<pb::Handshake>) -> Result<(Self, pb::Handshake), HandshakeRefusal> {
         let Some(pb::handshake::Step::Hello(theirs)) = first.and_then(|h| h.step) else {
             return Err(HandshakeRefusal::Malformed("expected a hello"));
@@ -302,7 +303,7 @@ impl Called {
         Ok((called, step(pb::handshake::Step::Welcome(welcome))))
     }
 
-    /// Handles the proof; returns the peer and the last answer to send.
+    /// Verifies the client's proof. Returns the peer's identity and the final message to send.
     pub fn proof(
         &self,
         config: &PeerConfig,
@@ -350,7 +351,7 @@ mod tests {
         KnownPeers::new(Arc::new(NoMemory))
     }
 
-    /// Runs a handshake; returns the results of both sides: (caller, called).
+    /// Runs a handshake and returns the results of the client and the server.
     fn shake(
         caller: (&PeerConfig, &KnownPeers),
         called: (&PeerConfig, &KnownPeers),
@@ -405,7 +406,7 @@ mod tests {
             assert_eq!(called.to_pb().reason(), reason, "{called}");
             assert!(
                 known.0.all().is_empty() && known.1.all().is_empty(),
-                "remembered unproven"
+                "an unauthenticated peer was recorded"
             );
         }
     }
@@ -444,8 +445,8 @@ mod tests {
         assert_eq!(seen.all().iter().map(|p| p.incarnation).collect::<Vec<_>>(), [13]);
     }
 
-    /// A copy of the disk from before the last start has the same incarnation after one start, and any incarnation
-    /// after several. But it cannot know the random number of the start that it never made.
+    /// An old copy of a disk can reach any incarnation by being restarted, but it cannot know the random number of a
+    /// start that it missed.
     #[test]
     fn an_older_copy_is_refused_however_often_it_is_started() {
         let (one, mut two) = (config(1), config(2));
@@ -467,10 +468,10 @@ mod tests {
             let refusal = shake((&copy, &known()), (&one, &seen), 1).1.unwrap_err();
             assert_eq!(refusal.to_pb().reason(), pb::PeerRefusal::OlderIncarnation, "{refusal}");
         }
-        // The original disk still works, also after starts that this node has not seen.
+        // The original disk is still accepted, even after starts that this node has not seen.
         (two.identity.incarnation, two.identity.starts) = (14, vec![72, 73, 74, 75, 76]);
         shake((&one, &seen), (&two, &known()), 2).0.unwrap();
-        // Numbers that the peer has dropped in the meantime are not required.
+        // A start that has aged out of the peer's list is not required.
         (two.identity.incarnation, two.identity.starts) = (20, vec![78, 79]);
         shake((&one, &seen), (&two, &known()), 2).0.unwrap();
     }
@@ -489,7 +490,7 @@ mod tests {
         assert!(matches!(refusal, HandshakeRefusal::Protocol { .. }), "{refusal}");
     }
 
-    /// Replaying the other side's messages, or those of another handshake, does not admit a client.
+    /// Reflecting the server's proof, or replaying one from another handshake, does not authenticate a client.
     #[test]
     fn proofs_cannot_be_turned_round_or_used_again() {
         let (one, two) = (config(1), config(2));
@@ -537,7 +538,7 @@ mod tests {
         let first = KnownPeers::new(kept.clone());
         shake((&one, &first), (&two, &known()), 2).0.unwrap();
         shake((&one, &first), (&two, &known()), 2).0.unwrap();
-        assert_eq!(kept.0.lock().len(), 1, "only what is new is reported");
+        assert_eq!(kept.0.lock().len(), 1, "an unchanged peer is not stored again");
         two.identity.incarnation = 9;
         let second = KnownPeers::new(kept);
         assert!(shake((&one, &second), (&two, &known()), 2).0.is_err());

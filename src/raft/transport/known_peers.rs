@@ -1,5 +1,7 @@
-//! The peers seen before. A node that returns with less data than it had (from an emptied, copied or older disk) would
-//! break its former votes and acknowledgements, so it is refused.
+//! Records the identity of every peer seen so far.
+//!
+//! A node that returns with a wiped, replaced or older disk has lost votes and acknowledgements that Raft relies on, so
+//! it is rejected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,26 +11,26 @@ use parking_lot::Mutex;
 use super::handshake::HandshakeRefusal;
 use crate::model::NodeId;
 
-/// The record of a peer.
+/// The last known identity of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KnownPeer {
     pub node: NodeId,
     pub store_id: u128,
     /// The highest incarnation seen.
     pub incarnation: u64,
-    /// The random number of that start; 0: not known.
+    /// Random number of that incarnation's start, or 0 if unknown.
     pub start: u64,
 }
 
-/// Persists the records of peers. Called from the transport's tasks: must be quick and must not block.
+/// Persistent storage for peer identities. Called from the transport's tasks, so methods must not block.
 pub trait PeerMemory: Send + Sync + 'static {
-    /// All persisted records. Called once, at start.
+    /// Returns all stored records. Called once at startup.
     fn load(&self) -> Vec<KnownPeer>;
-    /// Called when a peer is seen for the first time, or with a higher incarnation.
+    /// Stores a peer that is new or has a higher incarnation.
     fn remember(&self, peer: KnownPeer);
 }
 
-/// Keeps the records only for the lifetime of the process.
+/// A [`PeerMemory`] that persists nothing.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoMemory;
 
@@ -40,7 +42,7 @@ impl PeerMemory for NoMemory {
     fn remember(&self, _peer: KnownPeer) {}
 }
 
-/// The number of recent refusals that are remembered, so that each is logged once.
+/// Maximum number of recent errors that are remembered to deduplicate log messages.
 const LOGGED_MAX: usize = 1_024;
 
 pub(super) struct KnownPeers {
@@ -59,8 +61,10 @@ impl KnownPeers {
         }
     }
 
-    /// Records a peer that has proven the token, or returns the reason why it is refused. `starts` are the starts that
-    /// it knows, this one last: the start seen here must be among them, or be too old for the list.
+    /// Checks an authenticated peer against its known identity and records it.
+    ///
+    /// `starts` lists the peer's recent starts, ending with the current one. It must contain the last start that this
+    /// node saw, unless that start is too old for the list.
     pub fn admit(&self, peer: KnownPeer, starts: &[u64]) -> Result<(), HandshakeRefusal> {
         let new = {
             let mut known = self.known.lock();
@@ -106,22 +110,21 @@ impl KnownPeers {
         Ok(())
     }
 
-    /// Whether an admitted peer is still the current one: no later start of it was seen since.
+    /// Returns whether `peer` is still the latest known incarnation of its node.
     pub fn is_current(&self, peer: KnownPeer) -> bool {
         self.known.lock().get(&peer.node) == Some(&peer)
     }
 
-    /// Forgets a node that has left the cluster for good.
+    /// Forgets a node that has permanently left the cluster.
     pub fn forget(&self, node: NodeId) {
         self.known.lock().remove(&node);
     }
 
-    /// All records.
     pub fn all(&self) -> Vec<KnownPeer> {
         self.known.lock().values().copied().collect()
     }
 
-    /// Whether this text is new for this peer: repeated refusals are logged once.
+    /// Returns whether `text` differs from the last error for this peer, so that a repeated error is logged only once.
     pub fn is_new(&self, node: NodeId, side: &'static str, text: &str) -> bool {
         let mut logged = self.logged.lock();
         if logged.len() >= LOGGED_MAX {
@@ -130,7 +133,7 @@ impl KnownPeers {
         logged.insert((node.get(), side), text.to_string()).as_deref() != Some(text)
     }
 
-    /// The peer was admitted: its next refusal counts as new again.
+    /// Clears the peer's last error after a successful handshake, so that the next one is logged.
     pub fn no_refusal(&self, node: NodeId, side: &'static str) {
         self.logged.lock().remove(&(node.get(), side));
     }

@@ -1,4 +1,5 @@
-//! One session per peer, opened when it is first needed, and opened again with backoff whenever it ends.
+//! [`Peers`], the client side of the transport. Keeps one session per peer, which is opened on first use and
+//! reconnected with backoff.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,38 +29,38 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 
-/// Room for a frame with one entry of the largest size.
+/// Maximum frame size, large enough for one entry of the largest size.
 pub(super) const FRAME_BYTES_LIMIT: usize = GRPC_MESSAGE_BYTES_MAX + (4 << 20);
-/// The flow-control window of a stream: the data that the other side has not read yet.
+/// HTTP/2 flow-control window of a stream.
 const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = 8 << 20;
-/// After a session of at least this length, the next attempt is made at once.
+/// A session that lasted at least this long resets the backoff and is reconnected immediately.
 const GOOD_SESSION: Duration = Duration::from_secs(5);
-/// The pauses before each check whether a node whose session has ended still listens.
+/// Delay before each probe of a peer's listener after its session has ended.
 const PROBES: [Duration; 3] = [Duration::ZERO, Duration::from_millis(5), Duration::from_millis(15)];
-/// A process that ends closes all its connections at once. This is how much later the end of one of them may be noticed
-/// here than that of another.
+/// Time to wait for a peer's inbound sessions to close. An exiting process closes all its connections together, but this
+/// node may notice them at slightly different times.
 const ALL_CLOSED: Duration = Duration::from_millis(100);
-/// The number of ended nodes by which a slow listener may lag.
+/// Capacity of the channel that reports exited peers.
 const ENDED_MAX: usize = 64;
 
-/// The state of a link.
+/// The state of the connection to a peer.
 #[derive(Clone)]
 enum LinkState {
-    /// The first attempt, or the first after a good session.
+    /// The first attempt, or the immediate reconnect after a long-lived session.
     Connecting,
     Up(Arc<Session>),
     Down(Arc<str>),
 }
 
-/// The state of a link for operators.
+/// The state of the connection to a peer, for operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkReport {
     pub node: NodeId,
     pub up: bool,
-    /// Why there is no session.
+    /// The reason why the connection is down.
     pub reason: Option<String>,
-    /// Bytes of requests that the peer has not answered.
+    /// Bytes of requests that are awaiting a response.
     pub unanswered_bytes: usize,
 }
 
@@ -72,15 +73,15 @@ pub(super) struct PeersInner {
     pub services: Arc<Services>,
     pub tasks: Tasks,
     links: Mutex<HashMap<NodeId, watch::Sender<LinkState>>>,
-    /// The node of the newest session, and the number of sessions so far.
+    /// Number of sessions opened so far, and the peer of the latest one.
     connected: watch::Sender<(u64, NodeId)>,
-    /// Nodes whose process has ended.
+    /// Reports peers whose process has exited.
     ended: broadcast::Sender<NodeId>,
-    /// Whether another node has reported that this one was removed.
+    /// Whether a peer has reported that this node was removed from the cluster.
     removed: watch::Sender<bool>,
 }
 
-/// The peers of this node: the calling side. Clones share their state.
+/// The client side of the peer transport. Clones share their state.
 #[derive(Clone)]
 pub struct Peers(pub(super) Arc<PeersInner>);
 
@@ -91,13 +92,13 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Connects to the nodes of `map`. The records of peers are lost with the process: see
+    /// Creates a transport for the nodes in `map`. Peer identities are not persisted; see
     /// [`with_memory`](Self::with_memory).
     pub fn new(config: PeerConfig, map: Arc<PeerMap>) -> Result<Self, PeerConfigError> {
         Self::with_memory(config, map, Arc::new(NoMemory))
     }
 
-    /// As [`new`](Self::new), with persistent records of peers.
+    /// Like [`new`](Self::new), but persists peer identities in `memory`.
     pub fn with_memory(
         config: PeerConfig,
         map: Arc<PeerMap>,
@@ -119,51 +120,51 @@ impl Peers {
         })))
     }
 
-    /// This node.
+    /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.0.config.identity.node
     }
 
-    /// The locations of replicas.
+    /// Returns the map from replicas to nodes and addresses.
     pub fn map(&self) -> &Arc<PeerMap> {
         &self.0.map
     }
 
-    /// The records of all known peers.
+    /// Returns the identities of all known peers.
     pub fn known(&self) -> Vec<KnownPeer> {
         self.0.known_peers.all()
     }
 
-    /// Forgets a node that has left the cluster for good. Its id must never come back.
+    /// Forgets a node that has permanently left the cluster. Its id must never be reused.
     pub fn forget(&self, node: NodeId) {
         self.0.known_peers.forget(node);
     }
 
-    /// Wakes with the node whenever a session was opened.
+    /// Returns a receiver that is notified whenever a session is opened.
     pub fn connected(&self) -> watch::Receiver<(u64, NodeId)> {
         self.0.connected.subscribe()
     }
 
-    /// Reports nodes whose process has ended, as far as this node can see: the sessions in both directions have ended,
-    /// and the node refuses connections since.
+    /// Subscribes to peers whose process appears to have exited: the sessions in both directions have closed, and the
+    /// peer refuses connections.
     pub(in crate::raft) fn ended(&self) -> broadcast::Receiver<NodeId> {
         self.0.ended.subscribe()
     }
 
-    /// Becomes true when another node reports that this one was removed from the cluster.
+    /// Returns a receiver that becomes `true` when a peer reports that this node was removed from the cluster.
     pub fn watch_removal(&self) -> watch::Receiver<bool> {
         self.0.removed.subscribe()
     }
 
-    /// Keeps a session with the node of a replica, so that its end is noticed.
+    /// Keeps a session open to the replica's node, so that an exit of that node is detected.
     pub(in crate::raft) fn keep_up_with(&self, replica: ReplicaId) {
         if let Some(node) = self.0.map.node_of(replica).filter(|node| *node != self.node()) {
-            // It fails only while this node stops.
+            // Fails only while this node is shutting down.
             drop(self.link(node));
         }
     }
 
-    /// The state of every link that was needed so far.
+    /// Returns the state of every connection that has been used so far.
     pub fn links(&self) -> Vec<LinkReport> {
         let mut reports: Vec<_> = self
             .0
@@ -189,37 +190,37 @@ impl Peers {
         reports
     }
 
-    /// Whether this node can connect to none of the others, even if they can connect to it: its heartbeats as a leader
-    /// would reach no replica.
+    /// Returns whether all outbound connections are down. This node's heartbeats then reach no follower, even if peers
+    /// can still connect to it.
     pub fn is_isolated(&self) -> bool {
         let links = self.0.links.lock();
         let is_down = |state: &watch::Sender<LinkState>| matches!(&*state.borrow(), LinkState::Down(_));
         !links.is_empty() && links.values().all(is_down)
     }
 
-    /// The running transfers of snapshots from this node.
+    /// Returns the snapshots that this node is sending.
     pub fn transfers(&self) -> Vec<SnapshotProgress> {
         let mut all = self.snapshots();
         all.retain(|snapshot| snapshot.way == SnapshotWay::Sent);
         all
     }
 
-    /// Whether a replica is getting a snapshot from this node.
+    /// Returns whether this node is sending a snapshot to the replica.
     pub(in crate::raft) fn sends_snapshot(&self, group: GroupId, to: ReplicaId) -> bool {
         self.0.transfers.sends(group, to)
     }
 
-    /// The snapshots being sent and received by this node.
+    /// Returns the snapshots that this node is sending or receiving.
     pub fn snapshots(&self) -> Vec<SnapshotProgress> {
         self.0.transfers.all()
     }
 
-    /// Groups whose state was too large for this node at the last attempt.
+    /// Returns the groups whose snapshot was rejected because of low disk space and still does not fit.
     pub fn without_room(&self, room: impl FnOnce() -> u64) -> Vec<GroupId> {
         self.0.transfers.without_room(room)
     }
 
-    /// Ends every session and the tasks that serve them.
+    /// Closes every session and stops the transport's tasks.
     pub async fn shutdown(&self, timeout: Duration) {
         self.0.services.clear();
         for state in self.0.links.lock().values() {
@@ -228,20 +229,20 @@ impl Peers {
             }
         }
         if let Err(e) = self.0.tasks.drain(timeout).await {
-            tracing::warn!(error = %e, "tasks of the peers had to be aborted");
+            tracing::warn!(error = %e, "aborted peer tasks that did not stop in time");
         }
     }
 
-    /// The session to the node of a replica. Waits up to `timeout` for one that is being opened; if the peer is down,
-    /// it returns an error at once.
+    /// Returns the session to the replica's node. Waits up to `timeout` while the session is being opened, but fails
+    /// immediately if the peer is down.
     pub(super) async fn session(&self, replica: ReplicaId, timeout: Duration) -> Result<Arc<Session>, String> {
         let Some(node) = self.0.map.node_of(replica) else {
-            return Err(format!("it is not known which node hosts {replica}"));
+            return Err(format!("the node that hosts {replica} is unknown"));
         };
         self.session_with(node, timeout).await
     }
 
-    /// The session to a node, as [`session`](Self::session).
+    /// Like [`session`](Self::session), but takes a node id.
     pub(super) async fn session_with(&self, node: NodeId, timeout: Duration) -> Result<Arc<Session>, String> {
         let mut state = self.link(node)?;
         let settled = state.wait_for(|s| !matches!(s, LinkState::Connecting));
@@ -251,7 +252,7 @@ impl Peers {
                 LinkState::Down(reason) => Err(format!("node {node} is down: {reason}")),
                 LinkState::Connecting => Err(format!("node {node} is not connected yet")),
             },
-            Ok(Err(_)) => Err(format!("node {node} has left")),
+            Ok(Err(_)) => Err(format!("node {node} has left the cluster")),
             Err(_) => Err(format!("node {node} is not connected yet")),
         }
     }
@@ -281,8 +282,8 @@ impl Peers {
 }
 
 impl PeersInner {
-    /// Refuses the messages of a removed node: it may still lead groups, whose other replicas have to elect another
-    /// leader.
+    /// Rejects a node that has been removed from the cluster. It may still act as the leader of some groups, whose
+    /// other replicas must elect a new one.
     pub fn belongs(&self, node: NodeId) -> Result<(), HandshakeRefusal> {
         match self.map.is_removed(node) {
             true => Err(HandshakeRefusal::Removed { node }),
@@ -290,12 +291,12 @@ impl PeersInner {
         }
     }
 
-    /// Keeps a session to a node until the node is removed from the map.
+    /// Maintains a session to the node until it is removed from the map.
     async fn keep(&self, node: NodeId, state: &watch::Sender<LinkState>) {
         let mut pause = self.config.reconnect_min;
         loop {
             let Some(address) = self.map.address(node) else {
-                state.send_replace(LinkState::Down("its address is not known".into()));
+                state.send_replace(LinkState::Down("its address is unknown".into()));
                 return;
             };
             let refused = match self.connect(node, &address).await {
@@ -312,7 +313,7 @@ impl PeersInner {
                     let reason = self.serve(node, &address, &session, serving).await;
                     session.end(reason.clone());
                     tracing::info!(%node, address, reason, "the session with a peer ended");
-                    // A node that still has a session to this one is alive, even if something at its address refuses
+                    // A peer that still has an inbound session is alive, even if something at its address refuses
                     // connections.
                     if self.refuses(&address).await && self.callers.has_left(node, ALL_CLOSED).await {
                         // There may be no listener.
@@ -332,7 +333,7 @@ impl PeersInner {
                     }
                     let text = refusal.to_string();
                     if self.known_peers.is_new(node, "calls", &text) {
-                        tracing::error!(%node, address, error = text, "a peer and this node do not speak");
+                        tracing::error!(%node, address, error = text, "the handshake with a peer was rejected");
                     }
                     state.send_replace(LinkState::Down(text.into()));
                     self.map.not_at(node, &address);
@@ -358,7 +359,7 @@ impl PeersInner {
         }
     }
 
-    /// Passes answers on until the session ends; returns the reason for its end.
+    /// Delivers responses until the session ends, and returns the reason.
     async fn serve(
         &self,
         node: NodeId,
@@ -374,10 +375,10 @@ impl PeersInner {
                 frame = inbound.message() => match frame {
                     Ok(Some(frame)) => {
                         if let Err(what) = session.answers(frame) {
-                            return format!("it does not keep to the protocol: {what}");
+                            return format!("the peer violated the protocol: {what}");
                         }
                     }
-                    Ok(None) => return "it ended the session".into(),
+                    Ok(None) => return "the peer closed the session".into(),
                     Err(status) => return describe(&status),
                 },
                 () = &mut moved => return "its address changed".into(),
@@ -386,7 +387,8 @@ impl PeersInner {
         }
     }
 
-    /// Whether an address refuses connections. A process that is being killed may take a moment to close its listener.
+    /// Returns whether the address refuses connections. Probes repeatedly, because an exiting process may take a moment
+    /// to close its listener.
     async fn refuses(&self, address: &str) -> bool {
         for pause in PROBES {
             tokio::time::sleep(pause).await;
@@ -407,10 +409,10 @@ impl PeersInner {
         }
     }
 
-    /// Connects without making a call.
+    /// Opens an HTTP/2 connection to `address`.
     pub async fn channel(&self, address: &str) -> Result<Channel, String> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|e| format!("{address:?} is no address: {e}"))?
+            .map_err(|e| format!("invalid address {address:?}: {e}"))?
             .connect_timeout(self.config.connect_timeout)
             .tcp_nodelay(true)
             .initial_stream_window_size(STREAM_WINDOW)
@@ -438,7 +440,7 @@ impl PeersInner {
         match tokio::time::timeout(timeout, self.shake_hands(node, address)).await {
             Ok(result) => result,
             Err(_) => Err(ConnectError::Failed(format!(
-                "it did not answer the handshake within {timeout:?}"
+                "the handshake did not complete within {timeout:?}"
             ))),
         }
     }
@@ -454,7 +456,7 @@ impl PeersInner {
             .max_decoding_message_size(FRAME_BYTES_LIMIT)
             .max_encoding_message_size(FRAME_BYTES_LIMIT);
         let (outbox, frames) = Outbox::new(self.config.frame_bytes_max);
-        let gone = || ConnectError::Failed("the connection ended during the handshake".into());
+        let gone = || ConnectError::Failed("the connection closed during the handshake".into());
         let (caller, first) = Caller::begin(&self.config, node);
         outbox.handshake(first).map_err(|_| gone())?;
         let mut inbound = client.session(frames).await.map_err(failed)?.into_inner();
@@ -462,7 +464,7 @@ impl PeersInner {
         let proof = match caller.welcome(&self.config, &self.known_peers, welcome) {
             Ok((_, proof)) => proof,
             Err(refusal) => {
-                // Sends the reason to the other side, which may have closed the connection already.
+                // Report the reason to the peer, which may already have closed the connection.
                 let _ = outbox.handshake(refused(&refusal));
                 outbox.close();
                 return Err(ConnectError::Refused(refusal));
@@ -480,7 +482,7 @@ pub(super) enum ConnectError {
     Failed(String),
 }
 
-/// Returns when the node's address has changed.
+/// Completes when the node's address has changed.
 async fn address_changes(map: &PeerMap, changes: &mut watch::Receiver<u64>, node: NodeId, address: &str) {
     while map.address(node).as_deref() == Some(address) {
         if changes.changed().await.is_err() {
@@ -489,7 +491,7 @@ async fn address_changes(map: &PeerMap, changes: &mut watch::Receiver<u64>, node
     }
 }
 
-/// The text of a status, as a reason.
+/// Formats a gRPC status as an error message.
 pub(super) fn describe(status: &tonic::Status) -> String {
     use std::error::Error as _;
     match status.source() {

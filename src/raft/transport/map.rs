@@ -1,5 +1,5 @@
-//! The locations of replicas. Raft knows only replica ids; which node hosts one, and at which address, can change
-//! independently of Raft.
+//! Maps replicas to nodes and addresses. Raft knows only replica ids, so locations can change without a membership
+//! change.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -13,13 +13,13 @@ struct Table {
     replicas: HashMap<ReplicaId, NodeId>,
     /// `host:port` of the node's peer listener.
     nodes: BTreeMap<NodeId, String>,
-    /// Nodes that have left the cluster for good.
+    /// Nodes that have permanently left the cluster.
     removed: HashSet<NodeId>,
-    /// Nodes that were found at another address: the recorded address, and the current one.
+    /// Nodes that were discovered at a new address, as (recorded address, discovered address).
     moved: HashMap<NodeId, (String, String)>,
 }
 
-/// Replica id → node id → address. Shared: the layer that holds the cluster's metadata keeps it up to date.
+/// Maps replica ids to node ids, and node ids to addresses. The control plane keeps it in sync with the catalog.
 #[derive(Debug)]
 pub struct PeerMap {
     table: RwLock<Table>,
@@ -41,7 +41,7 @@ impl PeerMap {
         self.changed.send_modify(|n| *n += 1);
     }
 
-    /// Sets a node's address, `host:port`. Sessions to a former address of the node end and are opened again.
+    /// Sets a node's `host:port` address. A session to its previous address is reconnected.
     pub fn set_node(&self, node: NodeId, address: impl Into<String>) {
         let address = address.into();
         if self.address(node).as_ref() != Some(&address) {
@@ -51,8 +51,8 @@ impl PeerMap {
         }
     }
 
-    /// Sets the address at which a node was found, if it differs from the recorded one. It applies until a new address
-    /// is recorded.
+    /// Overrides the node's recorded address with one at which it was discovered. The override applies until the
+    /// recorded address changes.
     pub fn set_moved(&self, node: NodeId, address: &str) {
         self.change(|t| {
             if let Some(known) = t.nodes.get(&node) {
@@ -61,7 +61,8 @@ impl PeerMap {
         });
     }
 
-    /// Drops an address at which the node no longer answers: it may be back at its recorded one.
+    /// Drops the override if it is `address`, where the node no longer responds. The node may be back at its recorded
+    /// address.
     pub fn not_at(&self, node: NodeId, address: &str) {
         let is_it = |t: &Table| t.moved.get(&node).is_some_and(|(_, to)| to == address);
         if is_it(&self.table.read()) {
@@ -69,7 +70,7 @@ impl PeerMap {
         }
     }
 
-    /// Forgets a node: the session to it ends.
+    /// Removes a node, which closes the session to it.
     pub fn remove_node(&self, node: NodeId) {
         self.change(|t| {
             t.nodes.remove(&node);
@@ -98,22 +99,22 @@ impl PeerMap {
         });
     }
 
-    /// Sets the nodes that have left the cluster for good: their messages are refused.
+    /// Marks nodes as permanently removed. Their messages are rejected.
     pub fn set_removed(&self, nodes: impl IntoIterator<Item = NodeId>) {
         self.table.write().removed.extend(nodes);
     }
 
-    /// Whether a node has left the cluster for good.
+    /// Returns whether the node has permanently left the cluster.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.table.read().removed.contains(&node)
     }
 
-    /// The node that hosts a replica.
+    /// Returns the node that hosts a replica.
     pub fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         self.table.read().replicas.get(&replica).copied()
     }
 
-    /// The address of a node.
+    /// Returns the node's current address.
     pub fn address(&self, node: NodeId) -> Option<String> {
         let table = self.table.read();
         let known = table.nodes.get(&node)?;
@@ -121,7 +122,7 @@ impl PeerMap {
         Some(moved.map_or(known, |(_, to)| to).clone())
     }
 
-    /// Wakes on every change.
+    /// Returns a receiver that is notified when an address or location changes.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
@@ -140,7 +141,7 @@ mod tests {
         map.set_node(node, "old:1");
         map.set_moved(node, "found:1");
         assert_eq!(address().as_deref(), Some("found:1"));
-        // The metadata does not have the new address yet.
+        // The catalog does not have the new address yet.
         map.replace([(node, "old:1".to_owned())], []);
         assert_eq!(address().as_deref(), Some("found:1"));
         map.not_at(node, "old:1");

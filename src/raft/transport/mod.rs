@@ -1,25 +1,12 @@
-//! Communication between replicas on different nodes.
+//! The peer transport, which carries Raft messages, snapshots and service calls between nodes.
 //!
-//! | file | what |
-//! |------|------|
-//! | `config.rs` | settings, and this node's identity |
-//! | `map.rs` | replica → node → address, kept up to date by the layers above |
-//! | `handshake.rs`, `known_peers.rs` | mutual proof of the cluster's token; the peers seen before |
-//! | `convert.rs` | openraft's messages ⇄ `peer.proto` |
-//! | `outbox.rs` | the send queue: two lanes, coalesced into frames |
-//! | `session.rs`, `append.rs` | the calling side of a session: calls, pipelined append streams, flow control |
-//! | `link.rs`, `callers.rs` | one session per peer, reconnected with backoff; those of peers to this node |
-//! | `server.rs`, `dispatch.rs` | the called side: handshake, routing to the replicas here, answers |
-//! | `service.rs` | calls of the layers above, over the same sessions |
-//! | `counts.rs` | metrics of sessions |
-//! | `network.rs` | openraft's network traits on top |
-//! | `snapshot_send.rs`, `snapshot_receive.rs` | the state of a group for a replica that fell behind |
-//! | `snapshot_progress.rs` | progress of snapshot transfers, and their shared rate limits |
+//! For each ordered pair of nodes, one gRPC stream (a *session*) carries the requests of all groups. [`Peers`] is the
+//! client side and [`PeerServer`] is the server side. A session starts with a handshake in which both nodes prove that
+//! they hold the cluster token. Snapshots use separate connections.
 //!
-//! For every ordered pair of nodes, one gRPC stream carries the requests of all groups. The bytes that a peer has not
-//! answered are bounded per append stream and per peer, with the same limits on both sides, because a request keeps its
-//! share of the budget until its answer has arrived: a peer that does not read costs that much memory and no more. An
-//! append stream without an answer for `append_timeout` is given up, so that it does not hold back the leader's purge.
+//! In-flight bytes are limited per append stream and per peer. A request holds its share of the budget until the
+//! response arrives, which bounds memory on both sides even if the peer stops reading. An append stream that gets no
+//! response for `append_timeout` is aborted so that it does not block the leader's log purge.
 
 mod append;
 mod callers;

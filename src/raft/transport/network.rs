@@ -1,4 +1,4 @@
-//! openraft's network over the peers of this node.
+//! Implements openraft's network traits on top of [`Peers`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,14 +31,14 @@ use crate::wire::internal as pb;
 type RpcError = RPCError<Mainstem>;
 type CallResult = pb::call_answer::Result;
 
-/// The pauses between attempts to reach a replica whose node is down. They end early when the node is connected again.
+/// Bounds of the backoff for an unreachable replica. The backoff is reset when its node reconnects.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// The first pause, doubling, before a vote is requested again from a node that could not answer.
+/// Initial delay before a vote request is retried after the peer returned an error. Doubles after each attempt.
 const INSIST_MIN: Duration = Duration::from_millis(2);
 
-/// Creates the connections of one group. Without peers, every other replica is unreachable, but a group with one voter
-/// never needs one.
+/// Creates a group's connections. On a node without peers every other replica is unreachable, but a single-voter group
+/// never connects.
 #[derive(Debug, Clone)]
 pub(in crate::raft) struct PeerNetwork {
     peers: Option<Peers>,
@@ -76,18 +76,19 @@ impl RaftNetworkFactory<Mainstem> for PeerNetwork {
     }
 }
 
-/// The connection of a group to one of its other replicas. The replica's node is looked up at each use.
+/// A group's connection to one other replica. The replica's node is looked up on each use.
 #[derive(Debug)]
 pub(in crate::raft) struct PeerConnection {
     peers: Option<Peers>,
     pub(super) group: GroupId,
     pub(super) to: ReplicaId,
-    /// The part of the group's log that must be kept.
+    /// The part of the group's log that other replicas still need.
     pub(super) hold: Arc<PurgeHold>,
-    /// Its append streams have one request without entries each, and use the urgent lane.
+    /// Whether this is a heartbeat connection, whose append streams each carry one empty request in the urgent lane.
     heartbeats: bool,
-    /// Of the append streams so far; then whether there was another one before it.
+    /// The session of the previous append stream.
     last_session: Weak<Session>,
+    /// Whether the append streams have used more than one session.
     is_reconnected: bool,
 }
 
@@ -115,8 +116,8 @@ impl PeerConnection {
         self.in_time(option, work).await
     }
 
-    /// As [`call`](Self::call), but repeated while the other node cannot serve the call yet: the replica of a new group
-    /// may be about to start there.
+    /// Like [`call`](Self::call), but retries while the peer returns an error. The replica of a new group may be about
+    /// to start there.
     async fn insist(
         &self,
         option: &RPCOption,
@@ -148,7 +149,7 @@ impl PeerConnection {
             Ok(Ok(CallResult::Error(text))) => Err(unreachable(text)),
             Ok(result) => result,
             Err(_) => Err(unreachable(format!(
-                "replica {} has not answered for {:?}",
+                "replica {} did not respond within {:?}",
                 self.to,
                 option.hard_ttl()
             ))),
@@ -212,14 +213,14 @@ impl PeerConnection {
                 Ok(Err(StreamAppendError::HigherVote(vote_from_pb(&vote))))
             }
             (Some(pb::heartbeat_answer::Result::Conflict(_)), Some(prev)) => Ok(Err(StreamAppendError::Conflict(prev))),
-            // Before the first entry there can be no conflict.
+            // A conflict is impossible without a previous entry.
             (Some(pb::heartbeat_answer::Result::Conflict(_)), None) | (None, _) => Err(wrong_answer()),
         }
     }
 }
 
 fn wrong_answer() -> RpcError {
-    unreachable("an answer of another kind than the call")
+    unreachable("the response type does not match the call")
 }
 
 impl NetBackoff<Mainstem> for PeerConnection {
@@ -253,8 +254,8 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                 let one: BoxStream<'s, _> = Box::pin(futures_util::stream::iter([Ok(result)]));
                 return Ok(one);
             }
-            // The first request is accepted before the connection is looked up, so that openraft's pause after an error
-            // covers it.
+            // Take the first request before looking up the session, so that openraft's backoff applies to a failed
+            // lookup.
             let begin = async move {
                 let first = input.next().await?;
                 let opened = match self.session(&option).await {
@@ -268,7 +269,9 @@ impl NetStreamAppend<Mainstem> for PeerConnection {
                 };
                 let (hold, to) = (self.hold.clone(), self.to);
                 let unless_given_up = move |answer| match answer {
-                    Ok(Ok(_)) if hold.take_given_up(to) => Err(unreachable("it falls too far behind for the log")),
+                    Ok(Ok(_)) if hold.take_given_up(to) => {
+                        Err(unreachable("the replica is too far behind to catch up from the log"))
+                    }
                     answer => answer,
                 };
                 Some(match opened {
@@ -348,7 +351,7 @@ impl NetSnapshot<Mainstem> for PeerConnection {
             sent = self.send_snapshot(vote, snapshot) => match sent {
                 Ok(vote) => Ok(SnapshotResponse::new(vote)),
                 Err(text) => {
-                    tracing::warn!(group = %self.group, replica = %self.to, error = text, "a snapshot was not transferred");
+                    tracing::warn!(group = %self.group, replica = %self.to, error = text, "failed to send a snapshot");
                     Err(StreamingError::Unreachable(Unreachable::from_string(text)))
                 }
             },

@@ -1,6 +1,8 @@
-//! The send queue of one stream. Urgent messages (votes, heartbeats, their answers) go before bulk ones (appends). Many
-//! messages are combined into one frame; a frame is built when the connection asks for one, so frames grow under load,
-//! and an idle connection sends at once.
+//! The send queue of a session.
+//!
+//! Urgent messages (votes, heartbeats and their responses) are sent before bulk messages (appends). Messages are
+//! batched into a frame when the connection is ready for one, so frames grow under load and an idle connection adds no
+//! delay.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -13,9 +15,9 @@ use parking_lot::Mutex;
 use super::counts::sent_bytes;
 use crate::wire::internal as pb;
 
-/// The most queued messages of a lane; a peer that leaves this many waiting does not read.
+/// Maximum number of queued messages per lane. Reaching it means that the peer has stopped reading.
 const LANE_MAX: usize = 65_536;
-/// The most messages in a frame.
+/// Maximum number of messages in a frame.
 const FRAME_MESSAGES_MAX: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,7 +26,7 @@ pub(super) enum Lane {
     Bulk,
 }
 
-/// Too much is queued, or the stream has ended.
+/// Error returned when the lane is full or the session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Rejected;
 
@@ -38,14 +40,14 @@ struct Queue {
     reader: Option<Waker>,
 }
 
-/// The writing end. Clones share the queue.
+/// The sending half of the queue. Clones share the queue.
 #[derive(Clone)]
 pub(super) struct Outbox {
     queue: Arc<Mutex<Queue>>,
 }
 
 impl Outbox {
-    /// Creates a queue, and the stream of its frames.
+    /// Creates a queue and the stream of its frames.
     pub fn new(frame_bytes_max: usize) -> (Self, Frames) {
         let queue = Arc::new(Mutex::new(Queue::default()));
         let frames = Frames {
@@ -79,7 +81,7 @@ impl Outbox {
         })
     }
 
-    /// Queues a message of this approximate size.
+    /// Queues a message. `bytes` is its approximate size.
     pub fn push(&self, lane: Lane, kind: pb::peer_message::Kind, bytes: usize) -> Result<(), Rejected> {
         let message = pb::PeerMessage { kind: Some(kind) };
         self.change(|q| {
@@ -95,7 +97,7 @@ impl Outbox {
         })
     }
 
-    /// Removes the queued requests of an append stream that was given up: their share of the budget is free again.
+    /// Removes the queued requests of an aborted append stream, whose share of the budget has been released.
     pub fn take_back(&self, stream: u64) {
         self.queue.lock().bulk.retain(|(message, _)| match &message.kind {
             Some(pb::peer_message::Kind::Append(append)) => append.stream != stream,
@@ -103,7 +105,7 @@ impl Outbox {
         });
     }
 
-    /// Accepts nothing more; the queued messages are still sent, then the stream ends.
+    /// Closes the queue. Messages that are already queued are sent before the stream ends.
     pub fn close(&self) {
         let waker = {
             let mut queue = self.queue.lock();
@@ -115,7 +117,7 @@ impl Outbox {
         }
     }
 
-    /// As [`close`](Self::close), but drops the queued messages.
+    /// Like [`close`](Self::close), but drops the queued messages.
     pub fn abandon(&self) {
         {
             let mut queue = self.queue.lock();
@@ -125,7 +127,7 @@ impl Outbox {
         self.close();
     }
 
-    /// The number of queued messages.
+    /// Returns the number of queued messages.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         let queue = self.queue.lock();
@@ -133,7 +135,7 @@ impl Outbox {
     }
 }
 
-/// The reading end: the frames that the connection sends.
+/// The receiving half of the queue, which yields frames to the connection.
 pub(super) struct Frames {
     queue: Arc<Mutex<Queue>>,
     frame_bytes_max: usize,
@@ -192,7 +194,7 @@ impl Stream for Frames {
 }
 
 impl Drop for Frames {
-    /// The connection is gone, so the queued messages are dropped.
+    /// Drops the queued messages, because the connection has closed.
     fn drop(&mut self) {
         let mut queue = self.queue.lock();
         queue.closed = true;

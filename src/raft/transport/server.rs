@@ -1,4 +1,4 @@
-//! The called side: a gRPC service for the peer listener.
+//! [`PeerServer`], the gRPC service behind the peer listener.
 
 use std::collections::HashSet;
 use std::pin::Pin;
@@ -18,7 +18,7 @@ use crate::model::{GroupId, NodeId};
 use crate::raft::Groups;
 use crate::wire::internal as pb;
 
-/// The peer service of a node. Clones share their state.
+/// The server side of the peer transport. Clones share their state.
 #[derive(Clone)]
 pub struct PeerServer(pub(super) Arc<ServerInner>);
 
@@ -32,7 +32,7 @@ pub(super) struct ServerInner {
 }
 
 impl PeerServer {
-    /// Gives the peers access to the replicas of `groups`.
+    /// Creates a server for the replicas in `groups`.
     pub fn new(peers: &Peers, groups: &Arc<Groups>) -> Self {
         let config = &peers.0.config;
         Self(Arc::new(ServerInner {
@@ -46,14 +46,14 @@ impl PeerServer {
         }))
     }
 
-    /// To be added to the routes of the peer listener.
+    /// Returns the gRPC service to add to the peer listener.
     pub fn service(&self) -> pb::peer_server::PeerServer<PeerServer> {
         pb::peer_server::PeerServer::new(self.clone())
             .max_decoding_message_size(FRAME_BYTES_LIMIT)
             .max_encoding_message_size(FRAME_BYTES_LIMIT)
     }
 
-    /// A server with the windows and timeouts that peers expect; the caller adds TLS.
+    /// Returns a server builder with the flow-control windows and timeouts that peers expect. The caller adds TLS.
     pub fn tuned(&self) -> tonic::transport::Server {
         let config = &self.0.peers.config;
         tonic::transport::Server::builder()
@@ -130,20 +130,20 @@ impl ServerInner {
                 frame = inbound.message() => match frame {
                     Ok(Some(frame)) => {
                         if !self.peers.known_peers.is_current(peer) {
-                            return "a later start of this node was seen".into();
+                            return "a newer incarnation of the peer was seen".into();
                         }
                         if self.peers.map.is_removed(peer.node) {
-                            return "it was removed from the cluster".into();
+                            return "the peer was removed from the cluster".into();
                         }
                         if let Err(what) = dispatch.requests(frame) {
-                            tracing::warn!(node = %peer.node, what, "a peer does not keep to the protocol");
+                            tracing::warn!(node = %peer.node, what, "a peer violated the protocol");
                             return what.into();
                         }
                     }
-                    Ok(None) => return "it ended the session".into(),
+                    Ok(None) => return "the peer closed the session".into(),
                     Err(status) => return describe(&status),
                 },
-                () = dispatch.answer() => return "it reads no answers".into(),
+                () = dispatch.answer() => return "the peer is not reading responses".into(),
             }
         }
     }
@@ -155,7 +155,7 @@ impl ServerInner {
             let first = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (called, welcome) = Called::hello(config, first)?;
             node = Some(called.node());
-            let gone = |_| HandshakeRefusal::Malformed("the connection ended");
+            let gone = |_| HandshakeRefusal::Malformed("the connection closed");
             outbox.handshake(welcome).map_err(gone)?;
             let answer = inbound.message().await.ok().flatten().and_then(|f| f.handshake);
             let (peer, accepted) = called.proof(config, &self.peers.known_peers, answer)?;
@@ -170,14 +170,14 @@ impl ServerInner {
             }
             Err(refusal) => {
                 self.refuse(node, &refusal);
-                // The other side may have closed the connection already.
+                // The peer may already have closed the connection.
                 let _ = outbox.handshake(refused(&refusal));
                 None
             }
         }
     }
 
-    /// Logs a refusal, once.
+    /// Logs a rejected handshake, unless the same error was just logged for this peer.
     pub fn refuse(&self, node: Option<NodeId>, refusal: &HandshakeRefusal) {
         let text = refusal.to_string();
         if self
@@ -185,7 +185,7 @@ impl ServerInner {
             .known_peers
             .is_new(node.unwrap_or(NodeId::new(0)), "called", &text)
         {
-            tracing::error!(error = text, "refused a peer");
+            tracing::error!(error = text, "rejected a peer");
         }
     }
 }

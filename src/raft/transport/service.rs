@@ -1,9 +1,9 @@
-//! Calls of the layers above between nodes, over the same sessions as the replicas' requests: publishes and reads for
-//! shards that are led elsewhere, proposals for the catalog, reports.
+//! Service calls between nodes: forwarded publishes and reads, catalog proposals and reports. They share sessions with
+//! Raft traffic.
 //!
-//! The cost of a call is bounded on both sides. Its bytes count against the peer's budget until it is answered. Calls
-//! take at most half of that budget, so that appends, which a call may depend on, always have room. The number of calls
-//! under way is bounded per session. And a call ends on both sides at its timeout.
+//! A call's cost is bounded on both sides. Its bytes count against the peer's budget until the response arrives. Calls
+//! may use at most half of that budget, so that the appends on which they depend are never starved. The number of
+//! in-flight calls per session is limited, and both sides drop a call at its timeout.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,17 +25,19 @@ use crate::wire::internal as pb;
 
 pub use pb::PeerMethod;
 
-/// The maximum size of a call's payload, and of an answer's.
+/// Maximum payload size of a request or a response.
 pub const PAYLOAD_BYTES_MAX: usize = GRPC_MESSAGE_BYTES_MAX;
 
-/// Serves calls of peers. `call` is invoked in the order in which a peer's calls of a method arrive; work that must
-/// keep this order is done before the future is returned. Neither `call` nor the future may block: both run in the task
-/// that serves the peer's whole session. The future is dropped when the caller's timeout or its session ends.
+/// Handles calls from peers.
+///
+/// `call` is invoked in the order in which a peer's calls of a method arrive. Work that depends on this order must be
+/// done before the future is returned. Neither `call` nor the future may block, because both run in the task that
+/// serves the whole session. The future is dropped when the call times out or the session ends.
 pub trait PeerService: Send + Sync + 'static {
     fn call(&self, from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, Result<Bytes, CallFailure>>;
 }
 
-/// The refusal of the called service.
+/// Error returned by a [`PeerService`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CallFailure {
@@ -43,14 +45,16 @@ pub struct CallFailure {
     pub retry: RetryClass,
 }
 
-/// Why a call has no answer. If the peer is down or at its limits, the call did not happen. If it was lost on the way
-/// or timed out, it may have happened. If it was refused, the callee says which.
+/// Error returned when a call fails.
+///
+/// If the peer is down or overloaded, the call did not happen. If the call was lost or timed out, it may have happened.
+/// If the service rejected the call, the service sets the retry class.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct CallError {
     pub message: String,
     pub retry: RetryClass,
-    /// The callee was reached, and refused.
+    /// Whether the call reached the peer and was rejected there.
     pub refused: bool,
 }
 
@@ -72,20 +76,20 @@ impl CallError {
     }
 }
 
-/// A call under way. If this is dropped, the peer still executes it, and the answer is discarded.
+/// A call that is in flight. Dropping it discards the response but does not cancel the call on the peer.
 pub struct CallUnderWay {
     answer: BoxFuture<'static, Result<Bytes, CallError>>,
 }
 
 impl CallUnderWay {
-    /// Waits for the answer, for the rest of the call's timeout.
+    /// Waits for the response until the call's deadline.
     pub async fn answer(self) -> Result<Bytes, CallError> {
         self.answer.await
     }
 }
 
 impl Peers {
-    /// Calls a service of a node; a call to this node itself is executed directly. `timeout` bounds the whole call.
+    /// Calls a service on `node`. A call to the local node is executed directly. `timeout` covers the whole call.
     pub async fn call(
         &self,
         node: NodeId,
@@ -96,8 +100,8 @@ impl Peers {
         self.begin_call(node, method, payload, timeout).await?.answer().await
     }
 
-    /// As [`call`](Self::call), but returns when the call is queued. Of two calls of a method, the one that was queued
-    /// first is executed first, as long as the session lives.
+    /// Like [`call`](Self::call), but returns once the call is queued. Within a session, calls of the same method are
+    /// executed in the order in which they were queued.
     pub async fn begin_call(
         &self,
         node: NodeId,
@@ -108,7 +112,10 @@ impl Peers {
         let deadline = Instant::now() + timeout;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(CallError {
-                message: format!("a call of {} bytes is larger than {PAYLOAD_BYTES_MAX}", payload.len()),
+                message: format!(
+                    "a call of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
+                    payload.len()
+                ),
                 retry: RetryClass::CannotWork,
                 refused: false,
             });
@@ -121,11 +128,7 @@ impl Peers {
         let session = self.session_with(node, timeout).await.map_err(CallError::not_sent)?;
         let permits = tokio::time::timeout_at(deadline, session.permits(payload.len()))
             .await
-            .map_err(|_| {
-                CallError::not_sent(format!(
-                    "node {node} has as many calls unanswered as allowed; try again"
-                ))
-            })?
+            .map_err(|_| CallError::not_sent(format!("too many calls to node {node} are in flight; try again")))?
             .ok_or_else(|| CallError::not_sent(format!("node {node} is down: {}", session.reason())))?;
         let sent = send(&session, permits, method, payload, deadline)
             .map_err(|reason| CallError::not_sent(format!("node {node} is down: {reason}")))?;
@@ -140,15 +143,15 @@ impl Peers {
                 )) => taken(node, None),
                 Ok(Err(reason)) => Err(CallError::lost(format!("the session with node {node} ended: {reason}"))),
                 Err(_) => Err(CallError::lost(format!(
-                    "node {node} did not answer within {timeout:?}"
+                    "node {node} did not respond within {timeout:?}"
                 ))),
             }
         };
         Ok(CallUnderWay { answer: answer.boxed() })
     }
 
-    /// Registers a service for calls of some methods, until [`shutdown`](Self::shutdown). Calls of other methods are
-    /// refused.
+    /// Registers `service` for `methods` until [`shutdown`](Self::shutdown). Calls of unregistered methods are
+    /// rejected.
     pub fn serve_calls(&self, methods: impl IntoIterator<Item = PeerMethod>, service: Arc<dyn PeerService>) {
         let mut all = self.0.services.0.write();
         for method in methods {
@@ -164,7 +167,7 @@ fn send(
     payload: Bytes,
     deadline: Instant,
 ) -> Result<SentCall, String> {
-    // Chosen by method, not by size: calls of a method must not overtake each other.
+    // The lane depends on the method and not on the size, so that calls of one method stay in order.
     let lane = if matches!(method, PeerMethod::Publish | PeerMethod::MetaPropose) {
         Lane::Bulk
     } else {
@@ -186,7 +189,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts an answer for the caller.
+/// Converts a response into the caller's result.
 fn taken(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallError> {
     match answer.and_then(|a| a.result) {
         Some(pb::service_answer::Result::Payload(payload)) => Ok(payload),
@@ -194,14 +197,14 @@ fn taken(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallE
             retry: match refusal.retry() {
                 pb::PeerRetry::DidNotHappen => RetryClass::DidNotHappen,
                 pb::PeerRetry::CannotWork => RetryClass::CannotWork,
-                // Treats a value that this version does not know as the worst case.
+                // Assume the worst case for a value that this version does not know.
                 pb::PeerRetry::MayHaveHappened | pb::PeerRetry::Unspecified => RetryClass::MayHaveHappened,
             },
             message: refusal.message,
             refused: true,
         }),
         None => Err(CallError::lost(format!(
-            "node {node} answered in a way that this version does not know"
+            "node {node} sent a response that this version does not understand"
         ))),
     }
 }
@@ -211,8 +214,7 @@ fn taken(node: NodeId, answer: Option<pb::ServiceAnswer>) -> Result<Bytes, CallE
 pub(super) struct Services(RwLock<HashMap<i32, Arc<dyn PeerService>>>);
 
 impl Services {
-    /// Executes a call. The answer comes within the caller's timeout or not at all, because then the caller has stopped
-    /// waiting.
+    /// Executes a call and aborts it after the caller's timeout.
     pub fn serve(
         &self,
         from: NodeId,
@@ -224,9 +226,9 @@ impl Services {
         let service = self.0.read().get(&method).cloned();
         let (Some(method), Some(service)) = (known, service) else {
             let (message, retry) = match known {
-                Some(_) => ("it is starting or stopping".into(), RetryClass::DidNotHappen),
+                Some(_) => ("the node is starting or stopping".into(), RetryClass::DidNotHappen),
                 None => (
-                    format!("this version knows no calls of method {method}"),
+                    format!("this version does not support peer method {method}"),
                     RetryClass::CannotWork,
                 ),
             };
@@ -238,7 +240,7 @@ impl Services {
             let timeout = Duration::from_millis(timeout_ms);
             let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
                 Err(CallFailure {
-                    message: format!("the call was not done within {timeout:?}"),
+                    message: format!("the call did not complete within {timeout:?}"),
                     retry: RetryClass::MayHaveHappened,
                 })
             });
@@ -247,10 +249,10 @@ impl Services {
         .boxed()
     }
 
-    /// The answer when too many calls are under way.
+    /// Returns the response for a call that exceeds the concurrency limit.
     pub fn overloaded() -> pb::ServiceAnswer {
         answer_of(Err(CallFailure {
-            message: "the node serves as many calls of this peer as it takes; try again".into(),
+            message: "the node has too many calls from this peer in flight; try again".into(),
             retry: RetryClass::DidNotHappen,
         }))
     }
@@ -266,7 +268,7 @@ fn answer_of(result: Result<Bytes, CallFailure>) -> pb::ServiceAnswer {
         Ok(payload) if payload.len() <= PAYLOAD_BYTES_MAX => pb::service_answer::Result::Payload(payload),
         Ok(payload) => pb::service_answer::Result::Refusal(pb::ServiceRefusal {
             message: format!(
-                "the answer of {} bytes is larger than {PAYLOAD_BYTES_MAX}",
+                "a response of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
                 payload.len()
             ),
             retry: pb::PeerRetry::MayHaveHappened.into(),

@@ -1,5 +1,4 @@
-//! The calling side of a session: calls and append streams that wait for answers, and the budget of bytes that the peer
-//! may leave unanswered.
+//! The client side of a session. Tracks in-flight calls and append streams, and enforces the budget of in-flight bytes.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,36 +17,36 @@ use super::outbox::{Lane, Outbox};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
 
-/// The most calls that wait for an answer at a time; there is at most a handful per group.
+/// Maximum number of in-flight calls. Raft needs only a few per group.
 const CALLS_MAX: usize = 16_384;
 
 type CallResult = pb::call_answer::Result;
 
-/// A call that waits for its answer, with its share of the budget, which a large one holds until the answer arrives, whether
-/// or not the caller still waits.
+/// A call that is awaiting its response. A large call holds its share of the budget until the response arrives, even if
+/// the caller has stopped waiting.
 struct Waiting {
     answer: oneshot::Sender<CallResult>,
     _permits: Option<CallPermits>,
-    /// When its caller has given up. It may still be in the send queue then.
+    /// When the caller stopped waiting. The request may still be in the send queue.
     abandoned: Option<Instant>,
 }
 
-/// The share of a large call that is abandoned and never answered is freed after this time.
+/// Time after which an abandoned large call releases its share of the budget without a response.
 const ABANDONED_MAX: Duration = Duration::from_secs(60);
-/// Smaller calls free theirs when their caller gives up.
+/// Calls below this size release their share as soon as the caller stops waiting.
 const LARGE_BYTES: usize = 16 << 10;
 
-/// The share of a service call in the session's limits.
+/// A service call's share of the session's limits.
 pub(super) struct CallPermits {
     _call: OwnedSemaphorePermit,
     _share: OwnedSemaphorePermit,
     _budget: OwnedSemaphorePermit,
 }
 
-/// The most service calls within that limit.
+/// Maximum number of in-flight service calls. They also count towards [`CALLS_MAX`].
 pub(super) const SERVICE_CALLS_MAX: usize = 4_096;
 
-/// The state of a session.
+/// An outbound session to a peer.
 pub(super) struct Session {
     pub node: NodeId,
     outbox: Outbox,
@@ -56,8 +55,8 @@ pub(super) struct Session {
     pub stream_bytes_max: usize,
     pub append_timeout: Duration,
     commit_hold: Duration,
-    /// The part of the budget for service calls: never all of it, because a call may depend on appends from the same
-    /// peer.
+    /// The part of the budget that service calls may use. It is less than the whole, because a call may depend on
+    /// appends to the same peer.
     service_bytes: Arc<Semaphore>,
     service_bytes_max: usize,
     service_calls: Arc<Semaphore>,
@@ -92,22 +91,22 @@ impl Session {
         })
     }
 
-    /// Cancelled when the session has ended.
+    /// Returns a token that is cancelled when the session ends.
     pub fn ended(&self) -> &CancellationToken {
         &self.ended
     }
 
-    /// Why it ended.
+    /// Returns the reason why the session ended.
     pub fn reason(&self) -> String {
         self.reason.get().cloned().unwrap_or_else(|| "the session ended".into())
     }
 
-    /// The bytes that the peer has not answered.
+    /// Returns the number of request bytes that are awaiting a response.
     pub fn unanswered_bytes(&self) -> usize {
         self.budget_bytes.saturating_sub(self.budget.available_permits())
     }
 
-    /// Ends the session, with an error for every waiting caller.
+    /// Ends the session and fails every in-flight call.
     pub fn end(&self, reason: impl Into<String>) {
         // The first reason is kept.
         let _ = self.reason.set(reason.into());
@@ -117,21 +116,21 @@ impl Session {
         self.streams.lock().clear();
     }
 
-    /// Handles answers. `Err`: the peer violates the protocol.
+    /// Handles a frame of responses. Fails if the peer violates the protocol.
     pub fn answers(&self, frame: pb::PeerFrame) -> Result<(), &'static str> {
         if frame.handshake.is_some() {
-            return Err("a handshake in the middle of a session");
+            return Err("unexpected handshake in an established session");
         }
         self.counts.received(frame.encoded_len());
         for message in frame.messages {
             match message.kind {
                 Some(pb::peer_message::Kind::Appended(appended)) => {
                     let streams = self.streams.lock();
-                    // A missing stream was given up, and its answers come late.
+                    // Ignore late responses for a stream that was aborted.
                     if let Some(stream) = streams.get(&appended.stream) {
                         stream.try_send(appended.result).or_else(|e| match e {
                             mpsc::error::TrySendError::Closed(_) => Ok(()),
-                            mpsc::error::TrySendError::Full(_) => Err("more answers than requests"),
+                            mpsc::error::TrySendError::Full(_) => Err("more responses than requests"),
                         })?;
                     }
                 }
@@ -149,15 +148,15 @@ impl Session {
                     | pb::peer_message::Kind::Vote(_)
                     | pb::peer_message::Kind::Transfer(_)
                     | pb::peer_message::Kind::Service(_),
-                ) => return Err("a request where answers are expected"),
-                // From a later version.
+                ) => return Err("received a request instead of a response"),
+                // Ignore message types from newer versions.
                 None => {}
             }
         }
         Ok(())
     }
 
-    /// Sends a call in the urgent lane and waits for its answer. May be cancelled.
+    /// Sends a call in the urgent lane and waits for the response. This method is cancel safe.
     pub async fn call(
         self: &Arc<Self>,
         make: impl FnOnce(u64) -> pb::peer_message::Kind,
@@ -168,7 +167,7 @@ impl Session {
         Ok(answer)
     }
 
-    /// Queues a call of this approximate size. `Err`: it is not sent and never will be.
+    /// Queues a call of approximately `bytes`. If this fails, the call is never sent.
     pub fn begin(
         self: &Arc<Self>,
         lane: Lane,
@@ -186,7 +185,7 @@ impl Session {
         {
             let mut calls = self.calls.lock();
             if calls.len() >= CALLS_MAX {
-                return Err(format!("{CALLS_MAX} calls wait for an answer of this peer"));
+                return Err(format!("{CALLS_MAX} calls to this peer are already in flight"));
             }
             calls.insert(id, waiting);
         }
@@ -199,14 +198,14 @@ impl Session {
         };
         self.outbox.push(lane, make(id), bytes).map_err(|_| self.reason())?;
         sent.is_large = bytes >= LARGE_BYTES;
-        // Checked after the call is in the list: an end of the session in between has cleared the list.
+        // Check after inserting the call, in case the session ended and cleared the map just before.
         if self.ended.is_cancelled() {
             self.calls.lock().remove(&id);
         }
         Ok(sent)
     }
 
-    /// Waits for a service call's share of the limits, in the order of the requests. `None`: the session ended.
+    /// Acquires a service call's share of the limits, in FIFO order. Returns `None` if the session ends first.
     pub async fn permits(self: &Arc<Self>, bytes: usize) -> Option<CallPermits> {
         let bytes = u32::try_from(bytes.clamp(1, self.service_bytes_max)).unwrap_or(u32::MAX);
         if self.service_bytes.available_permits() < bytes as usize || self.service_calls.available_permits() == 0 {
@@ -231,7 +230,7 @@ impl Session {
         let stream = AppendStream {
             session: self.clone(),
             id,
-            // Nodes act on the content of the catalog, so they get its commits at once.
+            // Nodes act on the catalog's content, so its commits are sent without delay.
             commit_hold: match group {
                 GroupId::META => Duration::ZERO,
                 _ => self.commit_hold,
@@ -242,7 +241,7 @@ impl Session {
             }),
             answers,
         };
-        // Checked after the stream is in the list: an end of the session in between has cleared the list.
+        // Check after inserting the stream, in case the session ended and cleared the map just before.
         if self.ended.is_cancelled() {
             return Err(self.reason());
         }
@@ -250,18 +249,18 @@ impl Session {
     }
 }
 
-/// A call that is sent, or about to be. If this is dropped, the answer is discarded.
+/// A call that has been queued or sent. Dropping it discards the response.
 pub(super) struct SentCall {
     session: Arc<Session>,
     id: u64,
     answer: oneshot::Receiver<CallResult>,
-    /// Whether it was answered, once that is known.
+    /// Whether a response arrived, once that is known.
     ended: Option<bool>,
     is_large: bool,
 }
 
 impl SentCall {
-    /// Waits for the answer. `Err`: the session ended, and the call may or may not have been executed.
+    /// Waits for the response. Fails if the session ends, in which case the call may or may not have been executed.
     pub async fn answer(mut self) -> Result<CallResult, String> {
         let answer = (&mut self.answer).await;
         self.ended = Some(answer.is_ok());
@@ -280,11 +279,11 @@ impl Drop for SentCall {
     }
 }
 
-/// One append stream: requests are sent in order, and answered in the same order.
+/// An append stream. Requests and their responses are delivered in order.
 pub(super) struct AppendStream {
     pub session: Arc<Session>,
     pub id: u64,
-    /// How long the announcement of a commit may wait for entries that can carry it.
+    /// Maximum time for which a commit-only request is held back.
     pub commit_hold: Duration,
     /// Sent with the first request.
     pub open: Option<pb::AppendOpen>,
@@ -292,7 +291,7 @@ pub(super) struct AppendStream {
 }
 
 impl AppendStream {
-    /// Queues a request. Its bytes are already counted in the budget.
+    /// Queues a request whose bytes are already counted in the budget.
     pub fn send(&self, append: pb::Append, bytes: usize) -> Result<(), String> {
         self.session
             .outbox
@@ -307,7 +306,7 @@ impl Drop for AppendStream {
         if self.open.is_none() {
             self.session.outbox.take_back(self.id);
             let end = pb::peer_message::Kind::AppendEnd(pb::AppendEnd { stream: self.id });
-            // The session may be over, and the stream with it.
+            // Fails if the session has ended, which also ends the stream.
             let _ = self.session.outbox.push(Lane::Bulk, end, 16);
         }
     }

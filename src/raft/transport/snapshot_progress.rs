@@ -1,4 +1,4 @@
-//! The snapshots being sent and received by this node: their progress and speed, and the rate limits they share.
+//! Progress tracking, rate limiting and disk space admission for snapshot transfers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId};
 
-/// The time over which the speed is averaged.
+/// Window over which the transfer rate is averaged.
 const RATE_OVER: Duration = Duration::from_secs(10);
-/// A group that had no room here may be tried again after this time: it may be smaller by then.
+/// Time after which a rejection for low disk space is forgotten, because the group may have shrunk.
 const REFUSED: Duration = Duration::from_secs(3_600);
-/// The pause after a comparison that ended in such a refusal, as a multiple of the time that it took.
+/// Backoff after a comparison that ended in such a rejection, as a multiple of the comparison's duration.
 const COMPARISON_REST: u32 = 4;
-/// The most samples for that.
+/// Maximum number of samples in [`RATE_WINDOW`].
 const SAMPLES_MAX: usize = 20;
 
 /// The direction of a transfer.
@@ -27,7 +27,7 @@ pub enum SnapshotWay {
 }
 
 impl SnapshotWay {
-    /// The value of the metric's label.
+    /// Returns the metric label value.
     pub fn as_str(self) -> &'static str {
         match self {
             SnapshotWay::Sent => "sent",
@@ -42,7 +42,7 @@ pub enum SnapshotPhase {
     /// The receiver compares the snapshot with the data it already has.
     Comparing,
     Transferring,
-    /// Everything was sent; the receiver checks and installs it.
+    /// All data has been sent, and the receiver is verifying and installing it.
     Installing,
 }
 
@@ -54,20 +54,20 @@ pub struct SnapshotProgress {
     pub group: GroupId,
     /// The receiving replica.
     pub to: ReplicaId,
-    /// The bytes to transfer; an estimate until the receiver has compared.
+    /// Total bytes to transfer. An estimate until the comparison has finished.
     pub total_bytes: u64,
-    /// The bytes transferred so far.
+    /// Bytes transferred so far.
     pub bytes: u64,
-    /// The bytes that need not be transferred, because the receiver has them.
+    /// Bytes that the receiver already has and that are not transferred.
     pub reused_bytes: u64,
-    /// The speed during the last seconds.
+    /// Transfer rate over the last few seconds.
     pub bytes_per_second: u64,
     pub since: SystemTime,
     pub running_for: Duration,
 }
 
 impl SnapshotProgress {
-    /// The bytes that are left to transfer, as far as is known.
+    /// Returns the estimated number of bytes left to transfer.
     pub fn left_bytes(&self) -> u64 {
         self.total_bytes.saturating_sub(self.bytes)
     }
@@ -79,7 +79,7 @@ struct Meter {
     total_bytes: u64,
     bytes: u64,
     reused_bytes: u64,
-    /// The bytes transferred at certain times, oldest first.
+    /// Samples of the cumulative bytes transferred, oldest first.
     samples: VecDeque<(Instant, u64)>,
 }
 
@@ -109,14 +109,14 @@ impl Meter {
     }
 }
 
-/// A running transfer.
+/// A transfer in progress.
 pub(super) struct Running {
     way: SnapshotWay,
     group: GroupId,
     to: ReplicaId,
     begun: Instant,
     since: SystemTime,
-    /// There is room for it here.
+    /// Whether disk space has been reserved for the transfer.
     is_admitted: AtomicBool,
     meter: Mutex<Meter>,
     counter: metrics::Counter,
@@ -127,7 +127,7 @@ impl Running {
         self.meter.lock().phase = phase;
     }
 
-    /// Sets the bytes to transfer in total, and those that the receiver has already.
+    /// Sets the total bytes to transfer and the bytes that the receiver already has.
     pub fn expect(&self, total_bytes: u64, reused_bytes: u64) {
         let mut meter = self.meter.lock();
         meter.total_bytes = total_bytes;
@@ -161,17 +161,16 @@ impl Running {
     }
 }
 
-/// How much idle time may be made up for. Without it, the time lost by every wait that ends a little late, and by every
-/// slow read or write, would be lost for good: of 128 MiB a second, only 93 were used.
+/// Maximum idle time that the rate limiter makes up for. Without this allowance, late timers and slow reads or writes
+/// would keep transfers well below the configured rate.
 const SAVED_MAX: Duration = Duration::from_millis(250);
 
-/// A rate limit in bytes per second, shared by all transfers. It saves up little: after a pause, transfers continue at
-/// the normal rate.
+/// A rate limiter shared by all transfers in one direction. It allows only a small burst after an idle period.
 #[derive(Debug)]
 pub(super) struct Pacer {
-    /// 0: no limit.
+    /// 0 means unlimited.
     bytes_per_second: u64,
-    /// When the bytes granted so far have used up their time.
+    /// Time at which the bytes reserved so far will have been paid for.
     free_at: Mutex<Option<Instant>>,
 }
 
@@ -183,8 +182,8 @@ impl Pacer {
         }
     }
 
-    /// When these bytes may be transferred: the first at once, the next when those before have used up their time. May
-    /// be in the past.
+    /// Reserves `bytes` and returns the time at which they may be transferred, which may be in the past. A reservation
+    /// delays only later ones.
     pub fn turn(&self, bytes: u64, now: Instant) -> Instant {
         if self.bytes_per_second == 0 {
             return now;
@@ -197,10 +196,11 @@ impl Pacer {
     }
 }
 
-/// The running transfers, and the rate limits they share.
+/// The transfers in progress and their shared rate limits.
 pub(super) struct Transfers {
     running: Mutex<BTreeMap<u64, Arc<Running>>>,
-    /// Groups whose state was refused for lack of space, with the space that they needed, and from when on they are compared again.
+    /// Groups that were rejected for low disk space, with the bytes needed and the earliest time for the next
+    /// comparison.
     refused: Mutex<BTreeMap<GroupId, (u64, Instant)>>,
     next: AtomicU64,
     pub sent: Pacer,
@@ -208,7 +208,7 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// `bytes_per_second`: for each direction.
+    /// Creates a tracker that limits each direction to `bytes_per_second`.
     pub fn new(bytes_per_second: u64) -> Self {
         Self {
             running: Mutex::default(),
@@ -219,19 +219,19 @@ impl Transfers {
         }
     }
 
-    /// All running transfers, the oldest first.
+    /// Returns all transfers in progress, oldest first.
     pub fn all(&self) -> Vec<SnapshotProgress> {
         self.running.lock().values().map(|r| r.progress()).collect()
     }
 
-    /// Whether a replica is getting a snapshot from this node.
+    /// Returns whether this node is sending a snapshot to the replica.
     pub fn sends(&self, group: GroupId, to: ReplicaId) -> bool {
         let running = self.running.lock();
         let is_it = |r: &Arc<Running>| r.way == SnapshotWay::Sent && (r.group, r.to) == (group, to);
         running.values().any(is_it)
     }
 
-    /// The bytes that are yet to come here for other groups, and have been promised their room.
+    /// Returns the disk space reserved for admitted inbound transfers, excluding those of the group `except`.
     fn promised(&self, except: Option<GroupId>) -> u64 {
         let running = self.running.lock();
         let others = running
@@ -240,7 +240,8 @@ impl Transfers {
         others.map(|r| r.progress().left_bytes()).sum()
     }
 
-    /// Checks that there is room for the rest of a group's state; the error contains the available space.
+    /// Reserves `bytes` of disk space for a group's inbound snapshot. Fails if the unreserved part of `free_space` is
+    /// too small.
     pub fn admit(&self, group: GroupId, bytes: u64, room: u64) -> Result<(), String> {
         let mut refused = self.refused.lock();
         let room = room.saturating_sub(self.promised(Some(group)));
@@ -258,27 +259,27 @@ impl Transfers {
             (bytes, Instant::now() + took.unwrap_or_default() * COMPARISON_REST),
         );
         Err(format!(
-            "no space for it: {bytes} bytes are to come, and there is room for {room}"
+            "not enough disk space: the snapshot needs {bytes} bytes, but only {room} are available"
         ))
     }
 
-    /// Refuses a group without room during the pause after any such refusal: no trimmed space is released on this node while a state is
-    /// compared.
+    /// Rejects a group that was short of space while the backoff of any such rejection is active. The node cannot free
+    /// trimmed data during a comparison, so comparisons must not run back to back.
     pub fn may_compare(&self, group: GroupId) -> Result<(), String> {
         let (refused, now) = (self.refused.lock(), Instant::now());
         let is_paused = refused.values().any(|(_, again)| *again > now);
         match refused.get(&group).filter(|_| is_paused) {
-            Some((bytes, _)) => Err(format!("no space for it: {bytes} bytes are to come")),
+            Some((bytes, _)) => Err(format!("not enough disk space: the snapshot needs {bytes} bytes")),
             None => Ok(()),
         }
     }
 
-    /// The groups for which there is still no room.
+    /// Returns the rejected groups whose snapshot still does not fit.
     pub fn without_room(&self, room: impl FnOnce() -> u64) -> Vec<GroupId> {
         let mut refused = self.refused.lock();
         if !refused.is_empty() {
             let room = room().saturating_sub(self.promised(None));
-            // The group may need less by now.
+            // Old rejections expire, because the group may have shrunk.
             refused.retain(|_, (bytes, at)| *bytes > room && at.elapsed() < REFUSED);
         }
         refused.keys().copied().collect()
@@ -316,7 +317,7 @@ impl Transfers {
     }
 }
 
-/// A transfer's entry in the list; removed when this is dropped.
+/// Keeps a transfer registered until it is dropped.
 pub(super) struct Listed<'a> {
     transfers: &'a Transfers,
     id: u64,
@@ -340,17 +341,21 @@ mod tests {
         let begun = Instant::now();
         let after = |ms: u64| begun + Duration::from_millis(ms);
         let pacer = Pacer::new(1_000);
-        assert_eq!(pacer.turn(2_000, begun), begun, "the first goes at once");
+        assert_eq!(pacer.turn(2_000, begun), begun, "the first reservation is immediate");
         assert_eq!(pacer.turn(1_000, begun), after(2_000));
-        assert_eq!(pacer.turn(500, begun), after(3_000), "whoever asks");
+        assert_eq!(pacer.turn(500, begun), after(3_000), "reservations queue up");
         assert_eq!(
             pacer.turn(100, after(3_600)),
             after(3_500),
-            "who comes late goes at once"
+            "a late reservation is immediate"
         );
-        assert_eq!(pacer.turn(100, after(3_600)), after(3_600), "and has lost nothing");
+        assert_eq!(pacer.turn(100, after(3_600)), after(3_600), "the delay is made up for");
         let saved = after(60_000) - SAVED_MAX;
-        assert_eq!(pacer.turn(1_000, after(60_000)), saved, "a pause gives little credit");
+        assert_eq!(
+            pacer.turn(1_000, after(60_000)),
+            saved,
+            "an idle period allows only a small burst"
+        );
         assert_eq!(pacer.turn(1, after(60_000)), saved + Duration::from_secs(1));
     }
 
@@ -378,7 +383,7 @@ mod tests {
         listed.running.add(300);
         let all = transfers.all();
         let [one] = &all[..] else {
-            panic!("one runs: {all:?}");
+            panic!("expected one transfer: {all:?}");
         };
         assert_eq!((one.bytes, one.left_bytes(), one.reused_bytes), (300, 700, 4_000));
         assert!(one.bytes_per_second > 0 && one.phase == SnapshotPhase::Transferring);
@@ -389,7 +394,7 @@ mod tests {
     #[test]
     fn what_there_is_no_room_for_is_known_until_there_is() {
         let (transfers, group) = (Transfers::new(0), GroupId::new(7));
-        assert_eq!(transfers.without_room(|| panic!("nobody needs to look")), []);
+        assert_eq!(transfers.without_room(|| panic!("free space must not be queried")), []);
         assert_eq!(transfers.admit(group, 100, 100), Ok(()));
         assert!(transfers.admit(group, 101, 100).is_err());
         assert_eq!(transfers.without_room(|| 100), [group]);
@@ -410,7 +415,10 @@ mod tests {
         assert!(transfers.admit(second, 80, 100).is_err());
         one.running.add(70);
         assert_eq!(transfers.admit(second, 80, 90), Ok(()));
-        assert!(transfers.admit(first, 30, 100).is_err(), "the other one may need it");
+        assert!(
+            transfers.admit(first, 30, 100).is_err(),
+            "the space is reserved for the other group"
+        );
         drop(one);
         assert_eq!(transfers.admit(second, 80, 80), Ok(()));
     }

@@ -1,6 +1,7 @@
-//! Receives the state of a group: the data is written to files beside the databases while the replica continues to run;
-//! then the replica takes them over in a quick switch. Data that was received earlier, or is in the replica's own
-//! state, is not transferred again.
+//! Receives a snapshot.
+//!
+//! The data is staged in files next to the databases while the replica keeps running, and is then installed in one
+//! quick switch. Data from an earlier attempt or in the replica's own state is not transferred again.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -31,45 +32,45 @@ use crate::storage::{
 use crate::wire::internal as pb;
 use pb::snapshot_frame::Kind;
 
-/// The most queued answers: a transfer has only a handful.
+/// Capacity of the response queue. A transfer sends only a few responses.
 const ANSWERS_WAITING: usize = 4;
-/// The most chunks queued for writing.
+/// Capacity of the queue of chunks to write.
 const CHUNKS_WAITING: usize = 4;
-/// The most pieces queued for comparison.
+/// Capacity of the queue of pieces to compare.
 const PIECES_WAITING: usize = 256;
-/// How long to wait for the log's sync before a snapshot is installed.
+/// Time to wait for the log's fsync before installing a snapshot.
 const SYNC_MAX: Duration = Duration::from_secs(10);
 const SYNC_LOOK: Duration = Duration::from_millis(2);
-/// The most wanted stretches in one frame.
+/// Maximum number of requested key ranges in one frame.
 const STRETCHES_IN_FRAME: usize = 1_024;
 
 type Frames = Streaming<pb::SnapshotFrame>;
 
-/// The way back to the sender.
+/// Sends responses to the snapshot's sender.
 struct Answers {
     frames: mpsc::Sender<Result<pb::SnapshotFrame, Status>>,
     groups: Arc<Groups>,
-    /// The group that is offered, and the term in which its sender leads.
+    /// The offered group and the sender's term.
     offered: OnceLock<(GroupId, u64)>,
 }
 
 impl Answers {
-    /// Fails if the group has a later term. A former leader whose disk hangs goes on sending keep-alive messages, and its successor's
-    /// offers would be refused.
+    /// Fails if the group has moved to a later term. A deposed leader with a stalled disk keeps sending keep-alives,
+    /// which would block its successor's offers.
     fn check_sender(&self) -> Result<(), String> {
         let is_over = |(group, term): &(GroupId, u64)| {
             let here = self.groups.get(*group);
             here.is_some_and(|here| here.status().term.get() > *term)
         };
         match self.offered.get().is_some_and(is_over) {
-            true => Err("its sender does not lead any more".into()),
+            true => Err("the sender is no longer the leader".into()),
             false => Ok(()),
         }
     }
 }
 
 impl PeerServer {
-    /// Receives a snapshot in its own task; returns the answers to the sender.
+    /// Spawns a task that receives a snapshot, and returns the stream of responses.
     pub(super) fn receive_snapshot(
         &self,
         inbound: Frames,
@@ -109,11 +110,11 @@ impl ServerInner {
             Ok(done) => Kind::Done(done),
             Err(text) => {
                 metrics::counter!(names::RAFT_SNAPSHOT_FAILURES_TOTAL).increment(1);
-                tracing::warn!(error = text, "a snapshot was not received");
+                tracing::warn!(error = text, "failed to receive a snapshot");
                 Kind::Error(text)
             }
         };
-        // The sender may be gone.
+        // The sender may have disconnected.
         let _ = answer(&answers, last).await;
     }
 
@@ -122,7 +123,7 @@ impl ServerInner {
         let stall = config.snapshot_stall_timeout;
         tokio::time::timeout(config.handshake_timeout, self.greet(inbound, answers))
             .await
-            .map_err(|_| "the handshake took too long".to_string())??;
+            .map_err(|_| "the handshake timed out".to_string())??;
         let Some(Kind::Offer(offer)) = next(stall, inbound).await? else {
             return Err("expected an offer".into());
         };
@@ -131,12 +132,16 @@ impl ServerInner {
         let _slot = self
             .transfers
             .try_acquire()
-            .map_err(|_| "as many snapshots as allowed are being received; try again later".to_string())?;
+            .map_err(|_| "too many snapshots are being received; try again later".to_string())?;
         if !self.receiving.lock().insert(group) {
-            return Err(format!("a snapshot of {group} is being received already"));
+            return Err(format!("a snapshot of {group} is already being received"));
         }
         let _receiving = Receiving { server: self, group };
-        let vote = offer.vote.as_ref().map(vote_from_pb).ok_or("an offer without a vote")?;
+        let vote = offer
+            .vote
+            .as_ref()
+            .map(vote_from_pb)
+            .ok_or("the offer is missing a vote")?;
         answers.offered.get_or_init(|| (group, vote.leader_id.term));
         let meta = SnapshotMeta {
             last_log_id: Some(
@@ -144,7 +149,7 @@ impl ServerInner {
                     .last
                     .as_ref()
                     .map(log_id_from_pb)
-                    .ok_or("an offer without a place")?,
+                    .ok_or("the offer is missing a log id")?,
             ),
             last_membership: stored_membership_from_pb(offer.membership.unwrap_or_default())
                 .map_err(|e| e.to_string())?,
@@ -171,7 +176,7 @@ impl ServerInner {
                 true => state.room_to_catch_up(),
                 false => state.room(),
             };
-            // If the free space is unknown, a lack of it shows when writing.
+            // If the free space is unknown, accept the snapshot. A full disk then causes a write error.
             self.peers.transfers.admit(group, bytes, room.unwrap_or(u64::MAX))
         };
         if !has_something {
@@ -193,20 +198,21 @@ impl ServerInner {
         alive(answers, installing).await
     }
 
-    /// openraft drops the entries that a snapshot covers as soon as it learns of the snapshot. It panics if it has to
-    /// apply them afterwards, which can happen while part of the log is being synced. The leader appends nothing in the
-    /// meantime.
+    /// Waits for pending fsyncs of the group's log.
+    ///
+    /// openraft drops the entries that a snapshot covers as soon as it receives the snapshot, and panics if a late
+    /// fsync then makes it apply them. The leader appends nothing during the transfer.
     async fn log_is_synced(&self, group: GroupId) {
         let synced = async {
             while self.groups.get(group).is_some_and(|group| !group.log().is_synced()) {
                 tokio::time::sleep(SYNC_LOOK).await;
             }
         };
-        // If the disk is stuck, this wait is not its main problem.
+        // On a stalled disk, proceed after the timeout.
         let _ = tokio::time::timeout(SYNC_MAX, synced).await;
     }
 
-    /// Receives the missing data, in as many rounds as needed until all of it is intact.
+    /// Receives the missing data, requesting damaged ranges again for up to [`ROUNDS_MAX`] rounds.
     async fn stage(
         &self,
         mut staging: Staging,
@@ -252,11 +258,11 @@ impl ServerInner {
             want(answers, &again, 0, 0).await?;
             wanted = again;
         }
-        Err(format!("what comes is damaged, {ROUNDS_MAX} times in a row"))
+        Err(format!("received damaged data in {ROUNDS_MAX} consecutive rounds"))
     }
 
-    /// Writes chunks to files until the end of a round; returns the stretches that must be sent again.
-    #[allow(clippy::too_many_arguments)] // One transfer's parts, each of its own kind.
+    /// Stages the chunks of one round, and returns the key ranges that must be resent.
+    #[allow(clippy::too_many_arguments)] // The parameters are unrelated parts of one transfer.
     async fn round(
         &self,
         mut staging: Staging,
@@ -288,7 +294,7 @@ impl ServerInner {
                     let turn = self.peers.transfers.received.turn(bytes, Instant::now());
                     tokio::time::sleep_until(turn.into()).await;
                     running.add(bytes);
-                    // The writer's task returns its error.
+                    // If the writer has failed, its task returns the error.
                     if settled(chunks.send(Some((chunk.crc, chunk.data)))).await.is_err() {
                         break None;
                     }
@@ -297,7 +303,7 @@ impl ServerInner {
                 Some(Kind::End(end)) if end.chunks == *number - first => break Some(end.records),
                 Some(Kind::End(_)) => return Err("chunks are missing".into()),
                 Some(_) => return Err("expected a chunk".into()),
-                None => return Err("the connection ended".into()),
+                None => return Err("the connection closed".into()),
             }
         };
         if records.is_some() {
@@ -317,7 +323,7 @@ impl ServerInner {
         let mut node = None;
         let result = async {
             let config = &self.peers.config;
-            let gone = |_| HandshakeRefusal::Malformed("the connection ended");
+            let gone = |_| HandshakeRefusal::Malformed("the connection closed");
             let (called, welcome) = Called::hello(config, step(inbound).await)?;
             node = Some(called.node());
             answer(answers, Kind::Handshake(welcome)).await.map_err(gone)?;
@@ -330,7 +336,7 @@ impl ServerInner {
             Ok(_) => Ok(()),
             Err(refusal) => {
                 self.refuse(node, &refusal);
-                // The other side may have closed the connection already.
+                // The peer may already have closed the connection.
                 let _ = answer(answers, Kind::Handshake(refused(&refusal))).await;
                 Err(refusal.to_string())
             }
@@ -338,7 +344,7 @@ impl ServerInner {
     }
 }
 
-/// Compares the sender's pieces with the data here.
+/// Compares the sender's piece digests with the local data.
 async fn compare_pieces(
     mut staging: Staging,
     stall: Duration,
@@ -360,7 +366,7 @@ async fn compare_pieces(
                 Some(Kind::Pieces(message)) => message,
                 Some(Kind::Alive(_)) => pb::SnapshotPieces::default(),
                 Some(_) => return Err("expected pieces".to_string()),
-                None => return Err("the connection ended".into()),
+                None => return Err("the connection closed".into()),
             };
             if message.pieces.is_empty() {
                 answers.check_sender()?;
@@ -368,14 +374,14 @@ async fn compare_pieces(
             for piece in &message.pieces {
                 let (from, digest) = (ExportPosition::decode(&piece.from), Digest::from_bytes(&piece.digest));
                 let (Some(from), Some(digest)) = (from, digest) else {
-                    return Err("a piece of no kind this version knows".into());
+                    return Err("received a piece in an unknown format".into());
                 };
                 let piece = Piece {
                     from,
                     bytes: piece.bytes,
                     digest,
                 };
-                // The reader's task returns its error.
+                // If the comparison has failed, its task returns the error.
                 if settled(pieces.send(Some(piece))).await.is_err() {
                     return Ok(());
                 }
@@ -392,7 +398,7 @@ async fn compare_pieces(
     Ok((staging, compared.map_err(|e| e.to_string())?))
 }
 
-/// Sends the sender the list of wanted stretches.
+/// Requests key ranges from the sender.
 async fn want(answers: &Answers, stretches: &[Stretch], wanted_bytes: u64, reused_bytes: u64) -> Result<(), String> {
     let mut parts = stretches.chunks(STRETCHES_IN_FRAME).peekable();
     loop {
@@ -422,15 +428,15 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
 }
 
-/// Does the work, and meanwhile sends keep-alive messages to the sender.
+/// Runs `work` while sending keep-alives to the sender.
 async fn alive<T>(answers: &Answers, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::pin!(work);
     loop {
         match tokio::time::timeout(ALIVE_EVERY, &mut work).await {
             Ok(done) => return done,
-            // The sender gives up then: it keeps its log, and the space of trimmed messages, for as long as it waits.
+            // Let the sender time out. While it waits, it can neither purge its log nor free trimmed data.
             Err(_) if answers.groups.is_stuck() => {}
-            // The queue is full: the sender has not read the last ones yet.
+            // If the queue is full, the sender has unread keep-alives already.
             Err(_) => drop(answers.frames.try_send(Ok(pb::SnapshotFrame {
                 kind: Some(Kind::Alive(pb::SnapshotAlive {})),
             }))),
@@ -467,7 +473,7 @@ async fn answer(answers: &Answers, kind: Kind) -> Result<(), String> {
         .frames
         .send(Ok(frame))
         .await
-        .map_err(|_| "the connection ended".to_string())
+        .map_err(|_| "the connection closed".to_string())
 }
 
 async fn next(stall: Duration, inbound: &mut Frames) -> Result<Option<Kind>, String> {
@@ -475,6 +481,6 @@ async fn next(stall: Duration, inbound: &mut Frames) -> Result<Option<Kind>, Str
         Ok(Some(Ok(frame))) => Ok(frame.kind),
         Ok(Some(Err(status))) => Err(describe(&status)),
         Ok(None) => Ok(None),
-        Err(_) => Err(format!("nothing came for {stall:?}")),
+        Err(_) => Err(format!("received nothing for {stall:?}")),
     }
 }

@@ -1,6 +1,7 @@
-//! Sends the state of a group to a replica that is too far behind for the log: on a connection of its own, so that it
-//! blocks nothing else, at a limited rate, and with its progress on record. Data that the replica already has is
-//! identified first and not transferred; data that was damaged on the way is sent again.
+//! Sends a snapshot to a replica that is too far behind to catch up from the log.
+//!
+//! The transfer is rate limited and uses its own connection, so it blocks no other traffic. Data that the replica
+//! already has is skipped, and data that is damaged in transit is resent.
 
 use std::time::{Duration, Instant};
 
@@ -24,19 +25,19 @@ use crate::wire::internal as pb;
 use pb::peer_client::PeerClient;
 use pb::snapshot_frame::Kind;
 
-/// How long to wait for a session to the receiver's node that is being opened.
+/// Time to wait for a session to the receiver's node that is still being opened.
 const SESSION: Duration = Duration::from_millis(100);
-/// The pause after a transfer that was given up for lack of space, in which what it held is released.
+/// Delay after a transfer was aborted because of low disk space, which lets the node free the data that it held.
 const RELEASE: Duration = Duration::from_secs(40);
-/// The most frames queued for the connection.
+/// Capacity of the queue of outgoing frames.
 const FRAMES_WAITING: usize = 2;
-/// The most pieces described in one frame.
+/// Maximum number of piece digests in one frame.
 const PIECES_IN_FRAME: usize = 64;
-/// The interval of keep-alive messages while there is nothing else to send.
+/// Interval between keep-alives while there is nothing else to send.
 pub(super) const ALIVE_EVERY: Duration = Duration::from_secs(5);
-/// How much less it costs the disk and the processor to read a byte for its digest than to send it.
+/// Ratio of the cost of sending a byte to the cost of reading and hashing it. Used for rate limiting.
 const READ_SHARE: u64 = 4;
-/// The most rounds to repair damaged data: after that, the network or a disk damages everything.
+/// Maximum number of rounds per transfer. Persistent damage indicates a faulty network or disk.
 pub(super) const ROUNDS_MAX: usize = 8;
 
 type Frames = tonic::Streaming<pb::SnapshotFrame>;
@@ -48,7 +49,7 @@ fn frame(kind: Kind) -> pb::SnapshotFrame {
 /// The connection to the receiver.
 struct Sender {
     frames: mpsc::Sender<pb::SnapshotFrame>,
-    /// The connection has failed if it accepts nothing for this long.
+    /// The transfer fails if the connection accepts no frame for this long.
     stall: Duration,
 }
 
@@ -56,12 +57,12 @@ impl Sender {
     async fn push(&self, kind: Kind) -> Result<(), String> {
         match tokio::time::timeout(self.stall, self.frames.send(frame(kind))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err("the connection ended".into()),
-            Err(_) => Err(format!("nothing was taken for {:?}", self.stall)),
+            Ok(Err(_)) => Err("the connection closed".into()),
+            Err(_) => Err(format!("the receiver accepted no data for {:?}", self.stall)),
         }
     }
 
-    /// Waits until this many bytes may be sent, and sends keep-alive messages meanwhile.
+    /// Waits until the rate limit allows `bytes`, sending keep-alives in the meantime.
     async fn pace(&self, pacer: &Pacer, bytes: u64) -> Result<(), String> {
         let turn = pacer.turn(bytes, Instant::now());
         loop {
@@ -77,7 +78,7 @@ impl Sender {
 }
 
 impl PeerConnection {
-    /// Sends a snapshot and waits until it is installed; returns the receiver's vote. May be cancelled.
+    /// Sends a snapshot, waits until it is installed, and returns the receiver's vote. This method is cancel safe.
     pub(super) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -90,8 +91,7 @@ impl PeerConnection {
         if let Some(why) = pin.held_by() {
             return Err(why);
         }
-        // While the view is held, the space of trimmed messages is not released, so do not hold it for a node that is
-        // down.
+        // The view prevents trimmed data from being freed, so release it immediately if the receiver is down.
         self.peers()?.session(self.to, SESSION).await?;
         let last = snapshot.meta.last_log_id.ok_or("the snapshot is empty")?;
         if pin.marker.applied != Some(last) {
@@ -122,7 +122,7 @@ impl PeerConnection {
         let Some(done) = done else {
             drop((pin, held, listed));
             tokio::time::sleep(RELEASE).await;
-            return Err("this node's disk filled up meanwhile; it is sent again".into());
+            return Err("the sender ran low on disk space; the snapshot will be retried".into());
         };
         let done = match done {
             Ok(done) => done,
@@ -133,7 +133,7 @@ impl PeerConnection {
         done.vote
             .as_ref()
             .map(vote_from_pb)
-            .ok_or("an answer without a vote".into())
+            .ok_or("the response is missing a vote".into())
     }
 
     async fn deliver(
@@ -149,7 +149,7 @@ impl PeerConnection {
         let (sender, mut inbound) = within(stall, "connecting", open(peers, self.to)).await?;
         sender.push(Kind::Offer(offer)).await?;
         let Kind::Ready(ready) = answer(stall, &mut inbound).await? else {
-            return Err("an answer that does not belong here".to_string().into());
+            return Err("unexpected response".to_string().into());
         };
         tracing::info!(group = %self.group, to = %self.to, last = %last, compare = ready.compare, "sending a snapshot");
         let mut wanted = vec![Stretch::everything()];
@@ -179,7 +179,7 @@ impl PeerConnection {
                     return Ok(done);
                 }
                 Kind::Wanted(first) => {
-                    tracing::warn!(group = %self.group, to = %self.to, "parts of a snapshot came damaged; sending them again");
+                    tracing::warn!(group = %self.group, to = %self.to, "parts of a snapshot were damaged in transit; resending them");
                     wanted = stretches(stall, &mut inbound, first).await?.0;
                 }
                 other @ (Kind::Handshake(_)
@@ -192,10 +192,10 @@ impl PeerConnection {
                 | Kind::Alive(_)) => return Err(unexpected(Some(other)).into()),
             }
         }
-        Err(format!("what is sent comes damaged, {ROUNDS_MAX} times in a row").into())
+        Err(format!("data was damaged in transit in {ROUNDS_MAX} consecutive rounds").into())
     }
 
-    /// Sends the list of all pieces with their digests.
+    /// Sends the digests of all pieces.
     async fn describe(&self, peers: &Peers, pin: &Pin, sender: &Sender) -> Result<(), Failed> {
         let mut pieces = pin.pieces();
         let mut message = pb::SnapshotPieces::default();
@@ -226,11 +226,11 @@ impl PeerConnection {
 
     async fn wanted(&self, stall: Duration, inbound: &mut Frames, running: &Running) -> Result<Vec<Stretch>, Failed> {
         let Kind::Wanted(first) = answer(stall, inbound).await? else {
-            return Err("an answer that does not belong here".to_string().into());
+            return Err("unexpected response".to_string().into());
         };
         let (wanted, wanted_bytes, reused_bytes) = stretches(stall, inbound, first).await?;
         running.expect(wanted_bytes, reused_bytes);
-        tracing::info!(group = %self.group, to = %self.to, wanted_bytes, reused_bytes, "the replica has a part of it");
+        tracing::info!(group = %self.group, to = %self.to, wanted_bytes, reused_bytes, "the replica already has part of the snapshot");
         Ok(wanted)
     }
 
@@ -275,10 +275,10 @@ impl PeerConnection {
     }
 }
 
-/// Why the snapshot was not delivered.
+/// The reason why a snapshot was not delivered.
 enum Failed {
     Peer(String),
-    /// The view has failed, and has the reason.
+    /// Reading the view failed. [`PinnedView::failure`] returns the error.
     View,
 }
 
@@ -288,7 +288,8 @@ impl From<String> for Failed {
     }
 }
 
-/// All wanted stretches, the number of bytes to send, and the number of bytes the receiver already has.
+/// Receives the rest of a range request. Returns the ranges, the bytes to send and the bytes that the receiver already
+/// has.
 async fn stretches(
     stall: Duration,
     inbound: &mut Frames,
@@ -302,14 +303,14 @@ async fn stretches(
             match (ExportPosition::decode(&stretch.from), to) {
                 (Some(from), None) => all.push(Stretch { from, to: None }),
                 (Some(from), Some(Some(to))) => all.push(Stretch { from, to: Some(to) }),
-                _ => return Err("it wants what is no part of a snapshot".into()),
+                _ => return Err("the receiver requested an invalid key range".into()),
             }
         }
         if part.last {
             return Ok((crate::storage::united(all), part.wanted_bytes, part.reused_bytes));
         }
         let Kind::Wanted(next) = answer(stall, inbound).await? else {
-            return Err("an answer that does not belong here".into());
+            return Err("unexpected response".into());
         };
         part = next;
     }
@@ -321,11 +322,11 @@ async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> 
     let node = inner
         .map
         .node_of(to)
-        .ok_or_else(|| format!("it is not known which node hosts {to}"))?;
+        .ok_or_else(|| format!("the node that hosts {to} is unknown"))?;
     let address = inner
         .map
         .address(node)
-        .ok_or_else(|| format!("the address of node {node} is not known"))?;
+        .ok_or_else(|| format!("the address of node {node} is unknown"))?;
     let mut client = PeerClient::new(inner.channel(&address).await?)
         .max_decoding_message_size(FRAME_BYTES_LIMIT)
         .max_encoding_message_size(FRAME_BYTES_LIMIT);
@@ -342,7 +343,7 @@ async fn open(peers: &Peers, to: ReplicaId) -> Result<(Sender, Frames), String> 
     let proof = match caller.welcome(&inner.config, &inner.known_peers, Some(welcome)) {
         Ok((_, proof)) => proof,
         Err(refusal) => {
-            // The other side may have closed the connection already.
+            // The peer may already have closed the connection.
             let _ = sender.push(Kind::Handshake(refused(&refusal))).await;
             return Err(refusal.to_string());
         }
@@ -365,10 +366,10 @@ async fn next(inbound: &mut Frames) -> Result<Option<Kind>, String> {
     Ok(frame.and_then(|f| f.kind))
 }
 
-/// The receiver's next message that is not a keep-alive.
+/// Returns the receiver's next message, skipping keep-alives.
 async fn answer(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
     loop {
-        match within(stall, "the answer", next(inbound)).await? {
+        match within(stall, "waiting for a response", next(inbound)).await? {
             Some(Kind::Alive(_)) => {}
             Some(Kind::Error(text)) => return Err(unexpected(Some(Kind::Error(text)))),
             Some(kind) => return Ok(kind),
@@ -377,7 +378,8 @@ async fn answer(stall: Duration, inbound: &mut Frames) -> Result<Kind, String> {
     }
 }
 
-/// The error for a message that the receiver sends unasked: the only reason can be that it ends the transfer.
+/// Waits for an unsolicited message, which can only mean that the receiver aborts the transfer, and returns it as an
+/// error.
 async fn unasked(inbound: &mut Frames) -> String {
     loop {
         match next(inbound).await {
@@ -390,9 +392,9 @@ async fn unasked(inbound: &mut Frames) -> String {
 
 fn unexpected(kind: Option<Kind>) -> String {
     match kind {
-        Some(Kind::Error(text)) => format!("the receiver: {text}"),
-        Some(_) => "an answer that does not belong here".into(),
-        None => "the connection ended".into(),
+        Some(Kind::Error(text)) => format!("the receiver failed: {text}"),
+        Some(_) => "unexpected response".into(),
+        None => "the connection closed".into(),
     }
 }
 

@@ -17,7 +17,7 @@ fn id(index: u64) -> LogId {
     LogId::new(LeaderId { term: 1, node_id: 1 }, index)
 }
 
-/// A request with the entries after `prev` up to `last`, and a commit index.
+/// Builds a request with the entries after `prev` up to `last`, and a commit index.
 fn request(prev: u64, last: u64, commit: u64) -> AppendEntriesRequest<Mainstem> {
     AppendEntriesRequest {
         vote: Vote::new_committed(1, 1),
@@ -32,9 +32,9 @@ fn request(prev: u64, last: u64, commit: u64) -> AppendEntriesRequest<Mainstem> 
     }
 }
 
-/// The leader's side of a stream, and the messages that leave the node.
+/// The leader's side of an append stream, with access to the frames that it sends.
 struct Sender {
-    /// `None`: the input has ended.
+    /// `None` once the input has ended.
     input: Option<mpsc::UnboundedSender<AppendEntriesRequest<Mainstem>>>,
     session: std::sync::Arc<Session>,
     frames: Frames,
@@ -78,7 +78,7 @@ impl Sender {
         self.input.as_ref().unwrap().send(request).unwrap();
     }
 
-    /// The number of entries in the next request that is sent, and its commit index.
+    /// Returns the entry count and the commit index of the next request that is sent.
     async fn sent(&mut self) -> (usize, u64) {
         let frame = self.frames.next().await.unwrap();
         let [message] = frame.messages.as_slice() else {
@@ -90,13 +90,13 @@ impl Sender {
         }
     }
 
-    /// The number of requests that are sent without time passing.
+    /// Returns the number of requests that are sent without advancing time.
     fn sent_now(&mut self) -> usize {
         let frames = std::iter::from_fn(|| self.frames.next().now_or_never().flatten());
         frames.map(|frame| frame.messages.len()).sum()
     }
 
-    /// Answers for the replica that it has everything up to this entry.
+    /// Responds, as the replica, that it has every entry up to `upto`.
     fn answer(&self, upto: u64) {
         let appended = pb::Appended {
             stream: self.stream,
@@ -112,14 +112,14 @@ impl Sender {
         self.session.answers(frame).unwrap();
     }
 
-    /// The answers that the leader got, once the stream has ended.
+    /// Ends the stream and returns the responses that were passed on to openraft.
     async fn end(self) -> Vec<Option<LogId>> {
         drop(self.input);
         self.answers.await.unwrap()
     }
 }
 
-/// Lets the other tasks run as far as they can without time passing.
+/// Lets the other tasks run without advancing time.
 async fn pass() {
     for _ in 0..20 {
         tokio::task::yield_now().await;
@@ -129,7 +129,7 @@ async fn pass() {
 #[tokio::test(start_paused = true)]
 async fn a_commit_is_announced_with_the_next_entries_or_soon() {
     let mut sender = Sender::new(GROUP).await;
-    // Before the replica has answered for the entry, and after.
+    // Send a commit-only request both before and after the replica's response.
     sender.send(request(1, 1, 0));
     pass().await;
     sender.answer(1);
@@ -137,18 +137,22 @@ async fn a_commit_is_announced_with_the_next_entries_or_soon() {
     pass().await;
     let begun = Instant::now();
     sender.send(request(1, 2, 1));
-    assert_eq!(sender.sent().await, (1, 1), "one message tells both");
+    assert_eq!(
+        sender.sent().await,
+        (1, 1),
+        "one request carries the entry and the commit"
+    );
     assert_eq!(begun.elapsed(), Duration::ZERO);
     sender.answer(2);
     sender.send(request(2, 2, 2));
-    assert_eq!(sender.sent().await, (0, 2), "there is nothing to wait for");
+    assert_eq!(sender.sent().await, (0, 2), "the commit is sent on its own");
     let took = begun.elapsed();
     assert!(
         (Duration::from_millis(1)..Duration::from_millis(3)).contains(&took),
         "{took:?}"
     );
     sender.answer(2);
-    // Further requests of this kind do not extend the wait.
+    // Further commit-only requests do not extend the hold.
     let begun = Instant::now();
     sender.send(request(2, 2, 2));
     pass().await;
@@ -165,13 +169,13 @@ async fn a_commit_is_announced_with_the_next_entries_or_soon() {
 async fn what_a_replica_must_answer_does_not_wait() {
     let mut sender = Sender::new(GROUP).await;
     let begun = Instant::now();
-    // It is not known whether the replica has an entry that was not sent on this stream.
+    // The replica may not have an entry that was never sent on this stream.
     sender.send(request(5, 5, 1));
     assert_eq!(sender.sent().await, (0, 1));
     assert_eq!(begun.elapsed(), Duration::ZERO);
     sender.answer(1);
     sender.answer(5);
-    // When the stream ends, the waiting request is sent first, and is answered.
+    // When the input ends, the held request is sent and receives its response.
     sender.send(request(5, 5, 5));
     pass().await;
     sender.input = None;
@@ -181,19 +185,18 @@ async fn what_a_replica_must_answer_does_not_wait() {
     assert_eq!(sender.end().await, [1, 5, 5].map(|index| Some(id(index))));
 }
 
-/// A leader that was paused must not take an earlier answer for a proof that it still leads.
+/// A leader that was paused must not treat an old response as proof that it is still the leader.
 #[tokio::test(start_paused = true)]
 async fn an_answer_to_an_entry_is_none_to_what_came_after_it() {
     let mut sender = Sender::new(GROUP).await;
-    // Another replica has the entry too, so it is committed. This answer is not needed: that to the next request will
-    // do.
+    // The entry was committed through another replica. This response is suppressed, because the next one covers it.
     sender.send(request(1, 1, 1));
     pass().await;
     sender.answer(1);
     assert_eq!(sender.sent().await, (0, 1));
     sender.answer(1);
     pass().await;
-    // A client may be waiting for this commit: a recent answer is passed on, an old one is not.
+    // A client may be waiting for this commit, so a recent response is passed on. An old one is suppressed.
     for (entry, pause) in [(2, 0), (3, 100)] {
         sender.send(request(entry - 1, entry, entry - 1));
         assert_eq!(sender.sent().await, (1, entry - 1));
@@ -209,8 +212,8 @@ async fn an_answer_to_an_entry_is_none_to_what_came_after_it() {
     assert_eq!(sender.end().await, [1, 2, 2, 3].map(|index| Some(id(index))));
 }
 
-/// A replica that always answers shortly after an entry is committed must still be seen to follow: the purge of the log
-/// and every change of the group's members wait for that.
+/// The leader must see the progress of a replica that always responds just after each commit. Log purges and membership
+/// changes depend on it.
 #[tokio::test(start_paused = true)]
 async fn a_slightly_slower_replica_is_seen_to_follow() {
     const ROUND: Duration = Duration::from_micros(500);
@@ -227,7 +230,7 @@ async fn a_slightly_slower_replica_is_seen_to_follow() {
         pass().await;
         tokio::time::advance(ROUND).await;
     }
-    // A waiting request is sent when the stream ends.
+    // The held request is sent when the input ends.
     sender.input = None;
     pass().await;
     for _ in 0..sender.sent_now() {
