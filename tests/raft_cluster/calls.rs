@@ -1,4 +1,4 @@
-//! Calls of the layers above over the peers' sessions.
+//! Service calls over peer sessions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use super::lab::*;
 use super::net::Proxy;
 
-/// Answers with what came, when it may; remembers the order in which calls were entered.
+/// Echoes each payload once it gets a permit, and records the order in which calls arrive.
 struct Echo {
     entered: Mutex<Vec<Bytes>>,
     allowed: Arc<Semaphore>,
@@ -33,7 +33,7 @@ impl Echo {
     }
 }
 
-/// Counts calls that were dropped, too.
+/// Decrements the in-flight count when a call completes or is dropped.
 struct UnderWay(Arc<AtomicUsize>);
 
 impl Drop for UnderWay {
@@ -53,8 +53,8 @@ impl PeerService for Echo {
             let _under_way = under_way;
             allowed.acquire().await.unwrap().forget();
             match &payload[..] {
-                b"refuse" => Err(CallFailure {
-                    message: "as it wishes".into(),
+                b"reject" => Err(CallFailure {
+                    message: "rejected on request".into(),
                     retry: RetryClass::CannotWork,
                 }),
                 _ => Ok(payload),
@@ -74,7 +74,7 @@ async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
     let peers = &lab.node(0).peers;
     let mut calls = Vec::new();
     for n in 0..500u32 {
-        // Large ones and small ones do not overtake each other.
+        // Mix large and small calls, which must stay in order.
         let payload = Bytes::from(vec![n as u8; if n % 3 == 0 { 100_000 } else { 10 } + n as usize]);
         let call = peers
             .begin_call(SECOND, PeerMethod::Publish, payload.clone(), TIMEOUT)
@@ -88,14 +88,14 @@ async fn calls_are_entered_in_order_and_answered_each_on_its_own() {
     }
     assert_eq!(*echo.entered.lock(), sent);
     let refused = peers
-        .call(SECOND, PeerMethod::Publish, "refuse".into(), TIMEOUT)
+        .call(SECOND, PeerMethod::Publish, "reject".into(), TIMEOUT)
         .await
         .unwrap_err();
     assert_eq!(
         (refused.message.as_str(), refused.retry, refused.refused),
-        ("as it wishes", RetryClass::CannotWork, true)
+        ("rejected on request", RetryClass::CannotWork, true)
     );
-    // As at a node that is starting or stopping.
+    // An unregistered method behaves as on a node that is starting or stopping.
     let unserved = peers
         .call(SECOND, PeerMethod::Lookup, "x".into(), TIMEOUT)
         .await
@@ -122,7 +122,7 @@ async fn what_a_peer_leaves_unanswered_is_bounded_and_ends_with_its_timeout() {
     lab.node(1).peers.serve_calls([PeerMethod::Publish], echo.clone());
     let peers = &lab.node(0).peers;
     let short = Duration::from_secs(3);
-    // Half of the budget is for calls: two of a mebibyte.
+    // Calls may use half of the budget, which fits two payloads of 1 MiB.
     let payload = Bytes::from(vec![7; 1 << 20]);
     let mut calls = Vec::new();
     for _ in 0..2 {
@@ -142,10 +142,10 @@ async fn what_a_peer_leaves_unanswered_is_bounded_and_ends_with_its_timeout() {
         (RetryClass::DidNotHappen, false),
         "{one_more}"
     );
-    until("both are entered", || echo.entered.lock().len() == 2).await;
-    // Places come back with the answers, whether or not anybody looks at them.
+    until("both calls arrive", || echo.entered.lock().len() == 2).await;
+    // A response releases the budget even if the caller has not read it yet.
     echo.allowed.add_permits(2);
-    until("both are answered", || {
+    until("both responses arrive", || {
         let links = peers.links();
         links
             .iter()
@@ -155,14 +155,17 @@ async fn what_a_peer_leaves_unanswered_is_bounded_and_ends_with_its_timeout() {
     for call in calls {
         assert_eq!(call.answer().await.unwrap(), payload);
     }
-    // Not answered in time: it may have happened, and the callee stops working at it.
+    // A call that times out may have happened, and the callee aborts it.
     let late = peers
         .call(SECOND, PeerMethod::Publish, "late".into(), short)
         .await
         .unwrap_err();
     assert_eq!(late.retry, RetryClass::MayHaveHappened, "{late}");
-    until("the callee gave it up", || echo.under_way.load(Ordering::Relaxed) == 0).await;
-    until("its place is free", || {
+    until("the callee aborts the call", || {
+        echo.under_way.load(Ordering::Relaxed) == 0
+    })
+    .await;
+    until("the budget is released", || {
         peers.links().iter().all(|l| l.unanswered_bytes == 0)
     })
     .await;
@@ -181,7 +184,7 @@ async fn a_peer_that_is_down_was_not_called_and_one_that_ends_may_have_been() {
         .begin_call(SECOND, PeerMethod::Publish, "x".into(), TIMEOUT)
         .await
         .unwrap();
-    until("it is entered", || echo.entered.lock().len() == 1).await;
+    until("the call arrives", || echo.entered.lock().len() == 1).await;
     lab.kill(1).await;
     let lost = call.answer().await.unwrap_err();
     assert_eq!(

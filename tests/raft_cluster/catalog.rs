@@ -1,5 +1,4 @@
-//! Each node's own replica of the catalog: if it cannot go on it runs again, or gets a successor, and the node goes on hearing
-//! of the cluster.
+//! A node keeps receiving catalog updates when its catalog replica fails, because the replica is restarted or replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +53,7 @@ pub struct Plane {
 }
 
 impl Plane {
-    /// `replica`: what the node has noted as its own one of the meta group.
+    /// Starts the control plane. `replica` is the catalog replica that the node has on record.
     pub async fn start(lab: &Lab, at: usize, replica: ReplicaId) -> Plane {
         let node = lab.node(at);
         for other in lab.running() {
@@ -94,17 +93,17 @@ impl Plane {
     }
 }
 
-/// Enters a node into the catalog; gives its replica of it.
+/// Registers a node in the catalog and returns the id of its catalog replica.
 pub async fn enter(lab: &Lab, at: usize) -> ReplicaId {
     let join = Op::JoinNode(facts(lab.node(at)).join_node());
     let (_, applied) = lab.propose(META, change(join)).await;
     let Applied::Command(GroupOutcome::Meta(MetaOutcome::NodeRegistered { node, .. })) = applied else {
-        panic!("not entered: {applied:?}");
+        panic!("the node was not registered: {applied:?}");
     };
     ReplicaId::new(node.meta_replica_id)
 }
 
-/// Something that each node hears of by its own replica alone.
+/// Makes a catalog change that a node can observe only through its own replica.
 async fn tell(lab: &Lab, seconds: u64) {
     let settings = pb::UpdateSettings {
         replace_after_us: Some(seconds * 1_000_000),
@@ -115,7 +114,7 @@ async fn tell(lab: &Lab, seconds: u64) {
 
 async fn hears(lab: &Lab, at: usize, seconds: u64) {
     let view = &lab.node(at).view;
-    until("the node hears of a change of the catalog", || {
+    until("the node sees the catalog change", || {
         let settings = view.cluster().and_then(|cluster| cluster.settings);
         settings.is_some_and(|settings| settings.replace_after_us == seconds * 1_000_000)
     })
@@ -136,25 +135,25 @@ async fn a_node_whose_replica_of_the_catalog_ends_goes_on_hearing_of_it() {
     tell(&lab, 400).await;
     hears(&lab, AT, 400).await;
 
-    // What ends it passes: it runs again, as itself.
+    // After a transient failure, the same replica is restarted.
     let groups = lab.node(AT).groups.clone();
     let last = lab.node(AT).jam(META).await;
     tell(&lab, 401).await;
     let has_ended = || groups.faults().iter().any(|(group, ..)| *group == META);
-    until("its replica ends", has_ended).await;
+    until("the catalog replica fails", has_ended).await;
     lab.node(AT).clear_the_way(META, last).await;
     hears(&lab, AT, 401).await;
     assert_eq!(groups.owner(META), Some(own));
 
-    // It does not pass: the node is told of another one, which takes its place.
+    // After a permanent failure, the node gets a new replica.
     lab.node(AT).jam(META).await;
     tell(&lab, 402).await;
     hears(&lab, AT, 402).await;
-    until("another replica has its place", || groups.owner(META) > Some(own)).await;
+    until("the replica is replaced", || groups.owner(META) > Some(own)).await;
     let next = groups.owner(META);
     drop(groups);
 
-    // What the node has noted may be older than that.
+    // The node restarts with the outdated replica id on record.
     planes.pop().expect("three").stop().await;
     lab.kill(AT).await;
     tell(&lab, 403).await;

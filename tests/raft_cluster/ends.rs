@@ -1,10 +1,10 @@
-//! Replicas that end by themselves.
+//! Replicas that fail while their node keeps running.
 
 use mainstem::raft::Origin;
 
 use super::lab::*;
 
-/// What ended it has passed: it has lost nothing, and nobody has to rebuild it.
+/// After a transient failure, the replica has lost nothing and needs no rebuild.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_ends_leads_no_more_and_runs_again_on_its_own_log() {
     let mut lab = Lab::new(3, Settings::default()).await;
@@ -15,9 +15,9 @@ async fn a_leader_that_ends_leads_no_more_and_runs_again_on_its_own_log() {
     let node = lab.node(leader);
     let ended = node.group(GROUP);
     let last = node.jam(GROUP).await;
-    // It may be stored or not: others have it, too.
+    // The proposal may or may not commit on the other replicas.
     let _ = propose_once(&ended, publish(SHARD_OF(GROUP), 20, 300)).await;
-    until("it has ended, and does not say that it leads", || {
+    until("the replica fails and stops claiming leadership", || {
         ended.fault().is_some() && !ended.leads()
     })
     .await;
@@ -34,8 +34,8 @@ async fn a_leader_that_ends_leads_no_more_and_runs_again_on_its_own_log() {
     lab.end().await;
 }
 
-/// The catalog may still place a replica here whose data is gone. Whoever plans must hear that it never runs, or it would count
-/// for ever; and that another one does not, where the first is well.
+/// The catalog may still place a replica on a node where its data is gone. The node must report it, or the planner
+/// would count on it forever. The node must not report a healthy replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_knows_which_replicas_never_run_on_it() {
     let mut lab = Lab::new(1, Settings::default()).await;

@@ -1,4 +1,4 @@
-//! Leaders come and go, replicas stop and come back; nothing that was acknowledged is lost, and all hold the same.
+//! Leader failover and restarts. No acknowledged message is lost, and all replicas converge.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ async fn three_replicas_apply_the_same_and_outlive_their_leader() {
         let is_announced = seen.iter().any(
             |e| matches!(e, GroupEvent::Leader { leader: Some(l), .. } if *l == replica(GROUP, second as u64 + 1)),
         );
-        assert!(is_announced, "nobody was told of the new leader: {seen:?}");
+        assert!(is_announced, "the new leader was not announced: {seen:?}");
     }
     lab.end().await;
 }
@@ -91,7 +91,7 @@ async fn all_replicas_stop_at_once_and_come_back() {
     lab.end().await;
 }
 
-/// With the timings that are shipped: how long a group is without a leader. Printed; the bound is for broken ones only.
+/// Prints the failover time with the default timings. The bound is loose and only catches a broken failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_leader_is_replaced_soon() {
     let settings = Settings {
@@ -107,7 +107,7 @@ async fn a_dead_leader_is_replaced_soon() {
         let leader = lab.leader(GROUP).await;
         let node = lab.nodes[leader].take().unwrap();
         let begun = Instant::now();
-        // The session ends first, as with a process that is killed.
+        // The sessions close first, as when a process is killed.
         let killing = tokio::spawn(node.kill());
         lab.publish(GROUP, 1_000 + round..1_001 + round, 200).await;
         taken.push(begun.elapsed());
@@ -120,8 +120,8 @@ async fn a_dead_leader_is_replaced_soon() {
     lab.end().await;
 }
 
-/// A follower that finds its leader's address dead, and hears the leader all the same, stays with it: it asks for no votes, and
-/// gives none to others, neither then nor later.
+/// A follower whose connections to the leader are refused, but that still receives heartbeats, must neither start an
+/// election nor grant votes.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_broken_link_deposes_nobody() {
     let mut lab = Lab::new(3, Settings::default()).await;
@@ -139,11 +139,11 @@ async fn one_broken_link_deposes_nobody() {
     })
     .await;
     proxy.go();
-    until("the follower finds nobody there", || {
+    until("the follower's connection is refused", || {
         link(&lab).is_some_and(|link| link.reason.is_some_and(|reason| reason.contains("refused")))
     })
     .await;
-    // Longer than it would try.
+    // Wait for longer than all fast failover attempts would take.
     let begun = Instant::now();
     let mut next = 5;
     while begun.elapsed() < Duration::from_secs(2) {
@@ -157,7 +157,7 @@ async fn one_broken_link_deposes_nobody() {
         }
     };
     nothing_has_changed(&lab);
-    // The link is mended, and the third node hears nothing of the leader for a while: one vote would make it the next one.
+    // Repair the link, then cut off the third node from the leader. The follower's vote would be enough to elect it.
     lab.node(follower).map.set_node(to, lab.node(leader).address.clone());
     until("the follower reaches its leader again", || {
         link(&lab).is_some_and(|link| link.up)
@@ -174,7 +174,7 @@ async fn one_broken_link_deposes_nobody() {
     .await;
     lab.converge(GROUP).await;
     proxy.stall(true);
-    // The lease, and the longest time until it asks.
+    // Wait for the lease plus the longest election timeout.
     tokio::time::sleep(lab.settings.timings.election_max * 3).await;
     nothing_has_changed(&lab);
     proxy.stall(false);
@@ -182,7 +182,7 @@ async fn one_broken_link_deposes_nobody() {
     lab.end().await;
 }
 
-/// The other voter answers, but its own calls do not arrive.
+/// The target of a leadership transfer responds to the leader, but its own requests do not arrive.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_successor_cannot_reach_it_leads_again() {
     let mut lab = Lab::new(2, Settings::default()).await;
@@ -198,8 +198,8 @@ async fn a_leader_whose_successor_cannot_reach_it_leads_again() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let term = group.status().term;
     let failed = group.transfer_leader(to, Duration::from_secs(2)).await.unwrap_err();
-    assert!(failed.to_string().contains("does not take over"), "{failed}");
-    until("it is elected again", || {
+    assert!(failed.to_string().contains("did not become the leader"), "{failed}");
+    until("the old leader is elected again", || {
         group.status().is_leader && group.status().term > term
     })
     .await;

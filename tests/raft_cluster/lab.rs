@@ -1,4 +1,4 @@
-//! Nodes in one process: each has a store in a directory of its own, a listener, peers and groups.
+//! An in-process test cluster. Each node has its own store, listener, transport and replica registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 pub const GROUP: GroupId = GroupId::new(7);
-/// Far beyond what anything takes on a slow machine.
+/// Generous enough for any operation on a slow machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What differs between tests.
+/// Per-test settings.
 #[derive(Clone)]
 pub struct Settings {
     pub timings: RaftTimings,
@@ -34,7 +34,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            // Calmer than the defaults: other tests run beside.
+            // Longer than the defaults, because other tests run concurrently.
             timings: RaftTimings {
                 heartbeat: Duration::from_millis(150),
                 election_min: Duration::from_millis(400),
@@ -49,7 +49,7 @@ impl Default for Settings {
 pub struct Node {
     pub id: NodeId,
     pub store: Arc<Store>,
-    /// What its replica of the meta group shows, if it has one.
+    /// The view fed by the node's catalog replica, if it has one.
     pub view: Arc<View>,
     pub groups: Arc<Groups>,
     pub peers: Peers,
@@ -64,7 +64,7 @@ pub fn replica(group: GroupId, node: u64) -> ReplicaId {
     ReplicaId::new(group.get() * 100 + node)
 }
 
-/// Opens a store; another one of this process may not have let go of it yet.
+/// Opens a store, waiting for a previous instance in this process to release the lock.
 pub async fn open_store(dir: &std::path::Path, node: u64) -> Arc<Store> {
     let options = StoreOptions {
         dir: dir.to_owned(),
@@ -131,7 +131,7 @@ impl Node {
         }
     }
 
-    /// Ends it without a word to the others. What `state/` has not flushed is lost.
+    /// Stops the node without notifying its peers. Unflushed data in `state/` is lost.
     pub async fn kill(self) {
         self.serving.abort();
         self.upkeep.abort();
@@ -154,30 +154,30 @@ impl Node {
             .unwrap();
     }
 
-    /// Puts something in the way of the next entry of a group's log, which ends the replica here when it comes. Gives the last
-    /// entry before it.
+    /// Writes a bogus entry directly to the log, so that the replica fails on its next append. Returns the index of the
+    /// last valid entry.
     pub async fn jam(&self, group: GroupId) -> LogIndex {
         loop {
-            // A replica that has just started may not tell it yet.
+            // A replica that has just started may not report its last index yet.
             let Some(last) = self.group(group).status().last_log else {
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 continue;
             };
             let jam = vec![(last.next(), Bytes::from_static(b"in the way"))];
-            // Another entry may have come first.
+            // Retry if a real entry was appended first.
             if asked(|done| self.store.log().append(group, jam, done)).await {
                 return last;
             }
         }
     }
 
-    /// Takes it away again.
+    /// Removes the entry written by [`block_log`](Self::block_log).
     pub async fn clear_the_way(&self, group: GroupId, last: LogIndex) {
         let cleared = asked(|done| self.store.log().truncate_after(group, Some(last), done));
         assert!(cleared.await);
     }
 
-    /// Everything the group's state holds here.
+    /// Exports the group's complete state on this node.
     pub async fn export(&self, group: GroupId) -> Vec<u8> {
         let state = self.store.state().clone();
         tokio::task::spawn_blocking(move || {
@@ -194,14 +194,14 @@ impl Node {
     }
 }
 
-/// Whether the log has done what it was asked for.
+/// Runs a log operation and returns whether it succeeded.
 async fn asked(ask: impl FnOnce(Done)) -> bool {
     let (tx, rx) = tokio::sync::oneshot::channel();
     ask(Box::new(move |result| drop(tx.send(result))));
     rx.await.unwrap().is_ok()
 }
 
-/// Some nodes that know each other, some of them stopped.
+/// A set of nodes that know each other's addresses. A stopped node is `None`.
 pub struct Lab {
     pub nodes: Vec<Option<Node>>,
     dirs: Vec<tempfile::TempDir>,
@@ -223,7 +223,7 @@ impl Lab {
         lab
     }
 
-    /// Node numbers begin with 1; its place in the list is one less.
+    /// Adds a node and returns its index, which is its node id minus one.
     pub async fn add(&mut self) -> usize {
         self.dirs.push(tempfile::tempdir().unwrap());
         self.nodes.push(None);
@@ -239,7 +239,7 @@ impl Lab {
     }
 
     pub async fn kill(&mut self, at: usize) {
-        self.nodes[at].take().expect("it runs").kill().await;
+        self.nodes[at].take().expect("the node is running").kill().await;
     }
 
     pub fn running(&self) -> impl Iterator<Item = &Node> {
@@ -247,10 +247,10 @@ impl Lab {
     }
 
     pub fn node(&self, at: usize) -> &Node {
-        self.nodes[at].as_ref().expect("it runs")
+        self.nodes[at].as_ref().expect("the node is running")
     }
 
-    /// Tells every node where the others and their replicas are.
+    /// Updates every node's peer map with all addresses and replica locations.
     pub fn introduce(&self) {
         for node in self.running() {
             for other in self.running() {
@@ -264,7 +264,7 @@ impl Lab {
         }
     }
 
-    /// Founds a group on the first `voters` nodes, and makes a shard in it.
+    /// Bootstraps a group on the first `voters` nodes and creates a shard in it.
     pub async fn found(&mut self, group: GroupId, voters: u64) {
         self.groups.insert(group);
         self.introduce();
@@ -275,14 +275,14 @@ impl Lab {
             node.groups.start_as(group, replica(group, n), origin).await.unwrap();
         }
         self.propose(group, create_shard(SHARD_OF(group))).await;
-        // Who has nothing of the group's log cannot be started again as one that has run before.
+        // A replica cannot be restarted without a log, so wait until each has one.
         for n in 1..=voters {
             let log = self.node(n as usize - 1).group(group).log().clone();
-            until("a log of each replica", || log.last().is_some()).await;
+            until("each replica has a log", || log.last().is_some()).await;
         }
     }
 
-    /// Starts the replica of a node that was started again.
+    /// Restarts a node and its replica of `group`.
     pub async fn restart(&mut self, at: usize, group: GroupId) {
         self.start(at).await;
         let origin = Origin::Restart;
@@ -290,7 +290,7 @@ impl Lab {
         self.node(at).groups.start_as(group, id, origin).await.unwrap();
     }
 
-    /// The place of the node that leads, once there is one and it has heard a quorum.
+    /// Waits for a leader that a quorum has confirmed, and returns its node's index.
     pub async fn leader(&self, group: GroupId) -> usize {
         let begun = Instant::now();
         loop {
@@ -307,7 +307,7 @@ impl Lab {
         }
     }
 
-    /// Proposes until it is done. What may have happened is proposed again: a command may be applied twice.
+    /// Proposes a command until it succeeds. Unknown outcomes are retried, so the command may be applied twice.
     pub async fn propose(&self, group: GroupId, command: Bytes) -> (LogIndex, Applied) {
         let begun = Instant::now();
         loop {
@@ -319,7 +319,7 @@ impl Lab {
         }
     }
 
-    /// Publishes messages `range` of `bytes` bytes each, one by one.
+    /// Publishes the messages in `range` one at a time, each of size `bytes`.
     pub async fn publish(&self, group: GroupId, range: std::ops::Range<u64>, bytes: usize) {
         for n in range {
             let (_, applied) = self.propose(group, publish(SHARD_OF(group), n, bytes)).await;
@@ -361,7 +361,7 @@ impl Lab {
         }
     }
 
-    /// Whether each of these messages is stored on a node, in this order.
+    /// Asserts that the node stores the messages in `range`, in order.
     pub fn holds(&self, at: usize, group: GroupId, range: std::ops::Range<u64>) {
         let state = self.node(at).store.state();
         let stored: Vec<_> = state
@@ -398,17 +398,17 @@ pub async fn propose_once(group: &Group, command: Bytes) -> Result<(LogIndex, Ap
     }
 }
 
-/// Polls a condition.
+/// Polls `condition` until it holds, and panics after [`TIMEOUT`].
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < TIMEOUT, "it never came: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// The one shard of a group here.
-#[allow(non_snake_case)] // Reads like the constant that it is for each group.
+/// Returns the id of the group's only shard.
+#[allow(non_snake_case)] // Used like a per-group constant.
 pub const fn SHARD_OF(group: GroupId) -> ShardId {
     ShardId::new(group.get() * 10 + 3)
 }
@@ -431,7 +431,7 @@ pub fn create_shard(shard: ShardId) -> Bytes {
             duplicate_window_us: 60_000_000,
             duplicate_ids_max: 10_000,
             producers_max: 10,
-            // Longer than any election: a producer that waits for a leader is not forgotten.
+            // Longer than any election, so that a producer does not expire while it waits for a leader.
             producer_idle_us: 600_000_000,
             ..pb::ShardConfig::default()
         }),

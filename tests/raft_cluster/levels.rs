@@ -1,4 +1,4 @@
-//! A leader whose copy of the catalog does not know yet that the cluster version has risen.
+//! Publishing through a leader whose catalog view has not yet seen a cluster version upgrade.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ async fn a_condition_that_another_node_has_accepted_is_checked() {
     };
     let mut attempts = 0..100;
     let outcome = loop {
-        // An election may fall into it.
+        // Retry if an election interferes.
         match all[OUTSIDER].publish_once(0, Some(expect.clone())).await {
             Ok(outcome) => break outcome,
             Err(error) => assert!(attempts.next().is_some(), "{error}"),

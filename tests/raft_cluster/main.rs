@@ -1,4 +1,4 @@
-//! Groups of several replicas: real stores, real sockets on loopback, the real transport, in one process.
+//! Tests of multi-replica Raft groups in one process, with real stores and the real transport on loopback sockets.
 #![allow(clippy::unwrap_used)]
 
 use mainstem_harness::{net, retained};

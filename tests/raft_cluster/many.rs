@@ -1,4 +1,4 @@
-//! Many groups over one connection for each direction of a pair of nodes.
+//! Many groups share one connection per direction between two nodes.
 
 use mainstem::model::GroupId;
 

@@ -1,4 +1,4 @@
-//! Members are added, made voters, removed; leadership is handed over.
+//! Membership changes and leadership transfer.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     group.wait_caught_up(fourth, TIMEOUT).await.unwrap();
     lab.converge(GROUP).await;
 
-    // The leader itself goes: it tells the others first, and another one leads.
+    // Remove the leader itself. It replicates the change, and then another replica takes over.
     let gone = replica(GROUP, leader as u64 + 1);
     let voters: BTreeSet<_> = (1..=4).map(|n| replica(GROUP, n)).filter(|r| *r != gone).collect();
     group.change_membership(voters.clone()).await.unwrap();
@@ -51,7 +51,7 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     let now = lab.leader(GROUP).await;
     assert_ne!(now, leader);
     let group = lab.node(now).group(GROUP);
-    until("the report has every answer", || {
+    until("the report shows every replica caught up", || {
         let replicas = group.report().replicas;
         replicas.iter().all(|r| r.voter && r.lag == 0 && r.matched.is_some())
     })
@@ -63,7 +63,7 @@ async fn a_fourth_replica_learns_votes_and_the_first_one_goes() {
     assert_eq!(report.replicas.len(), 3);
     assert!(report.last_quorum_ack.is_some_and(|a| a < TIMEOUT));
     assert_eq!(report.leader.leader, Some(replica(GROUP, now as u64 + 1)));
-    // The group goes on without one of its new members.
+    // The group tolerates the loss of one of its new voters.
     let other = (0..4).find(|at| *at != leader && *at != now).unwrap();
     lab.kill(other).await;
     lab.publish(GROUP, 60..70, 300).await;
@@ -99,7 +99,8 @@ async fn what_cannot_be_is_refused_with_a_reason() {
     lab.end().await;
 }
 
-/// Who answered a moment ago may be gone: it is asked again. And members that are entered once more stay as they are, later.
+/// A recent response does not prove that a voter is alive, so the probe sends a new heartbeat. Confirming the
+/// membership keeps the members but advances its index.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_voter_does_not_answer_for_what_it_said_before() {
     let mut lab = Lab::new(3, Settings::default()).await;
@@ -115,13 +116,13 @@ async fn a_dead_voter_does_not_answer_for_what_it_said_before() {
     );
     assert!(group.is_answered_by(&with_dead, TIMEOUT).await);
     lab.kill(dead).await;
-    assert_eq!(group.answering(TIMEOUT), 3, "it has answered not long ago");
+    assert_eq!(group.answering(TIMEOUT), 3, "the dead voter responded recently");
     assert!(!group.is_answered_by(&with_dead, Duration::from_millis(500)).await);
     assert!(group.is_answered_by(&with_alive, TIMEOUT).await);
 
     let before = group.members();
     let index = group.confirm_members().await.unwrap();
-    until("the members are of the new entry", || group.members().index == index).await;
+    until("the membership has the new index", || group.members().index == index).await;
     let after = group.members();
     assert!(index > before.index && !after.joint);
     assert_eq!((after.voters, after.learners), (before.voters, before.learners));
@@ -157,7 +158,7 @@ async fn leadership_is_handed_over_without_loss() {
         lab.publish(GROUP, 20 + round * 5..25 + round * 5, 300).await;
     }
     taken.sort();
-    println!("hand-overs took {taken:?}");
+    println!("leadership transfers took {taken:?}");
     assert!(taken[0] < Duration::from_secs(5), "{taken:?}");
     lab.converge(GROUP).await;
     for at in 0..3 {

@@ -1,4 +1,4 @@
-//! A shard goes from one group to another on the same nodes, also on those that were not there.
+//! Shard moves between groups on the same nodes, including nodes that were offline during the move.
 
 use mainstem::machine::GroupOutcome;
 use mainstem::model::{GroupId, LogIndex};
@@ -53,7 +53,7 @@ async fn publish_in_target(lab: &Lab, range: std::ops::Range<u64>) {
     }
 }
 
-/// Raises the floor of a group on a node, and waits until its log does not reach back behind it.
+/// Raises a group's log floor on a node and waits until the log has been purged up to it.
 async fn purge_to(lab: &Lab, at: usize, id: GroupId, floor: LogIndex) {
     let (group, groups) = (lab.node(at).group(id), &lab.node(at).groups);
     group.set_floor(floor);
@@ -79,7 +79,7 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     lab.kill(away).await;
     lab.publish(GROUP, 20..40, 300).await;
     let sealed = seal(&lab).await;
-    // What comes too late did not happen.
+    // A publish after the seal is rejected.
     let (_, late) = lab.propose(GROUP, publish(SHARD, 99, 300)).await;
     assert!(
         matches!(late, Applied::Command(GroupOutcome::Moved { to }) if to == TARGET),
@@ -87,14 +87,14 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     );
     adopt(&lab, sealed).await;
     publish_in_target(&lab, 40..60).await;
-    // The new group's replica is there first: it waits for the other one.
+    // The target group's replica starts first and has to wait for the source group's.
     lab.start(away).await;
     for group in [TARGET, GROUP] {
         let id = replica(group, away as u64 + 1);
         let groups = &lab.node(away).groups;
         groups.start_as(group, id, Origin::Restart).await.unwrap();
     }
-    // In this order: until the new group has taken the shard over, the former one's replica holds it.
+    // The order matters: the source group holds the shard until the target group has adopted it.
     lab.converge(TARGET).await;
     lab.converge(GROUP).await;
     for at in 0..3 {
@@ -102,8 +102,8 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
         let handle = lab.node(at).groups.directory().get(SHARD).unwrap();
         assert_eq!((handle.group(), handle.target()), (TARGET, None), "node {at}");
     }
-    // It is where it was after a restart of everything. Nothing was flushed: the adoption is applied again, and when its
-    // group starts the other one, which has the seal, does not run yet.
+    // The move survives a restart of every node. Nothing was flushed, so the adoption is replayed, and the target group
+    // starts before the source group that holds the seal.
     for at in 0..3 {
         lab.kill(at).await;
         lab.start(at).await;
@@ -111,7 +111,9 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
             let id = replica(group, at as u64 + 1);
             let started = lab.node(at).groups.start_as(group, id, Origin::Restart);
             let started = tokio::time::timeout(TIMEOUT, started).await;
-            started.expect("a start waits for no other group").unwrap();
+            started
+                .expect("starting a replica must not wait for another group")
+                .unwrap();
         }
     }
     publish_in_target(&lab, 60..70).await;
@@ -120,8 +122,8 @@ async fn a_replica_adopts_when_its_own_copy_is_sealed() {
     lab.end().await;
 }
 
-/// The node that was away has the seal, and its log lacks what came after. The snapshot of the former group, from where the
-/// shard has been adopted, does not contain it; nor is a shard sent that is sealed.
+/// An offline node has applied the seal but nothing after it. The source group's snapshot no longer contains the shard,
+/// and installing it must keep the sealed data.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     let settings = Settings {
@@ -140,7 +142,7 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     lab.kill(away).await;
     adopt(&lab, sealed).await;
     publish_in_target(&lab, 20..30).await;
-    // The former group goes on with other things until its log does not reach back.
+    // Write more to the source group and purge its log, which forces a snapshot.
     let other = mainstem::model::ShardId::new(999);
     lab.propose(GROUP, create_shard(other)).await;
     let last = lab
@@ -159,7 +161,7 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
         groups.start_as(group, id, Origin::Restart).await.unwrap()
     };
     let former = start(GROUP).await;
-    until("it has taken a snapshot", || {
+    until("the snapshot is installed", || {
         former.log().purged().is_some_and(|purged| purged.index >= last.get())
     })
     .await;
@@ -175,7 +177,7 @@ async fn a_snapshot_of_the_former_group_leaves_what_is_sealed() {
     lab.end().await;
 }
 
-/// A shard that went on to other nodes, and was sealed here while this node was away.
+/// The shard was sealed on this node but has since moved to other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_sealed_and_is_left_is_removed() {
     let mut lab = Lab::new(1, Settings::default()).await;
@@ -187,7 +189,7 @@ async fn what_was_sealed_and_is_left_is_removed() {
         let id = replica(GROUP, 1);
         groups.start_as(GROUP, id, Origin::Restart).await.unwrap();
     };
-    // One that is open is not touched.
+    // A shard that is not sealed is left alone.
     groups.drop_sealed(GROUP, SHARD).await.unwrap();
     start().await;
     lab.converge(GROUP).await;
@@ -207,7 +209,7 @@ async fn what_was_sealed_and_is_left_is_removed() {
     lab.end().await;
 }
 
-/// While a shard of it is sealed and not adopted, a group's state is given to nobody; afterwards it is.
+/// A group sends no snapshot while one of its shards is sealed but not yet adopted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sealed_shard_is_not_sent() {
     let mut lab = Lab::new(1, Settings::default()).await;
@@ -224,7 +226,7 @@ async fn a_sealed_shard_is_not_sent() {
     purge_to(&lab, 0, GROUP, floor).await;
     leader.add_learner(learner).await.unwrap();
     let early = leader.wait_caught_up(learner, std::time::Duration::from_secs(1)).await;
-    assert!(early.is_err(), "it has got a shard that is sealed");
+    assert!(early.is_err(), "the learner received a sealed shard");
     assert_eq!(joined.status().last_applied, None);
     adopt(&lab, sealed).await;
     leader.wait_caught_up(learner, TIMEOUT).await.unwrap();
@@ -234,7 +236,7 @@ async fn a_sealed_shard_is_not_sent() {
     lab.end().await;
 }
 
-/// The quorum for the unseal may need the replica that waits for it.
+/// The quorum for the unseal entry may need the replica that is waiting for the snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sealed_shard_is_sent_once_its_move_is_given_up() {
     let mut lab = Lab::new(1, Settings::default()).await;
@@ -277,7 +279,7 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     let joined = groups.start_at(TARGET, learner, Origin::Join, floor).await.unwrap();
     let leader = lab.node(0).group(TARGET);
     leader.add_learner(learner).await.unwrap();
-    // The adoption is still in the leader's log, from the beginning on; now it goes.
+    // The leader's log is still complete and contains the adoption. Purge it now.
     assert_eq!(leader.log().purged(), None);
     publish_in_target(&lab, 30..40).await;
     leader.set_floor(floor);
@@ -286,13 +288,13 @@ async fn no_replica_begins_with_entries_below_the_floor() {
     leader.wait_caught_up(learner, TIMEOUT).await.unwrap();
     lab.converge(TARGET).await;
     lab.holds(new, GROUP, 0..40);
-    let begins = joined.log().purged().expect("it has taken a snapshot");
+    let begins = joined.log().purged().expect("a snapshot was installed");
     assert!(begins.index >= floor.get(), "{begins:?}, {floor}");
     drop((leader, joined));
     lab.end().await;
 }
 
-/// After a start what is durable counts as the newest snapshot, and nothing is written that would make another one.
+/// After a restart, the durable state counts as the newest snapshot, and an idle group never builds another one.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_of_a_replica_that_was_started_again_goes_to_its_floor_though_nothing_is_written() {
     let mut lab = Lab::new(3, Settings::default()).await;
@@ -313,7 +315,7 @@ async fn the_log_of_a_replica_that_was_started_again_goes_to_its_floor_though_no
     lab.end().await;
 }
 
-/// What a replica leaves is removed, and another one starts over; the old one never comes back.
+/// A removed replica's data is deleted, and a new replica can take its place. The old replica can never restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
     let mut lab = Lab::new(2, Settings::default()).await;
@@ -331,7 +333,7 @@ async fn a_node_gets_another_replica_of_a_group_that_it_has_left() {
     assert!(groups.left_here().is_empty(), "{:?}", groups.left_here());
     assert!(lab.node(1).export(GROUP).await.is_empty());
     let back = groups.start_as(GROUP, old, Origin::Join).await;
-    assert!(back.err().unwrap().to_string().contains("does not come back"));
+    assert!(back.err().unwrap().to_string().contains("was removed from this node"));
     lab.publish(GROUP, 20..30, 300).await;
     let new = mainstem::model::ReplicaId::new(old.get() + 50);
     for node in lab.running() {

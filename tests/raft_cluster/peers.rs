@@ -1,4 +1,4 @@
-//! Peers that must not be let in, and peers that do not read.
+//! Peers that must be rejected, and peers that stop reading.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ fn short_timeouts(config: &mut PeerConfig) {
     config.stream_bytes_max = 2 << 20;
     config.append_timeout = Duration::from_secs(2);
     config.handshake_timeout = Duration::from_secs(2);
-    // Only the append timeout may help.
+    // Disable keep-alives so that only the append timeout can detect the stall.
     config.keepalive_interval = Duration::from_secs(3_600);
     config.keepalive_timeout = Duration::from_secs(3_600);
 }
 
-/// A peer that accepts and never reads. The group goes on, memory stays bounded, the leader's purge is not held
-/// back for ever, and when the peer reads again it catches up.
+/// A peer accepts connections but never reads. The group keeps working, memory stays bounded, the leader can still
+/// purge its log, and the peer catches up when it resumes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
     let settings = Settings {
@@ -43,7 +43,7 @@ async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
         links.iter().any(|l| l.node == stalled_id && l.up)
             && proxy.connections.load(std::sync::atomic::Ordering::Relaxed) > 0
     };
-    until("connected through the proxy", connected).await;
+    until("the leader connects through the proxy", connected).await;
     lab.publish(GROUP, 5..10, 1_000).await;
     proxy.stall(true);
     let before = lab.node(leader).group(GROUP).status().last_applied;
@@ -54,10 +54,10 @@ async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
             most = most.max(link.unanswered_bytes);
         }
     }
-    println!("most bytes unanswered: {most}");
+    println!("peak in-flight bytes: {most}");
     assert!(
         most <= REQUESTS_BYTES + (1 << 20),
-        "{most} bytes wait for a peer that does not read"
+        "{most} bytes are in flight to a peer that does not read"
     );
     if lab.leader(GROUP).await == leader {
         lab.node(leader).flush().await;
@@ -73,7 +73,7 @@ async fn a_peer_that_stalls_is_timed_out_and_costs_bounded_memory() {
     lab.end().await;
 }
 
-/// A peer that accepts connections and never answers is not waited for.
+/// The leader does not wait for a peer that accepts connections but never responds.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_never_answers_is_unreachable() {
     let settings = Settings {
@@ -89,7 +89,7 @@ async fn a_peer_that_never_answers_is_unreachable() {
         .set_node(NodeId::new(2), listener.local_addr().unwrap().to_string());
     first.map.set_replica(replica(GROUP, 2), NodeId::new(2));
     first.group(GROUP).add_learner(replica(GROUP, 2)).await.unwrap();
-    until("the link is given up", || {
+    until("the connection attempt fails", || {
         let links = first.peers.links();
         links
             .iter()
@@ -103,7 +103,7 @@ async fn a_peer_that_never_answers_is_unreachable() {
 
 async fn reason(lab: &Lab, at: usize, of: u64) -> String {
     let mut reason = String::new();
-    until("the link says why", || {
+    until("the link reports a reason", || {
         let links = lab.node(at).peers.links();
         let found = links.into_iter().find(|l| l.node == NodeId::new(of));
         reason = found.and_then(|l| l.reason).unwrap_or_default();
@@ -150,18 +150,18 @@ async fn an_emptied_disk_and_an_older_incarnation_are_refused() {
     let mut lab = Lab::new(2, Settings::default()).await;
     lab.found(GROUP, 2).await;
     lab.publish(GROUP, 0..3, 100).await;
-    // A new process pretends to be an earlier start of the same store. Its own start has raised the number by one.
+    // Pose as an earlier incarnation of the same store. The restart itself adds one, so subtract two.
     lab.kill(1).await;
     lab.settings.tune = |config| config.identity.incarnation -= 2;
     lab.start(1).await;
     let refused = reason(&lab, 0, 2).await;
     assert!(refused.contains("incarnation"), "{refused}");
     lab.kill(1).await;
-    // The same node id with another disk.
+    // Use the same node id with a different disk.
     lab.settings.tune = |config| config.identity.store_id ^= 1;
     lab.start(1).await;
     let mut refused = String::new();
-    until("the other store is refused", || {
+    until("the other store is rejected", || {
         let links = lab.node(0).peers.links();
         refused = links.into_iter().find_map(|l| l.reason).unwrap_or_default();
         refused.contains("store")
@@ -169,7 +169,7 @@ async fn an_emptied_disk_and_an_older_incarnation_are_refused() {
     .await;
     assert!(refused.contains("emptied or replaced"), "{refused}");
     lab.kill(1).await;
-    // The one that is right is let in again.
+    // The genuine node is accepted again.
     lab.settings.tune = |_| {};
     lab.restart(1, GROUP).await;
     lab.publish(GROUP, 3..6, 100).await;

@@ -1,4 +1,4 @@
-//! What readers are told, at every node, while messages are taken away.
+//! Reads at every node while messages are being deleted.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn purge(lab: &Lab, before: Option<u64>, filter: &str) {
     );
 }
 
-/// One batch. Gives the sequence of its last message.
+/// Publishes one batch and returns the sequence of its last message.
 async fn publish(lab: &Lab, subjects: &[&str]) -> u64 {
     let mut builder = BatchBuilder::new();
     for subject in subjects {
@@ -64,7 +64,7 @@ async fn publish(lab: &Lab, subjects: &[&str]) -> u64 {
     stored.last.get()
 }
 
-/// The sequences that the next step delivers.
+/// Returns the sequences of the next delivery.
 async fn next(reader: &mut ShardReader, messages: u64) -> Vec<u64> {
     loop {
         match reader.step(messages, 1 << 20).await.unwrap() {
@@ -89,9 +89,9 @@ async fn what_is_deleted_behind_a_fetch_is_not_delivered_at_a_node_without_a_rep
     steady(|| plane.broker.barrier(&access)).await.unwrap();
     let mut reader = plane.broker.reader(&access, Sequence::FIRST, None);
     assert_eq!(next(&mut reader, 2).await, [1, 2]);
-    assert!(reader.ahead_bytes() > 0, "the others were fetched with them");
+    assert!(reader.ahead_bytes() > 0, "the remaining messages were prefetched");
     purge(&lab, None, "a").await;
-    // It is reported without being asked for, and before the poll ends by itself.
+    // The deletion is reported before the long poll times out.
     let reported = async {
         while reader.positions().last_deletion < 4 {
             reader.changed().await;
@@ -104,7 +104,7 @@ async fn what_is_deleted_behind_a_fetch_is_not_delivered_at_a_node_without_a_rep
     end(lab, planes).await;
 }
 
-/// Deleted ones do not count, wherever the shard is read from.
+/// Deleted messages do not count, whichever node serves the read.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_messages_are_those_that_are_there() {
     let (lab, planes) = lab().await;
@@ -126,7 +126,7 @@ async fn the_last_messages_are_those_that_are_there() {
     end(lab, planes).await;
 }
 
-/// Reads from the beginning until `goal` tells that everything is over.
+/// Reads from the beginning until `is_done` is set and the reader has reached the tail.
 async fn read(
     plane: &Plane,
     filter: Option<&str>,
@@ -141,7 +141,7 @@ async fn read(
     let mut since = 0;
     for turn in 0u64.. {
         let is_over = *over.lock();
-        // As at the beginning of a read: what was done before it is seen.
+        // Like a new read, this must observe every earlier change.
         if is_over || turn.is_multiple_of(5) {
             let changes = model.lock().changes();
             steady(|| plane.broker.ready(&access, Consistency::Linearizable))
@@ -158,7 +158,7 @@ async fn read(
     heard
 }
 
-/// Takes a step. Breaks at the tail.
+/// Takes one step. Returns `Break` at the tail.
 async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<ReceivedEvent>) -> ControlFlow<()> {
     match reader.step(credit, 1 << 20).await {
         Ok(Step::Deliver(delivery)) => {
@@ -176,13 +176,13 @@ async fn one(reader: &mut ShardReader, credit: u64, since: u64, heard: &mut Vec<
             return ControlFlow::Break(());
         }
         Ok(Step::Skipped) => {}
-        // An election fell into it.
+        // An election interfered.
         Err(e) => assert_eq!(e.retry_class(), mainstem::base::RetryClass::DidNotHappen, "{e}"),
     }
     ControlFlow::Continue(())
 }
 
-/// Everywhere, with and without a replica, while messages come and go.
+/// Reads on nodes with and without a replica while messages are published and deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_at_every_node_get_what_a_plain_model_says() {
     use rand::{Rng, SeedableRng};
@@ -202,7 +202,7 @@ async fn readers_at_every_node_get_what_a_plain_model_says() {
                     let subjects: Vec<_> = (0..count).map(|_| SUBJECTS[rng.random_range(0..3)]).collect();
                     let last = publish(&lab, &subjects).await;
                     let mut model = model.lock();
-                    // What was proposed again may be there twice.
+                    // A retried proposal may be stored twice.
                     while model.tail() <= last {
                         subjects.iter().for_each(|subject| model.publish(subject, 1));
                     }

@@ -1,5 +1,7 @@
-//! How long it takes to build a replica from scratch, and what it costs the publishers beside it. Not a test of a bar:
-//! run by hand, `cargo test --release --workspace --test raft_cluster -- --ignored --nocapture rebuild`.
+//! Measures how long it takes to build a replica from scratch, and the impact on concurrent publishers.
+//!
+//! These tests assert no target. Run them with `cargo test --release --workspace --test raft_cluster -- --ignored
+//! --nocapture rebuild`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -8,17 +10,16 @@ use mainstem::raft::Origin;
 use super::lab::*;
 
 const MIB: f64 = 1_048_576.0;
-/// Of one batch.
 const BATCH_BYTES: usize = 64 << 10;
 const UNDER_WAY: usize = 64;
 
-/// Bytes to be there, from the environment in MiB.
+/// Returns the amount of data to rebuild, which `REBUILD_MIB` overrides.
 fn total_bytes() -> u64 {
     let mib = std::env::var("REBUILD_MIB").map_or(1_024, |text| text.parse().unwrap());
     mib << 20
 }
 
-/// Publishes batches, many at a time, from `from` until `go` says no; gives the number after the last.
+/// Publishes pipelined batches, numbered from `from`, while `go` returns `true`. Returns the next number.
 async fn flood(lab: &Lab, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool) -> u64 {
     let leader = lab.leader(GROUP).await;
     let group = lab.node(leader).group(GROUP);
@@ -37,7 +38,7 @@ async fn flood(lab: &Lab, from: u64, done: &AtomicU64, go: impl Fn(u64) -> bool)
     }
 }
 
-/// Adds a fourth replica on a new node and waits until it has caught up; tells the seconds that took.
+/// Adds a fourth replica on a new node and returns the seconds it takes to catch up.
 async fn rebuild(lab: &mut Lab) -> f64 {
     let new = lab.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
@@ -93,7 +94,7 @@ async fn rebuild_under_load() {
     };
     let (next, alone) = rate(&lab, next, 5).await;
     super::snapshots::purge(&lab).await;
-    // The fourth is made here, so that the publishers' borrow and this one do not meet.
+    // Add the node before publishing starts, because that needs a mutable borrow of the cluster.
     let new = lab.add().await;
     let fourth = replica(GROUP, new as u64 + 1);
     let started = lab.node(new).groups.start_as(GROUP, fourth, Origin::Join).await;
@@ -106,7 +107,10 @@ async fn rebuild_under_load() {
     let transfer = async {
         group.add_learner(fourth).await.unwrap();
         until("a transfer runs", || !lab.node(leader).peers.transfers().is_empty()).await;
-        until("it has ended", || lab.node(leader).peers.transfers().is_empty()).await;
+        until("the transfer has finished", || {
+            lab.node(leader).peers.transfers().is_empty()
+        })
+        .await;
         let seconds = begun.elapsed().as_secs_f64();
         let beside = (done.load(Ordering::Relaxed) - before) as f64 / seconds;
         go.store(false, Ordering::Relaxed);
@@ -115,7 +119,7 @@ async fn rebuild_under_load() {
     let (_, (seconds, beside)) = tokio::join!(load, transfer);
     let mib = BATCH_BYTES as f64 / MIB;
     println!(
-        "under load: {seconds:.2} s; published {:.0} MiB/s alone, {:.0} MiB/s beside it: {:.0} % lost",
+        "under load: {seconds:.2} s; published {:.0} MiB/s before and {:.0} MiB/s during the rebuild: {:.0} % lower",
         alone * mib,
         beside * mib,
         (1.0 - beside / alone) * 100.0

@@ -1,5 +1,5 @@
-//! The data plane over several nodes: every node takes publishes and serves reads, whether it leads the shard, follows,
-//! or holds no replica of it.
+//! The data plane across nodes. Every node accepts publishes and serves reads, whether it is the shard's leader, a
+//! follower, or has no replica.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,8 +23,9 @@ use tokio::sync::mpsc;
 
 use super::lab::*;
 
-/// Nodes with a replica; one more has none.
+/// Number of nodes with a replica.
 const VOTERS: u64 = 3;
+/// Index of the additional node that has no replica.
 pub const OUTSIDER: usize = 3;
 
 /// The data plane of one node.
@@ -98,7 +99,7 @@ impl Plane {
 
     async fn stop(self) {
         self.tasks.cancel();
-        // What is under way at a dead node's peers may take its time.
+        // Calls to a dead peer may take a while to fail.
         let _ = self.tasks.drain(Duration::from_secs(30)).await;
     }
 
@@ -140,7 +141,7 @@ impl Plane {
         self.broker.submit(&self.access(), item);
     }
 
-    /// The last number that a producer is told when it comes back.
+    /// Returns the last sequence number that the server reports to a resuming producer.
     async fn last_number(&self, producer: u64) -> u64 {
         let begun = Instant::now();
         loop {
@@ -154,7 +155,7 @@ impl Plane {
         }
     }
 
-    /// Publishes one message without a producer's number, once.
+    /// Publishes one message without a producer stamp and without retrying.
     pub async fn publish_once(&self, n: u64, expect: Option<v1::Expectation>) -> Outcome {
         let (tx, mut rx) = mpsc::channel(1);
         let mut item = self.item(batch(n), n, tx);
@@ -164,7 +165,7 @@ impl Plane {
         answer.expect("an outcome in time").expect("an outcome").1
     }
 
-    /// Where a message is, if it is stored.
+    /// Returns the sequence of message `n`, if it is stored.
     async fn find(&self, n: u64) -> Option<Sequence> {
         let access = self.access();
         steady(|| self.broker.barrier(&access)).await.unwrap();
@@ -174,7 +175,7 @@ impl Plane {
         found.map(|(sequence, _)| Sequence::new(sequence))
     }
 
-    /// As `publish_once`, again as long as it did not happen.
+    /// Like [`publish_once`](Self::publish_once), but retries until the message is stored exactly once.
     async fn publish(&self, n: u64) -> Sequence {
         let begun = Instant::now();
         loop {
@@ -187,8 +188,8 @@ impl Plane {
                 Err(e) => {
                     assert_ne!(e.retry_class(), RetryClass::CannotWork, "{e}");
                     assert!(begun.elapsed() < TIMEOUT, "{e}");
-                    // An election fell into it. What is not there behind a barrier never will be: the leader that took
-                    // it is deposed, or it is in the log.
+                    // An election interfered. A message that is not visible after a read barrier will never be stored,
+                    // because it is either in the log by then or its leader has been deposed.
                     if e.retry_class() == RetryClass::MayHaveHappened
                         && let Some(sequence) = self.find(n).await
                     {
@@ -199,7 +200,7 @@ impl Plane {
         }
     }
 
-    /// Messages from a sequence on, as (sequence, payload), until `count` have come.
+    /// Reads `count` messages starting at `from`, as (sequence, payload).
     async fn read(&self, from: Start, count: usize) -> Vec<(u64, String)> {
         let access = self.access();
         let begun = Instant::now();
@@ -225,7 +226,7 @@ impl Plane {
                 Ok(Step::Truncated { from, to }) => panic!("truncated from {from} to {to}"),
                 Ok(Step::AtTail(_)) => {
                     let news = tokio::time::timeout(TIMEOUT, reader.changed()).await;
-                    assert!(news.is_ok(), "only {} of {count} messages came", messages.len());
+                    assert!(news.is_ok(), "received only {} of {count} messages", messages.len());
                 }
                 Err(e) => {
                     assert_eq!(e.retry_class(), RetryClass::DidNotHappen, "{e}");
@@ -237,7 +238,7 @@ impl Plane {
     }
 }
 
-/// Repeats a read for as long as it certainly did not happen, as a client does: elections fall where they like.
+/// Retries a read that failed without effect, as a client would. An election can happen at any time.
 pub async fn steady<T, F>(mut read: impl FnMut() -> F) -> Result<T, ReadError>
 where
     F: Future<Output = Result<T, ReadError>>,
@@ -266,7 +267,7 @@ fn batch(n: u64) -> Bytes {
     builder.build(Codec::None).unwrap()
 }
 
-/// Three nodes with a replica each and one without.
+/// Starts three nodes with a replica and one without.
 pub async fn lab() -> (Lab, Vec<Option<Plane>>) {
     let mut lab = Lab::new(VOTERS as usize + 1, Settings::default()).await;
     lab.found(GROUP, VOTERS).await;
@@ -291,7 +292,7 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
         let sequence = planes_ref[at].publish(n).await;
         assert!(sequence.get() > last, "message {n} got {sequence} after {last}");
         last = sequence.get();
-        // Acknowledged here, seen there: by sequence, as the last of its subject, and as the first of its time.
+        // Another node must find the message by sequence, by subject and by time.
         let reader = planes_ref[(n as usize + 1 + n as usize / 4) % planes_ref.len()];
         let stream = reader.stream();
         let access = reader.broker.shard(&stream, 0).unwrap();
@@ -319,7 +320,7 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
         let tail = plane.read(Start::Last(3), 3).await;
         assert_eq!(tail, expected[21..], "node {}", at + 1);
     }
-    // What a refusal says does not depend on the node.
+    // A rejection is the same on every node.
     for plane in &planes_ref {
         let expect = v1::Expectation {
             last_sequence: Some(7),
@@ -332,8 +333,8 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
     end(lab, planes).await;
 }
 
-/// A producer's session: numbers from 1, a window of them under way; what is answered as not stored is sent again, from
-/// there on, as the client does. Gives each number's sequence, and checks that errors come only after a long wait.
+/// Runs a producer session with a window of in-flight messages, and resends from the first failure as the client does.
+/// Returns the stream sequence of each message, and checks that errors occur only after a long wait.
 async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
     const WINDOW: u64 = 64;
     let mut sequences: Vec<u64> = Vec::new();
@@ -357,12 +358,12 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
                 });
                 plane.broker.submit(&plane.access(), item);
                 sent += 1;
-                // Slow enough that the leader's end falls into it.
+                // Publish slowly enough that the leader is killed mid-session.
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
             let answer = tokio::time::timeout(TIMEOUT, rx.recv()).await;
             let (tag, outcome) = answer.expect("an outcome in time").expect("an outcome");
-            assert_eq!(tag, answered, "answers come in order");
+            assert_eq!(tag, answered, "responses arrive in order");
             answered += 1;
             match outcome {
                 Ok(ItemOutcome::Stored(stored)) if broken.is_none() => sequences.push(stored.first.get()),
@@ -378,10 +379,7 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
         }
         if let Some(tag) = broken {
             let took = begun.elapsed();
-            assert!(
-                took > Duration::from_secs(2),
-                "number {tag} was given up after {took:?}"
-            );
+            assert!(took > Duration::from_secs(2), "number {tag} failed after only {took:?}");
         }
     }
     sequences
@@ -419,7 +417,7 @@ async fn producers_elsewhere_outlive_the_leader_in_order_and_exactly_once() {
     assert_eq!(
         outside.len(),
         3 * COUNT as usize,
-        "as many as were published, once each"
+        "every message is stored exactly once"
     );
     assert_eq!(outside, beside);
     for ((sequence, _), n) in outside.iter().zip(1..) {
@@ -452,7 +450,7 @@ async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() 
         let begun = Instant::now();
         loop {
             let error = plane.publish_once(7, None).await.unwrap_err();
-            // One may still have been on its way to the leader that ended.
+            // Retry, because a publish may still have been in flight to the dead leader.
             if error.retry_class() == RetryClass::DidNotHappen
                 && let PublishError::NoQuorum { reach, .. } = error
             {
@@ -469,7 +467,7 @@ async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() 
             .await;
         assert_eq!(read.unwrap_err().retry_class(), RetryClass::DidNotHappen);
     }
-    // One comes back, and everything goes on.
+    // One node returns, which restores the quorum.
     lab.restart(leader, GROUP).await;
     planes[leader] = Some(Plane::start(lab.node(leader)));
     for at in [survivor, OUTSIDER, leader] {
@@ -480,7 +478,7 @@ async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() 
     end(lab, planes).await;
 }
 
-/// A numbered message, sent again as it was until there is an answer of the shard.
+/// Publishes a message with a producer stamp, and retries until the shard responds.
 async fn numbered(plane: &Plane, producer_id: u64, sequence: u64, n: u64) -> ItemOutcome {
     let begun = Instant::now();
     loop {
@@ -497,9 +495,9 @@ async fn numbered(plane: &Plane, producer_id: u64, sequence: u64, n: u64) -> Ite
     }
 }
 
-/// Sessions end with batches on their way, and the next one goes on with the number that it is told. That number is final: what
-/// the new session sends is stored, and its acks are for its own messages. What nobody waited for any more when its turn came is
-/// not stored at all.
+/// A session ends with batches in flight, and the next session resumes from the sequence number that the server
+/// reports. That number is final: the new session's messages are stored and its acks refer to them. A batch whose
+/// session had already ended is not stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_comes_back_goes_on_behind_what_was_under_way() {
     const LEFT: u64 = 5;
@@ -547,7 +545,7 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
     end(lab, planes).await;
 }
 
-/// A dedicated group ends with its stream, so no leader is left to reject the purge.
+/// A dedicated group is deleted with its stream, so no leader is left to reject the purge.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_purge_of_a_stream_that_was_just_removed_says_so() {
     let (lab, planes) = lab().await;

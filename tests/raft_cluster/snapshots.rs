@@ -1,4 +1,4 @@
-//! A replica that the log cannot catch up any more gets the state itself.
+//! Snapshot transfers to replicas that cannot catch up from the log.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use rand::{Rng as _, SeedableRng as _};
 
 use super::lab::*;
 
-/// Keeps nothing for those who are behind.
+/// Returns settings that retain no log for lagging replicas.
 pub fn forgetful() -> Settings {
     Settings {
         keep: LogKeep::of(0),
@@ -17,13 +17,13 @@ pub fn forgetful() -> Settings {
     }
 }
 
-/// Flushes and waits until every running replica has purged its log up to about now.
+/// Flushes every running replica and waits until it has purged the entries applied so far.
 pub async fn purge(lab: &Lab) {
     let leader = lab.leader(GROUP).await;
     let goal = lab.node(leader).group(GROUP).status().last_applied;
     for node in lab.running().filter(|n| n.groups.get(GROUP).is_some()) {
         let group = node.group(GROUP);
-        until("applied", || group.status().last_applied >= goal).await;
+        until("the entries are applied", || group.status().last_applied >= goal).await;
         node.flush().await;
         until("the log is purged", || group.report().purged >= goal).await;
     }
@@ -38,7 +38,7 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     let behind = (lab.leader(GROUP).await + 1) % 3;
     lab.kill(behind).await;
     lab.publish(GROUP, 30..120, 3_000).await;
-    // Trimmed on the others only: what the replica that is behind still has must go.
+    // The lagging replica misses this trim, so the snapshot must remove those messages.
     lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 21)).await;
     purge(&lab).await;
     lab.publish(GROUP, 120..130, 1_000).await;
@@ -47,9 +47,9 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     lab.converge(GROUP).await;
     lab.holds(behind, GROUP, 20..130);
     let group = lab.node(behind).group(GROUP);
-    assert!(group.report().purged.is_some(), "its log begins behind the snapshot");
+    assert!(group.report().purged.is_some(), "the log starts after the snapshot");
     drop(group);
-    // What was installed survives a crash of the replica, and so does what was applied on top of it.
+    // The snapshot and the entries applied after it survive a crash.
     lab.publish(GROUP, 130..140, 1_000).await;
     lab.converge(GROUP).await;
     lab.kill(behind).await;
@@ -57,7 +57,7 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     lab.restart(behind, GROUP).await;
     lab.converge(GROUP).await;
     lab.holds(behind, GROUP, 20..150);
-    // And it can lead.
+    // The replica can also become the leader.
     let leader = lab.leader(GROUP).await;
     if leader != behind {
         let to = replica(GROUP, behind as u64 + 1);
@@ -72,11 +72,11 @@ async fn a_replica_behind_the_purged_log_gets_a_snapshot() {
     lab.end().await;
 }
 
-/// Who was away for a moment needs no snapshot, though the one that leads by then was a follower while it was away.
+/// A replica needs no snapshot after a short outage, even if the current leader was a follower during the outage.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_away_is_caught_up_from_the_log_whoever_leads() {
     let settings = Settings {
-        // A snapshot would be seen.
+        // Slow enough that a snapshot would be noticed.
         tune: slow,
         ..Settings::default()
     };
@@ -101,7 +101,7 @@ async fn who_was_away_is_caught_up_from_the_log_whoever_leads() {
     lab.publish(GROUP, 165..166, 1_000).await;
     let goal = lab.node(next).group(GROUP).status().last_applied;
     lab.restart(away, GROUP).await;
-    until("it has caught up", || {
+    until("the replica has caught up", || {
         assert_eq!(received(&lab, away), None, "a snapshot is sent");
         lab.node(away).group(GROUP).status().last_applied >= goal
     })
@@ -134,8 +134,8 @@ async fn a_new_replica_begins_with_a_snapshot() {
     lab.end().await;
 }
 
-/// While a snapshot travels, the leader goes on, flushes and would purge; the replica must be able to follow from
-/// the snapshot by the log, or it would need the next one for ever.
+/// The leader keeps writing and flushing during a transfer. It must retain the entries after the snapshot, or the
+/// replica would need one snapshot after another.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_log_is_kept_while_a_snapshot_travels() {
     let mut settings = forgetful();
@@ -162,14 +162,14 @@ async fn the_log_is_kept_while_a_snapshot_travels() {
     let running = lab.node(leader).peers.transfers();
     if !running.is_empty() {
         let now = lab.node(leader).group(GROUP).report().purged;
-        assert_eq!(now, purged, "purged under a snapshot that travels: {running:?}");
+        assert_eq!(now, purged, "the log was purged during a transfer: {running:?}");
     }
     lab.converge(GROUP).await;
     lab.holds(behind, GROUP, 0..75);
     lab.end().await;
 }
 
-/// A lab in which one replica has missed `missed` messages of 60 kB that the logs of the others have no more.
+/// Returns a cluster in which one stopped replica has missed `missed` messages of 60 kB that the others have purged.
 async fn fallen_behind(bytes_per_second: fn(&mut PeerConfig), had: u64, missed: u64) -> (Lab, usize) {
     let mut settings = forgetful();
     settings.tune = bytes_per_second;
@@ -189,7 +189,7 @@ fn slow(config: &mut PeerConfig) {
     config.snapshot_bytes_per_second = 2 << 20;
 }
 
-/// The snapshot that a node receives, if one is under way.
+/// Returns the snapshot that the node is receiving, if any.
 fn received(lab: &Lab, at: usize) -> Option<SnapshotProgress> {
     let all = lab.node(at).groups.snapshots();
     all.into_iter().find(|s| s.way == SnapshotWay::Received)
@@ -197,31 +197,31 @@ fn received(lab: &Lab, at: usize) -> Option<SnapshotProgress> {
 
 async fn incoming_is_empty(lab: &Lab, at: usize) {
     let incoming = lab.node(at).store.options().dir.join("incoming");
-    until("what was received is removed", || {
+    until("the staged files are removed", || {
         std::fs::read_dir(&incoming).map_or(0, Iterator::count) == 0
     })
     .await;
 }
 
-/// A sender that dies in the middle: another one goes on where it was.
+/// The sender dies midway, and the next leader resumes the transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_sender_goes_on_where_one_broke_off() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
     let leader = lab.leader(GROUP).await;
-    until("half of it is there", || {
+    until("half of the snapshot has arrived", || {
         received(&lab, behind).is_some_and(|s| s.bytes > 3_500_000)
     })
     .await;
     lab.kill(leader).await;
     let mut seen = None;
-    until("it goes on", || {
+    until("the transfer resumes", || {
         seen = received(&lab, behind).filter(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 0);
         seen.is_some()
     })
     .await;
     let seen = seen.unwrap();
-    // What was on its way, and what differs between two leaders' terms, comes again.
+    // Data that was in flight, or that differs between the two leaders' terms, is sent again.
     assert!(seen.reused_bytes > 2_000_000, "{seen:?}");
     assert!(
         seen.total_bytes < 5_500_000 && seen.left_bytes() <= seen.total_bytes,
@@ -235,19 +235,18 @@ async fn another_sender_goes_on_where_one_broke_off() {
     tokio::time::timeout(Duration::from_secs(60), lab.end()).await.unwrap();
 }
 
-/// The same after the receiver was restarted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_that_was_restarted_goes_on_where_it_was() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
-    until("half of it is there", || {
+    until("half of the snapshot has arrived", || {
         received(&lab, behind).is_some_and(|s| s.bytes > 3_500_000)
     })
     .await;
     lab.kill(behind).await;
     lab.publish(GROUP, 121..123, 60_000).await;
     lab.restart(behind, GROUP).await;
-    until("it goes on", || {
+    until("the transfer resumes", || {
         received(&lab, behind).is_some_and(|s| s.phase > SnapshotPhase::Comparing && s.reused_bytes > 2_000_000)
     })
     .await;
@@ -257,16 +256,16 @@ async fn a_receiver_that_was_restarted_goes_on_where_it_was() {
     lab.end().await;
 }
 
-/// A replica that has most of it already: batches that it has stay where they are.
+/// Batches that the replica already has are not transferred.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_a_little_behind_gets_what_differs() {
     let (mut lab, behind) = fallen_behind(slow, 120, 8).await;
-    // Also below its tail: the first ones go, one in the middle is removed.
+    // Also change the data below the replica's tail by trimming its first messages.
     lab.propose(GROUP, purge_before(SHARD_OF(GROUP), 15)).await;
     purge(&lab).await;
     lab.restart(behind, GROUP).await;
     let mut seen = None;
-    until("it is compared", || {
+    until("the comparison has finished", || {
         seen = received(&lab, behind).filter(|s| s.phase > SnapshotPhase::Comparing);
         seen.is_some()
     })
@@ -276,7 +275,7 @@ async fn who_is_a_little_behind_gets_what_differs() {
     assert!(seen.total_bytes < 2_500_000, "{seen:?}");
     lab.converge(GROUP).await;
     lab.holds(behind, GROUP, 14..128);
-    // What stayed is as durable as what came.
+    // Reused data is as durable as transferred data.
     lab.kill(behind).await;
     lab.restart(behind, GROUP).await;
     lab.converge(GROUP).await;
@@ -284,11 +283,12 @@ async fn who_is_a_little_behind_gets_what_differs() {
     lab.end().await;
 }
 
-/// Either side, or both, end anywhere between the first word and the switch; messages are published all the while.
+/// The sender or the receiver is killed at a random point between the offer and the installation, while publishing
+/// continues.
 #[tokio::test(flavor = "multi_thread")]
 async fn either_side_may_end_at_any_moment() {
     let seed = std::env::var("SNAPSHOT_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-    println!("seed {seed} (SNAPSHOT_SEED={seed} does it again)");
+    println!("seed {seed} (reproduce with SNAPSHOT_SEED={seed})");
     let mut rng = StdRng::seed_from_u64(seed);
     let fast = |config: &mut PeerConfig| config.snapshot_bytes_per_second = 16 << 20;
     let (mut lab, behind) = fallen_behind(fast, 20, 100).await;
@@ -297,9 +297,9 @@ async fn either_side_may_end_at_any_moment() {
     for _ in 0..8 {
         let after = Duration::from_millis(rng.random_range(0..900));
         let begun = std::time::Instant::now();
-        // A moment counted from the first word, or from the last: then it may be the switch.
+        // Crash either at a random time after the transfer starts, or during the installation.
         if rng.random_bool(0.5) {
-            until("it is received, or it is done", || {
+            until("the transfer has started or finished", || {
                 received(&lab, behind).is_some() || begun.elapsed() > Duration::from_secs(2)
             })
             .await;
@@ -307,7 +307,7 @@ async fn either_side_may_end_at_any_moment() {
                 .await
                 .ok();
         } else {
-            until("it is installed, or it is done", || {
+            until("the installation has started or finished", || {
                 received(&lab, behind).is_some_and(|s| s.phase == SnapshotPhase::Installing)
                     || begun.elapsed() > Duration::from_secs(2)
             })
@@ -321,7 +321,7 @@ async fn either_side_may_end_at_any_moment() {
         };
         lab.kill(ends).await;
         next += 1;
-        // Two of three are there: it may have been stored before, or is now; once more does no harm.
+        // Two of three nodes are up. A message may be stored twice, which is harmless here.
         lab.publish(GROUP, next..next + 3, 60_000).await;
         next += 3;
         if ends != behind && rng.random_bool(0.5) {
@@ -332,18 +332,19 @@ async fn either_side_may_end_at_any_moment() {
     tokio::time::timeout(TIMEOUT, lab.converge(GROUP)).await.unwrap();
     lab.holds(behind, GROUP, 0..120);
     lab.holds(behind, GROUP, next - 3..next);
-    // The log may have caught it up after a part was received: that goes when it was not needed for a while.
+    // The replica may have caught up from the log after a partial transfer. The staged files then remain until they
+    // expire.
     lab.node(behind).store.state().sweep_incoming(Duration::ZERO);
     incoming_is_empty(&lab, behind).await;
     lab.end().await;
 }
 
-/// A file that is damaged after it was received is found before the switch, and only what is in it comes again.
+/// Damage to a staged file is detected before the installation, and only that file's data is resent.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_incoming_is_found_and_made_good() {
     let (mut lab, behind) = fallen_behind(slow, 1, 120).await;
     lab.restart(behind, GROUP).await;
-    until("a part of it is there", || {
+    until("part of the snapshot has arrived", || {
         received(&lab, behind).is_some_and(|s| s.bytes > 2_000_000)
     })
     .await;
@@ -363,13 +364,16 @@ async fn damage_in_incoming_is_found_and_made_good() {
     bytes[middle] ^= 4;
     std::fs::write(&file, bytes).unwrap();
     let mut most = 0;
-    until("it is installed", || {
+    until("the snapshot is installed", || {
         let now = received(&lab, behind);
         most = most.max(now.as_ref().map_or(0, |s| s.bytes));
         now.is_none()
     })
     .await;
-    assert!(most < total + 1_500_000, "{most} bytes came of {total}: too much again");
+    assert!(
+        most < total + 1_500_000,
+        "received {most} bytes for a snapshot of {total}: too much was resent"
+    );
     lab.converge(GROUP).await;
     lab.holds(behind, GROUP, 0..121);
     incoming_is_empty(&lab, behind).await;

@@ -1,4 +1,4 @@
-//! Replicas that became unequal before entries had feature level 2: they are found, and rebuilt from the others.
+//! Replicas that diverged under feature level 1 are detected and rebuilt from the others.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,10 @@ use prost::Message;
 use super::catalog::{Plane, enter};
 use super::lab::*;
 
-/// Batches that one entry looks at.
+/// Maximum number of batches that one entry examines.
 const STEP: u32 = 3;
 
-/// Three nodes with a stream. One of them holds something else than the others.
+/// Three nodes with a stream, where one replica has diverged from the others.
 struct Unequal {
     lab: Lab,
     planes: Vec<Plane>,
@@ -60,7 +60,7 @@ impl Unequal {
         let stream = loop {
             match planes[0].control.create_stream(spec(3), String::new()).await {
                 Ok((stream, _)) => break stream,
-                // The others are not there yet.
+                // The other nodes are not ready yet.
                 Err(error) => assert!(begun.elapsed() < TIMEOUT, "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -83,7 +83,7 @@ impl Unequal {
         for n in 0..20 {
             lab.propose(group, publish(shard, n, 100)).await;
         }
-        // From here on each replica has the oldest batch at hand, ...
+        // From here on, every replica has the oldest batch cached.
         lab.propose(group, purge_as_before(shard, 2)).await;
         lab.converge(group).await;
         let odd = (lab.leader(group).await + 1) % 3;
@@ -93,8 +93,8 @@ impl Unequal {
         lab.start(odd).await;
         planes.insert(odd, Plane::start(&lab, odd, own[odd]).await);
         let groups = lab.node(odd).groups.clone();
-        until("its replica runs again", || groups.holds(group)).await;
-        // ... but this one has to read it, which counted.
+        until("the replica is running again", || groups.holds(group)).await;
+        // The restarted replica has to read that batch, which counts against the limit at feature level 1.
         lab.propose(group, purge_as_before(shard, 18)).await;
         let replica = lab.node(odd).group(group).replica;
         let unequal = Self {
@@ -108,7 +108,7 @@ impl Unequal {
         let floors = || [0, 1, 2].map(|at| unequal.floor(at).get());
         let mut expected = [2 + u64::from(STEP); 3];
         expected[odd] -= 1;
-        until("one holds more than the others", || floors() == expected).await;
+        until("one replica has trimmed less than the others", || floors() == expected).await;
         unequal
     }
 
@@ -134,19 +134,19 @@ async fn a_replica_that_differs_leads_no_more_and_is_rebuilt() {
     drop(leader);
     let view = &lab.node(unequal.odd).view;
     let odd_node = NodeId::new(unequal.odd as u64 + 1);
-    until("another replica takes its place", || {
-        let record = view.group_record(group).expect("it is known");
+    until("the replica is replaced", || {
+        let record = view.group_record(group).expect("the group exists");
         let there = record.replicas.iter().find(|replica| replica.node_id == odd_node.get());
         record.change.is_none() && there.is_some_and(|there| there.replica_id != unequal.replica.get())
     })
     .await;
-    // The same bytes everywhere.
+    // All replicas hold the same bytes again.
     lab.converge(group).await;
     assert_eq!([0, 1, 2].map(|at| unequal.floor(at).get()), [2 + u64::from(STEP); 3]);
     unequal.end().await;
 }
 
-/// Adopted as it was, the shard would have stood still on the replica that differs.
+/// Without a rebuild first, the adoption would have stalled on the diverged replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shard_moves_when_its_replicas_are_equal() {
     let unequal = Unequal::new().await;
@@ -155,19 +155,19 @@ async fn a_shard_moves_when_its_replicas_are_equal() {
     let fewer = control.update_stream(spec(1), &paths, ("", None), String::new());
     fewer.await.unwrap();
     until("the shard is in a group of its own", || {
-        let stream = control.view().stream("default", "s").expect("it is there");
+        let stream = control.view().stream("default", "s").expect("the stream exists");
         let record = control.view().group_record(stream.shards[0].group);
         let is_settled = record.is_some_and(|record| record.replicas.len() == 1 && record.change.is_none());
         stream.shards[0].group != unequal.group && is_settled && control.view().moves_of(unequal.group).is_empty()
     })
     .await;
-    let record = control.view().group_record(unequal.group).expect("it is there");
+    let record = control.view().group_record(unequal.group).expect("the group exists");
     assert!(
         record
             .replicas
             .iter()
             .all(|replica| replica.replica_id != unequal.replica.get()),
-        "it was rebuilt first"
+        "the diverged replica was rebuilt first"
     );
     unequal.end().await;
 }
