@@ -1,5 +1,5 @@
-//! What is asked of a node, by those who are not in it: proposals, reads, changes of members. Runs as a task of the node
-//! and puts its answer where the simulation finds it.
+//! Requests that the simulation sends to a node: proposals, reads and membership changes. Each runs as a task on the
+//! node and pushes its response to a shared queue.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,26 +17,26 @@ use super::invariants::log_matching::Leader;
 #[derive(Debug, Clone)]
 pub enum Ask {
     Propose(Bytes),
-    /// As `Propose`, but answered when the entry is in the leader's hands: a planted bug.
+    /// A planted bug: like `Propose`, but responds as soon as the leader has queued the entry.
     ProposeCarelessly(Bytes),
     Read(ShardId),
     AddLearner(ReplicaId),
     Change(BTreeSet<ReplicaId>),
     HandOver(ReplicaId),
-    /// Apply so much, and flush.
+    /// Waits until this index is applied, then flushes.
     Flush(LogIndex),
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum AskResult {
-    /// Index and leader of the entry, and what applying it answered.
+    /// The entry's index, its leader, and the result of applying it.
     Applied(u64, Leader, Applied),
-    /// It is said to be done; nobody knows where.
+    /// Acknowledged before commit, so the position is unknown.
     Early,
     Tail(Sequence),
     Done,
     Failed(RetryClass, Option<ReplicaId>, String),
-    /// The node ended first, or did not answer in time.
+    /// The node crashed or did not respond in time.
     Lost,
 }
 
@@ -53,10 +53,10 @@ impl AskResult {
 
 pub type Answers = Arc<Mutex<Vec<(u64, AskResult)>>>;
 
-/// How long a change of leaders may take.
+/// Timeout for a leadership transfer or a flush.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Begins to work on it. Answered in `answers` under this id.
+/// Executes a request and pushes the response to `responses` under `id`.
 pub async fn serve(id: u64, group: Group, groups: Arc<Groups>, ask: Ask, answers: Answers) {
     let reply = answer(&group, &groups, ask).await;
     answers.lock().push((id, reply));
@@ -76,7 +76,7 @@ async fn answer(group: &Group, groups: &Groups, ask: Ask) -> AskResult {
         },
         Ask::ProposeCarelessly(command) => {
             if !group.status().is_leader {
-                return AskResult::Failed(RetryClass::DidNotHappen, group.status().leader, "does not lead".into());
+                return AskResult::Failed(RetryClass::DidNotHappen, group.status().leader, "not the leader".into());
             }
             match group.propose(command).await {
                 Ok(_) => AskResult::Early,
@@ -91,19 +91,19 @@ async fn answer(group: &Group, groups: &Groups, ask: Ask) -> AskResult {
     }
 }
 
-/// As the control plane does it (`control/executor/moves`).
+/// Mirrors the flush step of the control plane's shard move executor.
 async fn flush(group: &Group, groups: &Groups, index: LogIndex) -> AskResult {
     if !group.wait_applied(index, TIMEOUT).await {
-        return failed("it has not applied so much");
+        return failed("the index has not been applied");
     }
     match groups.state().flush() {
         Ok(()) if groups.state().durable_applied(group.id) >= Some(index) => AskResult::Done,
-        Ok(()) => failed("not flushed so far"),
+        Ok(()) => failed("the index has not been flushed"),
         Err(e) => failed(e),
     }
 }
 
-/// Removes what a removed replica has left.
+/// Deletes the data of a removed replica.
 pub async fn clear_out(groups: Arc<Groups>, group: GroupId) -> AskResult {
     match groups.clear_out(group).await {
         Ok(()) => AskResult::Done,
@@ -111,7 +111,7 @@ pub async fn clear_out(groups: Arc<Groups>, group: GroupId) -> AskResult {
     }
 }
 
-/// As the broker does it (`broker/lookup`), but that whoever asks has come to the node that leads.
+/// Mirrors the broker's linearizable lookup, except that the request is not forwarded to the leader.
 async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<AskResult, String> {
     let shared = groups.directory().get(shard).ok_or("there is no such shard here")?;
     let mut group = group.clone();
@@ -120,14 +120,13 @@ async fn read(group: &Group, groups: &Groups, shard: ShardId) -> Result<AskResul
     }
     for _ in 0..4 {
         group.read_barrier().await.map_err(|e| e.to_string())?;
-        // What the former group has applied, or the replica here has, shows that the shard went on: then the new one has the
-        // last word.
+        // If the shard has moved on, repeat the barrier in its new group.
         let Some(next) = shared.went_on_from(group.id) else {
             return Ok(AskResult::Tail(shared.positions().tail));
         };
         group = groups.get(next).ok_or("the next group has no replica here")?;
     }
-    Err("the shard goes from group to group".into())
+    Err("the shard keeps moving between groups".into())
 }
 
 async fn propose(group: &Group, command: Bytes) -> Result<(u64, Leader, Applied), ProposeError> {

@@ -1,5 +1,5 @@
-//! Members that come and go, and leaders that hand over: what a group's catalog would ask for, step by step, whoever leads
-//! meanwhile.
+//! Random membership changes and leadership transfers, driven step by step as the control plane would, across leader
+//! changes.
 
 use std::collections::BTreeSet;
 
@@ -12,18 +12,18 @@ use super::net::{MS, NodeNo};
 use super::node::{Wanted, replica};
 use super::world::{Asker, Due, World};
 
-/// A replica on its way into a group, and one on its way out.
+/// A replica that is joining a group, and the replica that it replaces.
 #[derive(Debug, Clone, Copy)]
 pub struct Swap {
     pub new: ReplicaId,
     pub old: ReplicaId,
 }
 
-/// One that lacks no more than this has nearly everything.
+/// Maximum lag in entries at which a learner counts as caught up.
 const LAG_MAX: u64 = 50;
 
 impl World {
-    /// The next step of each group, and when to look again.
+    /// Advances each group's membership change and schedules the next step.
     pub fn change(&mut self) -> Verdict {
         let next = self.now + self.rng.range(50, 400) * MS;
         self.at(next, Due::Change);
@@ -36,17 +36,18 @@ impl World {
         Ok(())
     }
 
-    /// A node hears, sooner or later, that its replica was removed, and removes what that has left.
+    /// Eventually deletes a removed replica's data from its node.
     fn leave(&mut self, group: GroupId, old: ReplicaId, no: NodeNo) -> Verdict {
         if self.nodes[no - 1].run.is_none() || self.is_clearing(old) || !(self.quiet || self.rng.one_in(4)) {
             return Ok(());
         }
         self.node(no).wanted.retain(|w| w.replica != old);
-        self.note(format_args!("n{no} removes what {old} has left"));
+        self.note(format_args!("n{no} deletes the data of {old}"));
         self.entrust(no, Asker::Emptied(old), |run| ask::clear_out(run.groups.clone(), group))
     }
 
-    /// The node has removed it. Once in a while it believes later, from an old copy of the catalog, that it has it still.
+    /// Handles a completed deletion. Sometimes the node later tries to restart the replica, as it would with a stale
+    /// catalog.
     pub fn emptied(&mut self, old: ReplicaId, reply: &AskResult) {
         self.note(format_args!("{old} is removed: {reply:?}"));
         let Some((group, no)) = self.former.get(&old).copied().filter(|_| *reply == AskResult::Done) else {
@@ -77,7 +78,7 @@ impl World {
             return Ok(());
         }
         let swap = match self.swaps.get(&group).copied() {
-            // The leader that began it has ended.
+            // The leader that started the change has failed.
             Some(swap) if members.joint => {
                 let wanted = members.voters.iter().copied().filter(|r| *r != swap.old).collect();
                 return self.ask_change(leader_no, group, Ask::Change(wanted));
@@ -96,7 +97,7 @@ impl World {
         let ask = if !members.contains(swap.new) {
             Ask::AddLearner(swap.new)
         } else if members.voters.contains(&swap.new) {
-            // It is there; the old one went before.
+            // The new replica is already a voter.
             return Ok(());
         } else if lag.is_some_and(|lag| lag <= LAG_MAX) {
             let candidate = members.voters.iter().find(|r| **r != swap.old).copied();
@@ -121,8 +122,8 @@ impl World {
 
     fn ask_change(&mut self, no: NodeNo, group: GroupId, ask: Ask) -> Verdict {
         let what = format!("{group} {ask:?}");
-        self.note(format_args!("n{no} is asked: {what}"));
-        // So that it is not asked again at once.
+        self.note(format_args!("n{no} receives: {what}"));
+        // Do not repeat the request immediately.
         self.busy.insert(group, self.now + 500 * MS);
         self.ask(no, group, ask, Asker::Change(what)).map(drop)
     }
@@ -136,11 +137,11 @@ impl World {
             }
             return Ok(());
         }
-        // Where shards are on their way nothing else changes.
+        // The membership is frozen while shards are moving.
         if self.catalog.moves(group) {
             return Ok(());
         }
-        // A node gets another replica of a group once the former one's data is gone.
+        // A node gets a new replica of a group only after the old replica's data is deleted.
         let has = |no: NodeNo| self.nodes[no - 1].wanted.iter().any(|w| w.group == group && !w.gone);
         let had = |no: NodeNo| self.former.values().any(|left| *left == (group, no));
         let free: Vec<NodeNo> = (1..=self.scene.nodes).filter(|no| !has(*no) && !had(*no)).collect();
@@ -149,7 +150,7 @@ impl World {
         }
         let (mut no, mut old) = (*self.rng.pick(&free), *self.rng.pick(&voters));
         if self.scene.moves && !self.rng.one_in(4) {
-            // To where another group is, if that is elsewhere: only there can shards go.
+            // Prefer the nodes of the other group, because shards move only between groups on the same nodes.
             let others = self.scene.groups.iter().map(|(other, _)| *other);
             let other = others
                 .filter(|other| *other != group)
@@ -170,7 +171,7 @@ impl World {
             origin: Origin::Join,
             gone: false,
         };
-        self.note(format_args!("{group}: {new} on n{no} is to come, {old} to go"));
+        self.note(format_args!("{group}: replacing {old} with {new} on n{no}"));
         let floor = self.catalog.floor(group);
         let node = self.node(no);
         node.wanted.push(wanted.clone());
@@ -179,9 +180,9 @@ impl World {
         self.slice(no)
     }
 
-    /// A replica has left its group.
+    /// Records that a replica has left its group.
     fn given_up(&mut self, group: GroupId, old: ReplicaId) {
-        self.note(format_args!("{group}: {old} has gone"));
+        self.note(format_args!("{group}: {old} has left"));
         if let Some(no) = self.places.get(&old).copied() {
             self.former.insert(old, (group, no));
         }

@@ -1,4 +1,5 @@
-//! A consumer in each shard, and its clients: they come and go, acknowledge most of what they get, and repeat what is not answered.
+//! One consumer per shard, with clients that connect and disconnect, acknowledge most messages, and retry unanswered
+//! requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,11 +23,11 @@ const CONSUMER: u64 = 1;
 const CLIENTS: usize = 2;
 const ACK_WAIT_US: u64 = 400_000;
 
-/// What a client says and asks for. It is repeated until it is answered.
+/// A client's acks and claim. Retried until it gets a response.
 #[derive(Debug, Clone)]
 struct Request {
     acks: Vec<u64>,
-    /// A session that is over.
+    /// A session that has ended.
     ended: Option<u64>,
     claim: pb::Claim,
 }
@@ -47,7 +48,8 @@ pub struct Consumers {
     claimers: Vec<Claimer>,
     made: BTreeSet<ShardId>,
     sessions: u64,
-    /// A planted bug: what nodes hand out next that have led before, by their boot.
+    /// For a planted bug: the next sequence as each node remembers it from its last time as leader, by node, boot and
+    /// shard.
     remembered_next: BTreeMap<(NodeNo, u64, ShardId), u64>,
 }
 
@@ -66,7 +68,7 @@ impl World {
         self.consumers.sessions
     }
 
-    /// The next step with each client, and when to look again.
+    /// Advances each client and schedules the next step.
     pub fn consume(&mut self) -> Verdict {
         let next = self.now + self.rng.range(5, 60) * MS;
         self.at(next, Due::Consume);
@@ -99,7 +101,7 @@ impl World {
         Ok(())
     }
 
-    /// What a node has of a shard's consumer, and the shard's next sequence.
+    /// Returns the consumer's status on a node, and the shard's tail.
     fn consumer_status(&self, no: NodeNo, shard: ShardId) -> Option<(Arc<ConsumerStatus>, u64)> {
         let shared = self.nodes[no - 1].run.as_ref()?.groups.directory().get(shard)?;
         Some((shared.consumer(CONSUMER)?, shared.positions().tail.get()))
@@ -142,7 +144,7 @@ impl World {
                 }
             }
         };
-        // So that an answer that comes at once finds it.
+        // Set this first, because the response may arrive immediately.
         let claimer = &mut self.consumers.claimers[at];
         (claimer.waiting, claimer.asked_at) = (true, self.now);
         let ask = Ask::Propose(command(op));
@@ -155,7 +157,7 @@ impl World {
     fn begin_request(&mut self, at: usize) {
         let mut ended = None;
         if !self.quiet && self.rng.one_in(20) {
-            // Another client. Nobody hears what became of the one before, or it has said goodbye.
+            // Replace the client. The old one either vanishes or closes its session.
             let session = self.new_session();
             let claimer = &mut self.consumers.claimers[at];
             let former = std::mem::replace(&mut claimer.session, session);
@@ -203,15 +205,17 @@ impl World {
         consume
     }
 
-    /// A client's request was answered, or not.
+    /// Handles the response to a client's request.
     pub fn on_claimer_reply(&mut self, at: usize, reply: &AskResult) -> Verdict {
         let claimer = &mut self.consumers.claimers[at];
         claimer.waiting = false;
         let outcome = match reply {
             AskResult::Applied(_, _, Applied::Command(outcome)) => outcome,
-            AskResult::Failed(RetryClass::CannotWork, _, why) => return Err(broken("nothing is refused", why.clone())),
+            AskResult::Failed(RetryClass::CannotWork, _, why) => {
+                return Err(broken("no valid request is rejected", why.clone()));
+            }
             _ if self.scene.planted == Some(Planted::AckMovesNext) => {
-                // The messages were sent, and that is not recorded.
+                // The messages were delivered, but the delivery was not recorded.
                 claimer.request = None;
                 return Ok(());
             }
@@ -239,28 +243,29 @@ impl World {
                     }
                 }
             }
-            // It has moved: the next request goes to its new group.
+            // The shard has moved. The next request goes to its new group.
             GroupOutcome::Moved { .. } | GroupOutcome::NoShard => {}
-            other => return Err(broken("a consumer stays", format!("{other:?}"))),
+            other => return Err(broken("a consumer is never lost", format!("{other:?}"))),
         }
         Ok(())
     }
 
-    /// Whether everything of a shard is acknowledged.
+    /// Returns whether every message of the shard has been acknowledged.
     fn is_consumed(&self, shard: ShardId) -> bool {
         let leader = self.catalog.owners.get(&shard).and_then(|owner| self.leader(*owner));
         let found = leader.and_then(|leader| self.consumer_status(leader, shard));
         found.is_some_and(|(status, tail)| status.pending == 0 && status.next == tail)
     }
 
-    /// Whether the clients have nothing to do any more.
+    /// Returns whether all clients are idle and all messages have been acknowledged.
     pub fn all_consumed(&self) -> bool {
         let is_done =
             |claimer: &Claimer| !claimer.waiting && claimer.request.is_none() && self.is_consumed(claimer.shard);
         self.consumers.claimers.iter().all(is_done)
     }
 
-    /// Planted: a leader sends messages before they are recorded as sent, and as it remembers them from when it led before.
+    /// Planted bug: the leader delivers messages before recording the delivery, possibly from state cached in an
+    /// earlier term.
     fn send_first(&mut self, at: usize, leader: NodeNo) -> Verdict {
         let is_old = match self.scene.planted {
             Some(Planted::StaleConsumerState) => true,
@@ -289,7 +294,7 @@ impl World {
         Ok(())
     }
 
-    /// Planted: an ack for a message that the leader does not know to be sent moves the consumer behind it.
+    /// Planted bug: an ack for a message that is not recorded as delivered advances the consumer past it.
     fn ack_that_moves_next(&self, at: usize, leader: NodeNo) -> Option<pb::SetConsumer> {
         let claimer = &self.consumers.claimers[at];
         if self.scene.planted != Some(Planted::AckMovesNext) {

@@ -1,12 +1,12 @@
-//! The disk: real files of a real store, of which a crash takes what was not synced.
+//! The simulated disk: real files of a real store, from which a crash removes unsynced data.
 //!
-//! A write of the committer is synced on the simulation's thread, where [`host`](super::host) sees which bytes of which
-//! file the sync covers. A power failure cuts the write-ahead log anywhere behind these, and gives the witness's slots,
-//! which are never synced while the store runs, as they were some writes ago. `state/` has no write-ahead log: what no
-//! flush has written is gone with the process. A write that was under way may be on disk in full, in part, or not at all.
+//! The committer fsyncs on the simulation thread, where [`host`](super::host) records which bytes each fsync covers. A
+//! power failure truncates the WAL anywhere after those bytes. It also reverts the slots of the witness file, which is
+//! never synced while the store runs, by a few writes. `state/` has no WAL, so unflushed data is lost with the process.
+//! An in-flight write may survive in full, in part or not at all.
 //!
-//! A sync may fail, which ends the node. What it was to store can be read at the next start, and is lost with the power unless the
-//! store has written it again.
+//! An fsync may also fail, which stops the node. The affected data is still readable at the next start, but is lost in
+//! a power failure unless the store has rewritten it.
 
 use std::path::{Path, PathBuf};
 
@@ -15,19 +15,19 @@ use mainstem::storage::Store;
 use super::host;
 use super::rng::Rng;
 
-/// One slot of the witness from the other.
+/// Distance between the slots of the witness file.
 const STRIDE: usize = 4096;
-/// Versions of the witness that a power failure may bring back, beside the synced one.
+/// Number of recent witness versions that a power failure may restore, in addition to the synced one.
 const VERSIONS_MAX: usize = 8;
 
-/// What of a node is on disk.
+/// A node's data directory.
 pub struct Disk {
     dir: PathBuf,
-    /// The witness after each of the last writes.
+    /// Contents of the witness file after each recent write.
     versions: Vec<Vec<u8>>,
 }
 
-/// How much was on disk at some moment.
+/// The state of the disk at one point in time.
 pub struct Mark {
     wal: PathBuf,
     len: u64,
@@ -55,7 +55,7 @@ impl Disk {
         std::fs::read(self.witness_file()).expect("a store has a witness")
     }
 
-    /// The log that is being written.
+    /// Returns the path of the active WAL file.
     fn wal(&self) -> PathBuf {
         let files = std::fs::read_dir(self.dir.join("log")).expect("a store has a log");
         let paths = files.map(|f| f.expect("the folder can be read").path());
@@ -65,7 +65,7 @@ impl Disk {
             .expect("log/ has a write-ahead log")
     }
 
-    /// The store was opened: everything there is, is on disk.
+    /// Records that the store was opened, which makes all existing data durable.
     pub fn opened(&mut self) {
         self.versions.clear();
         let wal = self.wal();
@@ -75,7 +75,7 @@ impl Disk {
         host::note_synced(&self.witness_file(), host::Synced { len: 0, content });
     }
 
-    /// Lets the committer write what waits. True: a sync has covered it.
+    /// Lets the committer write its queue. Returns whether the write was fsynced.
     pub fn commit(&mut self, store: &Store) -> bool {
         let before = host::syncs();
         store.commit_waiting();
@@ -87,17 +87,17 @@ impl Disk {
         synced
     }
 
-    /// Power fails: what failed syncs have left is gone.
+    /// Simulates the loss of data from failed fsyncs in a power failure.
     pub fn lose_unstored(&self) {
         for (path, from) in host::take_unstored(&self.dir) {
-            // The store may have removed it meanwhile.
+            // The store may have deleted the file.
             if let Ok(file) = std::fs::OpenOptions::new().write(true).open(path) {
-                file.set_len(from).expect("the log can be cut");
+                file.set_len(from).expect("the WAL can be truncated");
             }
         }
     }
 
-    /// Before the write that a crash meets half way.
+    /// Records the disk's state before a write that a crash may interrupt.
     pub fn mark(&self) -> Mark {
         let wal = self.wal();
         Mark {
@@ -108,8 +108,8 @@ impl Disk {
         }
     }
 
-    /// The store is closed. The write since the mark, if any, ends anywhere; after a power failure so does what was not
-    /// synced before.
+    /// Simulates a crash after the store has been closed. Truncates the write since `checkpoint` at a random point. If
+    /// `power` is set, earlier unsynced data may be lost too.
     pub fn crash(&mut self, mark: &Mark, power: bool, rng: &mut Rng) -> String {
         let now = len(&mark.wal);
         let from = match power {
@@ -125,8 +125,8 @@ impl Disk {
             let file = std::fs::OpenOptions::new()
                 .write(true)
                 .open(&mark.wal)
-                .expect("the log is there");
-            file.set_len(keep).expect("the log can be cut");
+                .expect("the WAL exists");
+            file.set_len(keep).expect("the WAL can be truncated");
         }
         let mut witness = mark.witness.clone();
         if power {

@@ -1,5 +1,7 @@
-//! Replicas that end for good while their node goes on, as after damage: the planner has each replaced, if may be on the same
-//! node, whose former data goes before the group has changed its members.
+//! Replicas that fail permanently while their node keeps running, as after data corruption.
+//!
+//! The planner replaces each one, possibly on the same node. In that case the old data is deleted before the membership
+//! changes.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +13,7 @@ use super::node::Standing;
 use super::world::World;
 
 impl World {
-    /// Ends a replica for good, of a group that can do without it: nobody else of the group has ended like that.
+    /// Permanently fails one replica of a group that can tolerate it because all its voters are healthy.
     pub fn end_replica(&mut self) -> Verdict {
         let mut found: Vec<(GroupId, ReplicaId, NodeNo)> = Vec::new();
         for group in self.groups() {
@@ -40,19 +42,19 @@ impl World {
         run.groups.give_up(&ended);
         drop(entered);
         self.whole.ended.insert(replica);
-        self.note(format_args!("{replica} of {group} on n{no} ends for good"));
+        self.note(format_args!("{replica} of {group} on n{no} fails permanently"));
         self.slice(no)
     }
 
-    /// Restarts the nodes of replicas that have ended, as an operator does when a group cannot go on without them: with a node that was
-    /// removed by force, a group of a removed stream may have lost its majority.
+    /// Restarts the nodes with failed replicas, as an operator would if a group needs them. The group of a deleted
+    /// stream may have lost its quorum after a forced node removal.
     pub fn restart_ended(&mut self) -> Verdict {
         let ended: BTreeSet<NodeNo> = (self.whole.ended.iter())
             .filter_map(|replica| self.places.get(replica).copied())
             .collect();
         for no in ended {
             if self.nodes[no - 1].run.is_some() {
-                self.note(format_args!("n{no} is restarted, for its replicas that have ended"));
+                self.note(format_args!("n{no} is restarted to recover its failed replicas"));
                 self.crash(no, false)?;
                 self.start(no)?;
                 self.slice(no)?;
@@ -61,7 +63,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether a voter runs, or will once its node is back.
+    /// Returns whether a voter is running, or will run once its node restarts.
     fn is_sound(&self, group: GroupId, voter: ReplicaId) -> bool {
         let Some(node) = self.places.get(&voter).map(|no| &self.nodes[no - 1]) else {
             return false;

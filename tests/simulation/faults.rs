@@ -1,16 +1,16 @@
-//! What goes wrong, by chance.
+//! Random fault injection.
 
 use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::world::{Due, World};
 
 impl World {
-    /// One fault, and when the next one comes.
+    /// Injects one fault and schedules the next.
     pub fn fault(&mut self) -> Verdict {
         if self.quiet {
             return Ok(());
         }
-        // What people ask of a whole cluster takes a while, and a majority of its nodes.
+        // Operator commands take time and need a quorum, so inject faults less often.
         let pace = if self.scene.whole { 3 } else { 1 };
         let next = self.now + self.rng.range(20, 900) * pace * MS;
         self.at(next, Due::Fault);
@@ -30,7 +30,7 @@ impl World {
             0..=2 => self.end_and_start(one, false),
             3..=5 => self.end_and_start(one, true),
             6 => {
-                self.note(format_args!("power fails everywhere"));
+                self.note(format_args!("power fails on all nodes"));
                 for no in 1..=self.nodes.len() {
                     self.end_and_start(no, true)?;
                 }
@@ -54,13 +54,13 @@ impl World {
                 Ok(())
             }
             11..=12 => {
-                self.note(format_args!("nothing passes from n{one} to n{other}"));
+                self.note(format_args!("the link from n{one} to n{other} is cut"));
                 self.net.cut(one, other);
                 Ok(())
             }
             13..=15 => {
                 let mut side = Vec::new();
-                // The leader with all who do not vote, against the other voters; or anyone with anyone.
+                // Either separate the leader and the learners from the other voters, or partition at random.
                 let apart = if self.rng.one_in(2) { self.other_voters() } else { None };
                 for no in 1..=self.nodes.len() {
                     let with = match &apart {
@@ -71,7 +71,7 @@ impl World {
                         side.push(no);
                     }
                 }
-                self.note(format_args!("cut off together: {side:?}"));
+                self.note(format_args!("partition: {side:?}"));
                 for a in 1..=self.nodes.len() {
                     for b in 1..=self.nodes.len() {
                         if side.contains(&a) != side.contains(&b) {
@@ -82,7 +82,7 @@ impl World {
                 Ok(())
             }
             16..=18 => {
-                self.note(format_args!("the network is whole"));
+                self.note(format_args!("the network is healed"));
                 self.net.heal();
                 Ok(())
             }
@@ -93,19 +93,19 @@ impl World {
                 Ok(())
             }
             _ => {
-                self.note(format_args!("connections of n{one} and n{other} break"));
+                self.note(format_args!("connections between n{one} and n{other} are reset"));
                 self.net.reset(one, other);
                 Ok(())
             }
         }
     }
 
-    /// The nodes of a group's voters but its leader.
+    /// Returns the nodes of a random group's voters, excluding the leader.
     fn other_voters(&mut self) -> Option<Vec<NodeNo>> {
         let groups = self.groups();
         let group = *self.rng.pick(&groups);
         let leader = self.leader(group)?;
-        // As the catalog has it, not as the leader may believe.
+        // Use the true voters, because the leader's own view may be corrupted by a planted bug.
         let nodes = self
             .voters_of(group)
             .into_iter()
@@ -114,7 +114,7 @@ impl World {
     }
 
     pub fn end_and_start(&mut self, no: NodeNo, power: bool) -> Verdict {
-        // In a whole cluster some are replaced meanwhile.
+        // With a control plane, outages are long enough for some nodes to be replaced.
         let away_max = if self.scene.whole { 6_000 } else { 2_500 };
         let back = self.now + self.rng.range(1, away_max) * MS;
         if self.node(no).run.is_some() {
@@ -124,10 +124,10 @@ impl World {
         Ok(())
     }
 
-    /// Nothing goes wrong any more, and what did is put right.
+    /// Stops injecting faults, heals the network and restarts every node.
     pub fn calm(&mut self) -> Verdict {
         self.quiet = true;
-        self.note(format_args!("calm"));
+        self.note(format_args!("all faults are healed"));
         self.net.heal();
         self.net.lose_one_in(0);
         for no in 1..=self.nodes.len() {

@@ -1,13 +1,16 @@
-//! The machine that a simulation believes to run on: its clock, its randomness, its sleep and its syncs.
+//! The simulated operating system: clocks, randomness, event polling and fsync.
 //!
-//! The functions below take the place of libc's in this test binary. On a thread that has [entered](enter) a simulation
-//! time is what the simulation says, random bytes come from its seed (those of hash maps and of `rand`, too), waiting for
-//! events never waits but tells the simulation until when it would have, and what was synced is written down, so that a
-//! power failure can take the rest. On every other thread (RocksDB has some) they do what they always do, but that they
-//! wake no runtime: whatever is awaited of them is waited for (`base::blocking`), and when else they end is their matter.
+//! The functions in this module replace libc's in the test binary. On a thread that has [entered](enter) a simulation:
 //!
-//! So nothing in the product has to be told of the simulation to repeat itself exactly.
-#![allow(unsafe_code)] // Functions with the names of libc's, and the system calls behind them.
+//! - Clocks return the simulated time.
+//! - Random bytes, including the seeds of hash maps and of `rand`, derive from the simulation's seed.
+//! - `epoll_wait` never blocks. It reports its timeout to the simulation instead.
+//! - Each fsync is recorded, so that a power failure can discard the unsynced data.
+//!
+//! On other threads, such as RocksDB's, the functions behave normally but never wake a runtime. The simulation blocks
+//! on every result that it needs from them (see `base::blocking`), so their timing has no effect. The server code
+//! therefore runs deterministically without knowing about the simulation.
+#![allow(unsafe_code)] // Overrides libc functions and makes raw system calls.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,16 +23,16 @@ use std::task::{Context, Poll, Waker};
 
 use libc::{c_int, c_long, c_void};
 
-/// What the monotonic clock shows when a simulation begins.
+/// Value of the monotonic clock at the start of a simulation.
 const MONOTONIC_S: u64 = 1_000_000;
-/// What the wall clock shows then.
+/// Value of the wall clock at the start of a simulation.
 const WALL_S: u64 = 1_750_000_000;
 
-/// A file as a power failure would leave it, at worst.
+/// The part of a file that is guaranteed to survive a power failure.
 #[derive(Debug, Clone, Default)]
 pub struct Synced {
     pub len: u64,
-    /// Only of small files.
+    /// Recorded only for small files.
     pub content: Option<Vec<u8>>,
 }
 
@@ -37,25 +40,25 @@ thread_local! {
     static INSIDE: Cell<bool> = const { Cell::new(false) };
     static NOW_NS: Cell<u64> = const { Cell::new(0) };
     static RANDOM: Cell<u64> = const { Cell::new(0) };
-    /// Set when a runtime would wait: until when, if anything would end the wait by itself.
+    /// Set when a runtime would block. Holds the time of its next timer, if it has one.
     static IDLE: Cell<Option<Option<u64>>> = const { Cell::new(None) };
     static SLICE: RefCell<Option<Waker>> = const { RefCell::new(None) };
     static SYNCED: RefCell<BTreeMap<PathBuf, Synced>> = const { RefCell::new(BTreeMap::new()) };
-    /// Syncs of write-ahead logs so far.
+    /// Number of WAL fsyncs so far.
     static SYNCS: Cell<u64> = const { Cell::new(0) };
-    /// Of so many syncs of a write-ahead log one is skipped; 0: none.
+    /// One in N WAL fsyncs is skipped. 0 disables this.
     static SKIP_ONE_IN: Cell<u64> = const { Cell::new(0) };
-    /// The next sync of a write-ahead log fails.
+    /// Whether the next WAL fsync fails.
     static FAIL_NEXT: Cell<bool> = const { Cell::new(false) };
-    /// Of files whose sync has failed: from which byte on they are not stored, although they can be read.
+    /// For each file with a failed fsync, the offset from which its data is readable but not durable.
     static UNSTORED: RefCell<BTreeMap<PathBuf, u64>> = const { RefCell::new(BTreeMap::new()) };
-    /// What is written again is not stored either.
+    /// Whether rewriting such data has no effect. Used by a planted bug.
     static STORES_NOTHING_AGAIN: Cell<bool> = const { Cell::new(false) };
-    /// Random bytes given so far.
+    /// Number of random bytes generated so far.
     static DRAWN: Cell<u64> = const { Cell::new(0) };
 }
 
-/// There is a simulation in this process.
+/// Whether this process runs a simulation.
 static SIMULATES: AtomicBool = AtomicBool::new(false);
 
 /// SplitMix64.
@@ -67,7 +70,7 @@ pub fn mix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Makes this thread, which must be a new one, the thread of a simulation.
+/// Makes the current thread the simulation thread. The thread must be new.
 pub fn enter(seed: u64) {
     RANDOM.set(seed ^ 0x005E_ED0F_0571_0000);
     NOW_NS.set(0);
@@ -76,28 +79,30 @@ pub fn enter(seed: u64) {
     mainstem::base::blocking::run_in_place_on_this_thread();
 }
 
-/// Nanoseconds since the simulation began.
+/// Sets the simulated time, in nanoseconds since the start.
 pub fn set_now(now_ns: u64) {
     NOW_NS.set(now_ns);
 }
 
-/// The simulated disk forgets to sync, once in so many times.
+/// Makes the simulated disk skip one in `n` WAL fsyncs.
 pub fn skip_one_sync_in(n: u64) {
     SKIP_ONE_IN.set(n);
 }
 
-/// Whether the next sync of a write-ahead log fails. As on Linux, what it was to store can be read for as long as there is power,
-/// and is stored by a later sync only if it is written again. Tells whether one was to fail and has not.
+/// Sets whether the next WAL fsync fails, and returns whether a failure was still pending.
+///
+/// As on Linux, the affected data stays readable until a power failure, and a later fsync persists it only if it is
+/// rewritten.
 pub fn fail_next_sync(fails: bool) -> bool {
     FAIL_NEXT.replace(fails)
 }
 
-/// Plants the bug that what a failed sync has left is not written again.
+/// Plants a bug in which data from a failed fsync is not rewritten.
 pub fn store_nothing_again() {
     STORES_NOTHING_AGAIN.set(true);
 }
 
-/// The files in a folder whose end can be read and is not stored, with where that begins; they are forgotten.
+/// Removes and returns the files under `dir` that end in data from a failed fsync, with the offset of that data.
 pub fn take_unstored(dir: &Path) -> Vec<(PathBuf, u64)> {
     UNSTORED.with_borrow_mut(|all| {
         let here: Vec<PathBuf> = all.keys().filter(|path| path.starts_with(dir)).cloned().collect();
@@ -105,27 +110,28 @@ pub fn take_unstored(dir: &Path) -> Vec<(PathBuf, u64)> {
     })
 }
 
-/// How many random bytes were asked for so far.
+/// Returns the number of random bytes generated so far.
 pub fn drawn() -> u64 {
     DRAWN.get()
 }
 
-/// How often a write-ahead log was synced so far.
+/// Returns the number of WAL fsyncs so far.
 pub fn syncs() -> u64 {
     SYNCS.get()
 }
 
-/// What was synced of a file; nothing, if it never was.
+/// Returns the synced part of a file, which is empty if the file was never synced.
 pub fn synced(path: &Path) -> Synced {
     SYNCED.with_borrow(|all| all.get(path).cloned().unwrap_or_default())
 }
 
-/// Notes that a file is on disk as it is.
+/// Records the synced part of a file.
 pub fn note_synced(path: &Path, synced: Synced) {
     SYNCED.with_borrow_mut(|all| drop(all.insert(path.to_owned(), synced)));
 }
 
-/// Ends when every task of the runtime waits; with the time until which, in nanoseconds, if a timer runs.
+/// Completes when all tasks of the runtime are blocked. Yields the time of the next timer in nanoseconds, if there is
+/// one.
 pub struct UntilIdle;
 
 impl Future for UntilIdle {
@@ -146,7 +152,7 @@ impl Future for UntilIdle {
 }
 
 fn put_time(out: *mut libc::timespec, seconds: u64, nanos: u64) {
-    // SAFETY: the caller of `clock_gettime` gives a place for the time.
+    // SAFETY: the caller of `clock_gettime` passes a valid pointer.
     unsafe {
         (*out).tv_sec = seconds as libc::time_t;
         (*out).tv_nsec = nanos as c_long;
@@ -154,7 +160,7 @@ fn put_time(out: *mut libc::timespec, seconds: u64, nanos: u64) {
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, out: *mut libc::timespec) -> c_int {
     let base = match clock {
@@ -165,7 +171,7 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, out: *mut libc::t
         _ => 0,
     };
     if base == 0 || !INSIDE.get() {
-        // SAFETY: the system call that libc makes, with the caller's arguments.
+        // SAFETY: forwards the caller's arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_clock_gettime, clock as c_long, out) } as c_int;
     }
     let now = NOW_NS.get();
@@ -174,18 +180,18 @@ pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, out: *mut libc::t
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: libc::c_uint) -> isize {
     if !INSIDE.get() {
-        // SAFETY: the system call that libc makes, with the caller's arguments.
+        // SAFETY: forwards the caller's arguments to the system call.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, len, flags) } as isize;
     }
     DRAWN.set(DRAWN.get() + len as u64);
     let mut state = RANDOM.get();
     for at in 0..len {
         let byte = (mix(&mut state) >> 32) as u8;
-        // SAFETY: the caller gives a buffer of `len` bytes.
+        // SAFETY: the caller passes a buffer of `len` bytes.
         unsafe { buffer.cast::<u8>().add(at).write(byte) };
     }
     RANDOM.set(state);
@@ -193,12 +199,12 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: libc:
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event, max: c_int, timeout: c_int) -> c_int {
     let inside = INSIDE.get();
     let timeout_now = if inside { 0 } else { timeout };
-    // SAFETY: the system call that libc makes, with the caller's arguments but the timeout.
+    // SAFETY: forwards the caller's arguments to the system call, except for the timeout.
     let found = unsafe {
         libc::syscall(
             libc::SYS_epoll_wait,
@@ -211,7 +217,7 @@ pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event
     if !inside || found != 0 || timeout == 0 {
         return found;
     }
-    // Nothing to do before the timeout: back to the simulation, which knows what comes next.
+    // The runtime is idle until the timeout, so return control to the simulation.
     let until = u64::try_from(timeout).ok().map(|ms| NOW_NS.get() + ms * 1_000_000);
     IDLE.set(Some(until));
     let slice = SLICE.with_borrow(Clone::clone);
@@ -222,15 +228,15 @@ pub unsafe extern "C" fn epoll_wait(epoll: c_int, events: *mut libc::epoll_event
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, data: *const c_void, len: usize) -> isize {
-    // So a thread wakes a runtime.
+    // Other threads wake a runtime with an 8-byte write to an eventfd. Discard those writes.
     let may_wake = len == 8 && !INSIDE.get() && SIMULATES.load(Ordering::Relaxed);
     if may_wake && file_of(fd).is_ok_and(|path| path.as_os_str() == "anon_inode:[eventfd]") {
         return 8;
     }
-    // SAFETY: the system call that libc makes, with the caller's arguments.
+    // SAFETY: forwards the caller's arguments to the system call.
     unsafe { libc::syscall(libc::SYS_write, c_long::from(fd), data, len) as isize }
 }
 
@@ -239,13 +245,13 @@ fn file_of(fd: c_int) -> std::io::Result<PathBuf> {
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, len: usize, at: i64) -> isize {
     if INSIDE.get() && !STORES_NOTHING_AGAIN.get() && UNSTORED.with_borrow(|all| !all.is_empty()) {
         note_written_again(fd, at as u64, len as u64);
     }
-    // SAFETY: the system call that libc makes, with the caller's arguments.
+    // SAFETY: forwards the caller's arguments to the system call.
     unsafe { libc::syscall(libc::SYS_pwrite64, c_long::from(fd), data, len, at) as isize }
 }
 
@@ -259,7 +265,7 @@ fn note_written_again(fd: c_int, at: u64, len: u64) {
     });
 }
 
-/// What is written down of a sync; false: it has failed.
+/// Records an fsync. Returns `false` if it fails.
 fn note_sync(fd: c_int) -> bool {
     let Ok(path) = file_of(fd) else {
         return true;
@@ -289,22 +295,22 @@ fn note_sync(fd: c_int) -> bool {
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
     if !INSIDE.get() {
-        // SAFETY: the system call that libc makes, with the caller's argument.
+        // SAFETY: forwards the caller's argument to the system call.
         return unsafe { libc::syscall(libc::SYS_fdatasync, c_long::from(fd)) } as c_int;
     }
     synced_or_not(note_sync(fd))
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
     if !INSIDE.get() {
-        // SAFETY: the system call that libc makes, with the caller's argument.
+        // SAFETY: forwards the caller's argument to the system call.
         return unsafe { libc::syscall(libc::SYS_fsync, c_long::from(fd)) } as c_int;
     }
     synced_or_not(note_sync(fd))
@@ -314,7 +320,7 @@ fn synced_or_not(synced: bool) -> c_int {
     if synced {
         return 0;
     }
-    // SAFETY: the place of this thread's error number.
+    // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = libc::EIO };
     -1
 }
@@ -328,11 +334,11 @@ pub fn overwrite(path: &Path, content: &[u8]) -> std::io::Result<()> {
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn gettimeofday(out: *mut libc::timeval, _zone: *mut c_void) -> c_int {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: a place for the time is given; so does the caller.
+    // SAFETY: `now` is a valid local, and the caller passes a valid `out`.
     unsafe {
         clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
         (*out).tv_sec = now.tv_sec;
@@ -342,11 +348,11 @@ pub unsafe extern "C" fn gettimeofday(out: *mut libc::timeval, _zone: *mut c_voi
 }
 
 /// # Safety
-/// As libc's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn time(out: *mut libc::time_t) -> libc::time_t {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: a place for the time is given; the caller's, if there is one, too.
+    // SAFETY: `now` is a valid local, and the caller passes a valid or null `out`.
     unsafe {
         clock_gettime(libc::CLOCK_REALTIME, &raw mut now);
         if !out.is_null() {

@@ -1,5 +1,7 @@
-//! Those who publish and read. They are outside of the nodes and outlive them: each has one thing under way, tells what
-//! happened from what did not and what may have, and keeps to what the answers say.
+//! Simulated publishers and readers.
+//!
+//! Clients live outside the nodes and survive their crashes. Each has one request in flight, and records whether it
+//! succeeded, failed or has an unknown outcome.
 
 use bytes::Bytes;
 use mainstem::base::RetryClass;
@@ -42,7 +44,7 @@ fn text(token: u64) -> String {
     format!("<message {token}>")
 }
 
-/// The message that stored bytes hold.
+/// Extracts a message's token from its stored bytes.
 pub fn token_of(stored: &[u8]) -> Option<u64> {
     let text = b"<message ";
     let at = stored.windows(text.len()).position(|w| w == text)? + text.len();
@@ -63,20 +65,20 @@ fn batch(token: u64, rng: &mut Rng) -> Bytes {
             headers: &[],
             payload: &payload,
         })
-        .expect("it is within every limit");
-    builder.build(Codec::None).expect("it has a record")
+        .expect("the record is within the limits");
+    builder.build(Codec::None).expect("the batch is not empty")
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Numbers what it sends, and sends again until it is answered.
+    /// An idempotent producer, which retries until it gets a response.
     Producer(u64),
-    /// Sends again only what did not happen.
+    /// A publisher without a producer id, which retries only requests that did not happen.
     Plain,
     Reader,
 }
 
-/// What is sent and not done with.
+/// The message that is being published.
 #[derive(Debug, Clone)]
 struct Current {
     token: u64,
@@ -87,36 +89,36 @@ struct Current {
 pub struct Client {
     pub kind: Kind,
     pub shard: ShardId,
-    /// Where it believes the shard to be.
+    /// The group that the client expects to own the shard.
     pub group: GroupId,
     pub target: NodeNo,
     current: Option<Current>,
-    /// Of a producer: the number of `current`.
+    /// For a producer, the sequence number of `current`.
     sequence: u64,
-    /// Of a reader: what it must see.
+    /// For a reader, the minimum tail that its read must return.
     must_see: Sequence,
     pub waiting: Option<u64>,
-    /// Its stream was removed.
+    /// Whether the client has stopped because its stream was deleted.
     pub retired: bool,
-    /// Of its stream, as it was when the client began.
+    /// The stream's revision when the client started.
     stream_revision: u64,
-    /// It does not hear that its stream was removed, and publishes to it all the same.
+    /// Set if the client has missed the deletion of its stream and keeps publishing.
     late: Option<Late>,
 }
 
-/// What a client goes by that has an old view.
+/// A client's outdated view of a deleted stream.
 #[derive(Debug, Clone)]
 pub struct Late {
     pub stream_id: String,
     pub name: String,
-    /// Another stream had the name already when it sent its last message.
+    /// Whether another stream already had the name when the client sent its last message.
     pub is_replaced: bool,
 }
 
-/// What a client does next.
+/// A client's next action.
 pub enum Next {
     Wait(u64),
-    /// As that, after a look at who has the shard by now.
+    /// Like `Wait`, but first looks up the shard's current group.
     LookUp(u64),
 }
 
@@ -137,13 +139,13 @@ impl Client {
         }
     }
 
-    /// Its stream had this revision when it was looked up.
+    /// Sets the stream revision that the client saw.
     pub fn of_revision(mut self, revision: u64) -> Self {
         self.stream_revision = revision;
         self
     }
 
-    /// Its stream was removed, and it does not hear of that.
+    /// Makes the client keep publishing to its deleted stream.
     pub fn fall_behind(&mut self, late: Late) {
         self.current = None;
         self.late = Some(late);
@@ -153,7 +155,7 @@ impl Client {
         self.late.as_ref()
     }
 
-    /// It does nothing any more, and hears nothing.
+    /// Stops the client. It ignores any further response.
     pub fn retire(&mut self) {
         self.retired = true;
         self.current = None;
@@ -163,7 +165,7 @@ impl Client {
         self.current.is_none() && self.waiting.is_none()
     }
 
-    /// What it asks for now; nothing, if it is not to begin anything.
+    /// Returns the client's next request. If `begin` is false, only an unfinished request is retried.
     pub fn ask(
         &mut self,
         tokens: &mut u64,
@@ -217,7 +219,7 @@ impl Client {
         })))
     }
 
-    /// Takes an answer.
+    /// Handles a response.
     pub fn on_reply(
         &mut self,
         reply: &AskResult,
@@ -234,7 +236,7 @@ impl Client {
         if let Some(late) = &self.late {
             if late.is_replaced && is_stored(reply) {
                 let what = format!("{} of the removed {} ({})", self.shard, late.name, late.stream_id);
-                return Err(broken("a stream is closed before another one has its name", what));
+                return Err(broken("a stream is closed before its name is reused", what));
             }
             return Ok(Next::LookUp(pause * 3));
         }
@@ -257,7 +259,10 @@ impl Client {
             AskResult::Failed(class, leader, why) => {
                 match (class, self.kind) {
                     (RetryClass::CannotWork, _) => {
-                        return Err(broken("nothing is refused", format!("{:?}: {why}", self.current)));
+                        return Err(broken(
+                            "no valid request is rejected",
+                            format!("{:?}: {why}", self.current),
+                        ));
                     }
                     (RetryClass::MayHaveHappened, Kind::Plain) => self.current = None,
                     (RetryClass::DidNotHappen, Kind::Plain) if rng.one_in(3) => {
@@ -298,7 +303,7 @@ impl Client {
         }
     }
 
-    /// False: the shard is not there, or not yet.
+    /// Handles an applied publish. Returns `false` if the client must look up the shard again.
     fn applied(
         &mut self,
         entry: (u64, Leader),
@@ -312,13 +317,16 @@ impl Client {
                     self.acked(Some(stored.first), Some(entry), invariants);
                     Ok(true)
                 }
-                // It is removed, and this client will hear of that.
+                // The stream has been deleted, and the client will be notified.
                 [ItemOutcome::Refused(Refusal::StreamChanged { .. })] => Ok(false),
-                other => Err(broken("nothing is refused", format!("{:?}: {other:?}", self.current))),
+                other => Err(broken(
+                    "no valid request is rejected",
+                    format!("{:?}: {other:?}", self.current),
+                )),
             },
-            // It was sealed; it never was there; it was there before a restart.
+            // The shard is sealed, or it is not in this group or not yet.
             Applied::Command(GroupOutcome::Moved { .. } | GroupOutcome::NoShard) => Ok(false),
-            other => Err(broken("an answer fits its question", format!("{other:?}"))),
+            other => Err(broken("a response matches its request", format!("{other:?}"))),
         }
     }
 }
@@ -332,7 +340,7 @@ fn is_stored(reply: &AskResult) -> bool {
     }
 }
 
-/// Whether every client is done.
+/// Returns whether every client is idle.
 pub fn all_idle(clients: &[Client]) -> bool {
     clients.iter().all(Client::is_idle)
 }

@@ -1,9 +1,11 @@
-//! A whole cluster in one process, from a seed: the product's store, replicas and transport, and in one scene its control
-//! plane, on simulated time, network and disk (docs/decisions/0030).
+//! Deterministic simulation tests.
 //!
-//! `make torture` runs many seeds, `make test` a few. A seed is run again with
-//! `SEED=n cargo test --workspace --test simulation`; with `LOUD=1` it tells what happens as it happens, with
-//! `DIGESTS=1` a digest of what happened, to be compared with that of another run.
+//! A whole cluster runs in one process on simulated time, network and disk. The store, the replicas, the transport and,
+//! in some scenarios, the control plane are the real code. See `docs/internals/testing.md`.
+//!
+//! `make test` runs a few seeds and `make torture` runs many. Rerun one seed with
+//! `SEED=n cargo test --workspace --test simulation`. `LOUD=1` prints the trace as it is produced, and `DIGESTS=1`
+//! prints a digest of each trace for comparison between runs.
 #![allow(clippy::unwrap_used, clippy::wildcard_enum_match_arm)]
 
 mod ask;
@@ -40,7 +42,7 @@ use parking_lot::Mutex;
 use run::simulate;
 use world::{Planted, Scene};
 
-/// What is simulated, by name.
+/// Returns the scenario with this name.
 fn scene(name: &str) -> Scene {
     // Three replicas of one group.
     let one_group = Scene {
@@ -69,27 +71,27 @@ fn scene(name: &str) -> Scene {
             failed_syncs: true,
             ..one_group
         },
-        // Two groups on five nodes, whose replicas come and go.
+        // Two groups on five nodes, with membership changes.
         "changing_groups" => Scene {
             nodes: 5,
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![3, 4, 5])],
             changes: true,
             ..one_group
         },
-        // Two groups on three nodes, between which shards move.
+        // Two groups on three nodes, with shard moves between them.
         "moving_shards" => Scene {
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
             moves: true,
             ..one_group
         },
-        // The same, with logs that are purged as soon as may be: who was away for a moment needs a snapshot.
+        // Shard moves with no log retention, so that any outage requires a snapshot.
         "short_logs" => Scene {
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
             moves: true,
             keep: short,
             ..one_group
         },
-        // The same on four nodes, where replicas come and go as well.
+        // Shard moves and membership changes on four nodes.
         "moving_everything" => Scene {
             nodes: 4,
             groups: vec![(GroupId::new(7), vec![1, 2, 3]), (GroupId::new(8), vec![1, 2, 3])],
@@ -98,17 +100,17 @@ fn scene(name: &str) -> Scene {
             chaos: Duration::from_secs(25),
             ..one_group
         },
-        // The same, with shards from which messages go.
+        // Like `short_logs`, with trims and purges.
         "trimmed_shards" => Scene {
             trims: true,
             ..scene("short_logs")
         },
-        // Shards that move, with consumers.
+        // Like `short_logs`, with consumers.
         "consumers" => Scene {
             consumers: true,
             ..scene("short_logs")
         },
-        // Five nodes with control planes, whose catalog says what there is.
+        // Five nodes with the real control plane and catalog.
         "whole_cluster" => Scene {
             nodes: 5,
             groups: Vec::new(),
@@ -116,17 +118,17 @@ fn scene(name: &str) -> Scene {
             chaos: Duration::from_secs(25),
             ..one_group
         },
-        // The same, with logs that are purged as soon as may be.
+        // Like `whole_cluster`, with no log retention.
         "whole_cluster_of_short_logs" => Scene {
             keep: short,
             ..scene("whole_cluster")
         },
-        // The same, where replicas end for good while their nodes go on.
+        // Like `whole_cluster`, with replicas that fail permanently while their nodes keep running.
         "ending_replicas" => Scene {
             ends: true,
             ..scene("whole_cluster")
         },
-        // A whole cluster that is soon calm; then many orders come at once while a node is dead.
+        // A short fault phase, followed by bursts of operator commands while a node is down.
         "orders_at_once" => Scene {
             rushes: true,
             chaos: Duration::from_secs(5),
@@ -167,7 +169,7 @@ fn scene(name: &str) -> Scene {
             planted: Some(Planted::HastyChanges),
             ..scene("orders_at_once")
         },
-        other => panic!("there is no scene {other:?}"),
+        other => panic!("unknown scenario {other:?}"),
     }
 }
 
@@ -176,8 +178,8 @@ fn the_child_process() {
     run::child(scene);
 }
 
-/// The seeds of a scene: `SEED`, or the first `SEEDS`, or `usual`. An unoptimised build is ten times as slow, and runs a tenth of
-/// `usual`.
+/// Returns the seeds to run: `SEED` if set, otherwise the first `SEEDS` or `usual` seeds. A debug build is ten times
+/// slower and runs a tenth of `usual`.
 fn seeds(usual: u64) -> Vec<u64> {
     if let Ok(seed) = std::env::var("SEED") {
         return vec![seed.parse().expect("SEED is a number")];
@@ -196,7 +198,7 @@ fn end_of(trace: &str) -> String {
     lines[lines.len().saturating_sub(60)..].join("\n")
 }
 
-/// Runs the seeds, as many at a time as there are processors, and expects all to end well.
+/// Runs the seeds in parallel, one per CPU, and asserts that none violates an invariant.
 fn expect_good(scene: &'static str, seeds: &[u64]) {
     let begun = Instant::now();
     let (next, totals) = (AtomicUsize::new(0), Mutex::new([0; 6]));
@@ -211,12 +213,12 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
                     }
                     if let Some(broken) = &ended.broken {
                         let repeats = match first_difference(&ended.trace, &simulate(*seed, scene).trace) {
-                            None => "it repeats".to_owned(),
-                            Some(at) => format!("another run of it differs from line {at} on"),
+                            None => "it is reproducible".to_owned(),
+                            Some(at) => format!("a second run differs from line {at} on"),
                         };
                         panic!(
-                            "{scene}, seed {seed}: {broken}\n{repeats}; again: SEED={seed} cargo test --workspace --test \
-                             simulation {scene}\nthe end of its trace:\n{}",
+                            "{scene}, seed {seed}: {broken}\n{repeats}; rerun with: SEED={seed} cargo test \
+                             --workspace --test simulation {scene}\nend of the trace:\n{}",
                             end_of(&ended.trace)
                         );
                     }
@@ -234,7 +236,7 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
         }
     });
     let [acked, seconds, delivered, adoptions, snapshots, continued] = *totals.lock();
-    // A single seed may be a quiet one; several in which nothing happens that the scene is made for prove nothing.
+    // One seed may be uneventful, but several seeds together must exercise the scenario's purpose.
     if seeds.len() > 1 {
         let about = crate::scene(scene);
         let is_short = about.keep != LogKeep::default();
@@ -251,13 +253,13 @@ fn expect_good(scene: &'static str, seeds: &[u64]) {
     }
     println!(
         "{scene}: {} seeds in {:.1} s; {seconds} simulated seconds, {delivered} segments delivered, {acked} messages \
-         acknowledged, {adoptions} shards moved, {snapshots} snapshots taken over, {continued} removals carried on",
+         acknowledged, {adoptions} shards moved, {snapshots} snapshots installed, {continued} removals continued",
         seeds.len(),
         begun.elapsed().as_secs_f64()
     );
 }
 
-/// The first line in which two traces differ.
+/// Returns the index of the first line in which two traces differ.
 fn first_difference(a: &str, b: &str) -> Option<usize> {
     let differ = a.lines().zip(b.lines()).position(|(a, b)| a != b);
     differ.or_else(|| (a != b).then(|| a.lines().count().min(b.lines().count())))
@@ -319,7 +321,7 @@ fn ending_replicas() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn orders_at_once() {
     expect_good("orders_at_once", &seeds(4));
 }
@@ -327,7 +329,7 @@ fn orders_at_once() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let scenes = ["one_group", "changing_groups", "moving_everything", "whole_cluster"];
-    // The last two take minutes in an unoptimised build. `make torture` runs them.
+    // The last two take minutes in a debug build. `make torture` runs them.
     let count = if cfg!(debug_assertions) { 2 } else { scenes.len() };
     for scene in scenes.into_iter().take(count) {
         for seed in seeds(1) {
@@ -347,17 +349,17 @@ fn the_same_seed_gives_the_same_trace() {
                 );
             }
             println!(
-                "{scene}, seed {seed}: {} lines, twice the same",
+                "{scene}, seed {seed}: both runs produced the same {} lines",
                 a.trace.lines().count()
             );
         }
     }
 }
 
-/// How many seeds it may take until a planted bug is caught.
+/// Maximum number of seeds within which a planted bug must be caught.
 const CAUGHT_WITHIN: u64 = 40;
 
-/// By any invariant, or by this one.
+/// Asserts that a planted bug is caught by the invariant named `by`, or by any invariant if `by` is `None`.
 fn expect_caught(scene: &'static str, by: Option<&str>) {
     for seed in 1..=CAUGHT_WITHIN {
         let Some(broken) = simulate(seed, scene).broken else {
@@ -368,7 +370,7 @@ fn expect_caught(scene: &'static str, by: Option<&str>) {
             return;
         }
     }
-    panic!("{scene} was not caught by {CAUGHT_WITHIN} seeds");
+    panic!("{scene} was not caught within {CAUGHT_WITHIN} seeds");
 }
 
 #[test]
@@ -387,7 +389,7 @@ fn a_leader_whose_votes_are_not_on_disk_is_caught() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn learners_that_count_as_voters_are_caught() {
     expect_caught("learners_count", None);
 }
@@ -403,7 +405,7 @@ fn removals_that_depend_on_what_is_cached_are_caught() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn a_leader_that_goes_on_with_its_stale_consumer_state_is_caught() {
     expect_caught("stale_consumer_state", Some(consumed::AGAIN));
 }
@@ -419,13 +421,13 @@ fn replicas_that_go_without_the_word_of_the_catalog_are_caught() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn removals_without_a_look_at_who_votes_are_caught() {
     expect_caught("blind_removals", Some(rush::NAME));
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "minutes where it is not optimised: make torture")]
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build; run by make torture")]
 fn changes_without_a_look_at_who_answers_are_caught() {
     expect_caught("hasty_changes", Some(rush::NAME));
 }

@@ -1,5 +1,5 @@
-//! Shards that go from one group to another and back: what the catalog would hold, and what the leaders of the groups would
-//! propose for it (`control/executor/moves`), whoever leads meanwhile.
+//! Random shard moves between groups. Models the catalog's move records and the proposals of the control plane's move
+//! executor, across leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,18 +15,18 @@ use super::load::command;
 use super::net::{MS, NodeNo};
 use super::world::{Asker, Due, World};
 
-/// What the catalog would hold of shards and their moves.
+/// A model of the catalog's records of shards and moves.
 #[derive(Debug, Default)]
 pub struct Catalog {
     pub owners: BTreeMap<ShardId, GroupId>,
     pub moving: BTreeMap<ShardId, Moving>,
-    /// No replica of a group begins with entries up to here.
+    /// Log floor of each group. No replica may be initialised from entries at or below it.
     pub floors: BTreeMap<GroupId, LogIndex>,
-    /// How many there were.
+    /// Number of adoptions so far.
     pub adoptions: u64,
-    /// Moves whose first adoption in the log was answered.
+    /// Moves for which the response to the first adoption entry has arrived.
     pub first_adoptions: BTreeSet<(ShardId, u64)>,
-    /// Moves that were given up: leaders that do not know may still ask for them.
+    /// Aborted moves, which leaders with a stale catalog may still try to execute.
     given_up: Vec<(ShardId, Moving)>,
     last_move: u64,
 }
@@ -37,28 +37,28 @@ pub struct Moving {
     pub from: GroupId,
     pub to: GroupId,
     pub step: Step,
-    /// Until when nothing is asked.
+    /// No request is sent before this time.
     busy: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Step {
     Planned,
-    /// Sealed; nodes of this set (bit by number) have not said that they have applied it and flushed that.
+    /// Sealed. `pending` has a bit for each node that has not yet confirmed flushing the seal.
     Flushing {
         seal: pb::Seal,
         lacks: u64,
         until: u64,
     },
-    /// It is decided that the shard stays.
+    /// The move was aborted, and the shard stays.
     GivenUp,
-    /// It is decided that it goes.
+    /// The move was committed, and the shard will be adopted.
     Sealed(pb::Seal),
     Adopted(pb::Seal),
 }
 
 impl Catalog {
-    /// The floor of a group.
+    /// Returns a group's log floor.
     pub fn floor(&self, group: GroupId) -> LogIndex {
         self.floors.get(&group).copied().unwrap_or_default()
     }
@@ -68,7 +68,7 @@ impl Catalog {
         *floor = (*floor).max(LogIndex::new(to));
     }
 
-    /// Whether a shard is on its way from or to the group: its members stay as they are.
+    /// Returns whether a shard is moving from or to the group. Its membership is frozen in that case.
     pub fn moves(&self, group: GroupId) -> bool {
         self.moving.values().any(|m| m.from == group || m.to == group)
     }
@@ -99,11 +99,11 @@ fn adopt(shard: ShardId, moving: &Moving, seal: pb::Seal) -> Ask {
 }
 
 impl World {
-    /// The next step of each shard, and when to look again.
+    /// Advances each shard's move and schedules the next step.
     pub fn move_shards(&mut self) -> Verdict {
         let next = self.now + self.rng.range(20, 300) * MS;
         self.at(next, Due::Move);
-        // Each node hears of the catalog in its own time.
+        // Each node sees catalog updates after its own delay.
         for no in 1..=self.scene.nodes {
             if self.rng.one_in(2) {
                 self.tell_floors(no);
@@ -118,7 +118,7 @@ impl World {
         self.ask_late()
     }
 
-    /// A leader whose copy of the catalog is behind seals for a move that was given up long ago.
+    /// Simulates a leader with a stale catalog that proposes the seal of a long-aborted move.
     fn ask_late(&mut self) -> Verdict {
         if self.catalog.given_up.is_empty() || !self.rng.one_in(10) {
             return Ok(());
@@ -127,24 +127,24 @@ impl World {
         let Some(no) = self.leader(moving.from) else {
             return Ok(());
         };
-        self.note(format_args!("n{no} is asked late: {shard} move {}", moving.id));
+        self.note(format_args!("n{no} receives a stale seal: {shard} move {}", moving.id));
         self.ask(no, moving.from, seal(shard, &moving), Asker::LateSeal(shard, moving.id))
             .map(drop)
     }
 
-    /// It must be of no effect.
+    /// Checks that a stale seal had no effect.
     pub fn on_late_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
         if let AskResult::Applied(index, _, Applied::Command(outcome)) = reply
             && matches!(outcome, GroupOutcome::Sealed { .. } | GroupOutcome::Adopted { .. })
             && self.catalog.moving.get(&shard).is_none_or(|m| m.id != move_id)
         {
-            let what = format!("{shard} move {move_id}, which was given up, #{index}: {outcome:?}");
-            return Err(broken("a seal that comes late is of no effect", what));
+            let what = format!("{shard} move {move_id}, which was aborted, #{index}: {outcome:?}");
+            return Err(broken("a stale seal has no effect", what));
         }
         Ok(())
     }
 
-    /// A node has said whether it has applied and flushed the seal.
+    /// Handles a node's response to a request to flush the seal.
     pub fn on_flush_reply(&mut self, shard: ShardId, move_id: u64, no: NodeNo, reply: &AskResult) {
         if let Some(moving) = self.catalog.moving.get_mut(&shard).filter(|m| m.id == move_id)
             && let Step::Flushing { lacks, .. } = &mut moving.step
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// Decides whether the shard goes: when every node has its seal.
+    /// Commits the move once every node has flushed the seal, or aborts it after `until`.
     fn decide(&mut self, shard: ShardId, moving: Moving, seal: pb::Seal, lacks: u64, until: u64) -> Verdict {
         let step = match lacks {
             0 => {
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// The nodes that shall run a replica of a group.
+    /// Returns the nodes that should run a replica of the group.
     pub fn nodes_of(&self, group: GroupId) -> BTreeSet<NodeNo> {
         let has = |no: &NodeNo| self.nodes[no - 1].wanted.iter().any(|w| w.group == group && !w.gone);
         (1..=self.scene.nodes).filter(has).collect()
@@ -199,7 +199,7 @@ impl World {
         let candidates: Vec<GroupId> = (self.scene.groups.iter().map(|(group, _)| *group))
             .filter(|to| *to != from && !self.swaps.contains_key(to))
             .filter(|to| self.nodes_of(*to) == self.nodes_of(from))
-            // As the catalog has it: a group gives shards away or takes some.
+            // As in the real catalog, a group cannot be a source and a target at the same time.
             .filter(|to| !(self.catalog.moving.values()).any(|m| m.to == from || m.from == *to))
             .collect();
         if candidates.is_empty() {
@@ -214,7 +214,7 @@ impl World {
             busy: 0,
         };
         self.note(format_args!(
-            "{shard} is to go from {from} to {}, move {}",
+            "{shard} starts moving from {from} to {}, move {}",
             moving.to, moving.id
         ));
         self.catalog.moving.insert(shard, moving);
@@ -226,7 +226,7 @@ impl World {
                 let Some(no) = self.leader(moving.from) else {
                     return Ok(());
                 };
-                // From the seal on it takes nothing: the candidate must be there.
+                // The shard rejects writes once it is sealed, so the target group must be ready first.
                 let candidate = self.nodes[no - 1].group(moving.to);
                 if candidate.is_none_or(|candidate| candidate.status().leader.is_none()) {
                     return Ok(());
@@ -234,20 +234,20 @@ impl World {
                 (moving.from, seal(shard, &moving))
             }
             Step::Flushing { seal, lacks, until } => return self.decide(shard, moving, seal, lacks, until),
-            // A leader whose copy of the catalog is behind seals once more.
+            // A leader with a stale catalog seals the shard again.
             Step::GivenUp if self.rng.one_in(3) => (moving.from, seal(shard, &moving)),
             Step::GivenUp => (moving.from, unseal(shard, &moving)),
             Step::Sealed(sealed) => (moving.to, adopt(shard, &moving, sealed)),
             Step::Adopted(sealed) => {
                 if self.reaches_back(moving.from) || self.reaches_back(moving.to) {
-                    // A leader whose copy of the catalog is behind does it again.
+                    // A leader with a stale catalog repeats the adoption.
                     if self.now >= moving.busy && self.rng.one_in(4) {
                         let ask = adopt(shard, &moving, sealed);
                         self.ask_move(shard, moving, moving.to, ask)?;
                     }
                     return Ok(());
                 }
-                self.note(format_args!("{shard}: move {} is over", moving.id));
+                self.note(format_args!("{shard}: move {} is complete", moving.id));
                 self.catalog.moving.remove(&shard);
                 return Ok(());
             }
@@ -260,19 +260,20 @@ impl World {
 
     fn ask_move(&mut self, shard: ShardId, moving: Moving, by: GroupId, ask: Ask) -> Verdict {
         let Some(no) = self.leader(by) else { return Ok(()) };
-        // Shorter than an answer may take: some is asked again by the next leader while the last one's is on its way.
+        // This can be shorter than a response takes, so the next leader sometimes repeats a request that is still in
+        // flight.
         let busy = self.now + self.rng.range(100, 1_500) * MS;
         if let Some(known) = self.catalog.moving.get_mut(&shard) {
             known.busy = busy;
         }
         self.note(format_args!(
-            "n{no} is asked: {shard} move {}, {:?}",
+            "n{no} receives: {shard} move {}, {:?}",
             moving.id, moving.step
         ));
         self.ask(no, by, ask, Asker::Move(shard, moving.id)).map(drop)
     }
 
-    /// Whether a running replica of the group still has its last seal or adoption in its log.
+    /// Returns whether a running replica of the group still has its last seal or adoption in its log.
     fn reaches_back(&self, group: GroupId) -> bool {
         let floor = self.catalog.floor(group).get();
         let replicas = self.nodes.iter().filter_map(|node| node.group(group));
@@ -280,7 +281,7 @@ impl World {
         purged.any(|purged| purged < floor)
     }
 
-    /// A seal or an adoption was answered.
+    /// Handles the response to a seal, unseal or adoption.
     pub fn on_move_reply(&mut self, shard: ShardId, move_id: u64, reply: &AskResult) -> Verdict {
         let AskResult::Applied(index, _, applied) = reply else {
             self.note(format_args!("{shard} move {move_id}: {reply:?}"));
@@ -312,13 +313,13 @@ impl World {
                     };
                     if (first.tail, first.digest) != (sealed.tail, sealed.digest) {
                         let what = format!("{shard} move {move_id}: {first:?} and {sealed:?}");
-                        return Err(broken("a seal is said twice the same", what));
+                        return Err(broken("a repeated seal has the same result", what));
                     }
                     return Ok(());
                 }
             }
             (Step::GivenUp, Applied::Command(GroupOutcome::Unsealed)) => {
-                self.note(format_args!("{shard}: move {move_id} is over, it stays"));
+                self.note(format_args!("{shard}: move {move_id} is aborted"));
                 self.catalog.given_up.push((shard, moving));
                 self.catalog.moving.remove(&shard);
                 return Ok(());
@@ -337,7 +338,7 @@ impl World {
                 Step::Adopted(sealed)
             }
             (Step::Adopted(_), Applied::Command(GroupOutcome::Adopted { existed: true, .. })) => return Ok(()),
-            // The first one in the log may be the last that is answered: by a node that does not lead any more.
+            // The first adoption in the log may get the last response, if it comes from a deposed leader.
             (Step::Adopted(sealed), Applied::Command(GroupOutcome::Adopted { tail, existed: false })) => {
                 let is_first = self.catalog.first_adoptions.insert((shard, move_id));
                 if !is_first || tail.get() != sealed.tail {
@@ -348,7 +349,7 @@ impl World {
             }
             (step, applied) => {
                 let what = format!("{shard} move {move_id}, {step:?}: {applied:?}");
-                return Err(broken("a step of a move is answered", what));
+                return Err(broken("a move step has a valid outcome", what));
             }
         };
         self.catalog.moving.insert(shard, Moving { step, ..moving });

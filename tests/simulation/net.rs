@@ -1,5 +1,5 @@
-//! The network: byte streams between nodes, with delay, loss (what is lost comes later, as TCP has it), cuts in one
-//! direction or both, resets, and nodes that fall silent.
+//! The simulated network: TCP-like byte streams with latency, retransmission, one-way and two-way partitions,
+//! connection resets and silent nodes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -17,32 +17,32 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::rng::Rng;
 
-/// Nodes by their number, from 1.
+/// A node's number, starting at 1.
 pub type NodeNo = usize;
 
 pub const MS: u64 = 1_000_000;
-/// What a writer may be ahead of its reader.
+/// Maximum number of unread bytes before a writer blocks.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Until a lost segment is sent again.
+/// Delay before a lost segment is retransmitted.
 const RESEND_NS: u64 = 200 * MS;
-/// Until a connection is asked for again.
+/// Delay before a connection attempt is retransmitted.
 const REDIAL_NS: u64 = 1_000 * MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
-    /// A connection is asked for.
+    /// A connection request reaches the listener.
     Ask(u64),
-    /// It is answered.
+    /// The listener's response reaches the dialer, and says whether it accepted.
     Answer(u64, bool),
-    /// Something arrives at the side.
+    /// Data reaches one side of a connection.
     Arrive(u64, usize),
     Reset(u64, usize),
 }
 
-/// What travels to one side of a connection.
+/// One direction of a connection.
 #[derive(Default)]
 struct Lane {
-    /// Not there yet: when, and what; nothing: the end.
+    /// Segments in flight with their arrival times. `None` marks the end of the stream.
     travelling: VecDeque<(u64, Option<Bytes>)>,
     arrived: VecDeque<Bytes>,
     bytes: usize,
@@ -54,13 +54,13 @@ struct Lane {
 }
 
 struct Conn {
-    /// Who asked for it, and who was asked.
+    /// The dialing node and the listening node.
     ends: [NodeNo; 2],
-    /// To each side.
+    /// Indexed by the receiving side.
     lanes: [Lane; 2],
     answered: Option<bool>,
     dialer: Option<Waker>,
-    /// Sides whose socket is gone.
+    /// Whether each side's socket has been dropped.
     closed: [bool; 2],
 }
 
@@ -79,13 +79,13 @@ struct Inner {
     listeners: BTreeMap<NodeNo, Listener>,
     cut: BTreeSet<(NodeNo, NodeNo)>,
     dark: BTreeSet<NodeNo>,
-    /// Nodes that something has come to.
+    /// Nodes with new network events.
     ready: BTreeSet<NodeNo>,
-    /// One in so many segments is lost at first; 0: none.
+    /// One in N segments is lost and retransmitted. 0 disables this.
     lost_one_in: u64,
     delivered: u64,
     delivered_bytes: u64,
-    /// What is sent, if it is traced.
+    /// Log of the sent segments, if tracing is enabled.
     trace: Option<Vec<String>>,
 }
 
@@ -110,7 +110,7 @@ impl Inner {
         !self.cut.contains(&(from, to)) && !self.dark.contains(&from) && !self.dark.contains(&to)
     }
 
-    /// Puts something on its way to a side.
+    /// Sends data, or the end of the stream, to one side.
     fn send(&mut self, id: u64, to_side: usize, what: Option<Bytes>) {
         let delay = self.delay();
         let now = self.now;
@@ -137,7 +137,7 @@ impl Inner {
                 let lane = &mut conn.lanes[side];
                 lane.reset = true;
                 wake(&mut lane.reader);
-                // Who writes there waits in the other lane.
+                // This side's writer waits on the opposite lane.
                 wake(&mut conn.lanes[1 - side].writer);
                 let node = conn.ends[side];
                 self.ready.insert(node);
@@ -249,12 +249,12 @@ impl Net {
         })))
     }
 
-    /// When something happens next.
+    /// Returns the time of the next event.
     pub fn next_at(&self) -> Option<u64> {
         self.0.lock().events.peek().map(|Reverse((at, ..))| *at)
     }
 
-    /// Lets happen what is due.
+    /// Processes all events up to `now`.
     pub fn advance(&self, now: u64) {
         let mut inner = self.0.lock();
         inner.now = now;
@@ -267,18 +267,18 @@ impl Net {
         }
     }
 
-    /// The nodes that something has come to since this was asked last.
+    /// Returns the nodes that have had network events since the previous call.
     pub fn take_ready(&self) -> BTreeSet<NodeNo> {
         std::mem::take(&mut self.0.lock().ready)
     }
 
-    /// Segments and bytes delivered so far.
+    /// Returns the numbers of segments and bytes delivered so far.
     pub fn delivered(&self) -> (u64, u64) {
         let inner = self.0.lock();
         (inner.delivered, inner.delivered_bytes)
     }
 
-    /// From now on tells what is sent.
+    /// Starts tracing the sent segments.
     pub fn tell(&self) {
         self.0.lock().trace = Some(Vec::new());
     }
@@ -291,7 +291,7 @@ impl Net {
         self.0.lock().lost_one_in = n;
     }
 
-    /// Nothing passes from the one to the other any more; what travels is sent again until it does.
+    /// Cuts the link in one direction. Segments are retransmitted until it is healed.
     pub fn cut(&self, from: NodeNo, to: NodeNo) {
         self.0.lock().cut.insert((from, to));
     }
@@ -300,7 +300,7 @@ impl Net {
         self.0.lock().cut.clear();
     }
 
-    /// Every connection between the two breaks, and both sides see it.
+    /// Resets every connection between two nodes, on both sides.
     pub fn reset(&self, a: NodeNo, b: NodeNo) {
         let mut inner = self.0.lock();
         let hit: Vec<u64> = (inner.conns.iter())
@@ -314,12 +314,12 @@ impl Net {
         }
     }
 
-    /// The node's power is gone: its peers hear nothing, not even that.
+    /// Silences a node that has lost power. Its peers receive nothing, not even a reset.
     pub fn darken(&self, node: NodeNo) {
         self.0.lock().dark.insert(node);
     }
 
-    /// The node has left: nobody listens there.
+    /// Closes a node's listener.
     pub fn leave(&self, node: NodeNo) {
         let mut inner = self.0.lock();
         let listener = inner.listeners.remove(&node).unwrap_or_default();
@@ -329,7 +329,7 @@ impl Net {
         }
     }
 
-    /// The node starts, and knows of no connection.
+    /// Opens the listener of a starting node, and resets its old connections.
     pub fn listen(&self, node: NodeNo) -> Incoming {
         let mut inner = self.0.lock();
         inner.dark.remove(&node);
@@ -348,7 +348,7 @@ impl Net {
     }
 }
 
-/// The connections that come to a node.
+/// The stream of a node's inbound connections.
 pub struct Incoming {
     net: Net,
     node: NodeNo,
@@ -466,14 +466,14 @@ impl Drop for Socket {
     }
 }
 
-/// A node's way to the others.
+/// Opens a node's outbound connections.
 #[derive(Debug)]
 pub struct Dialer {
     pub net: Net,
     pub from: NodeNo,
 }
 
-/// The address of a node, as the map has it.
+/// Returns a node's peer address.
 pub fn address(node: NodeNo) -> String {
     format!("node-{node}:1")
 }
@@ -484,7 +484,7 @@ impl Dial for Dialer {
             .strip_prefix("node-")
             .and_then(|a| a.strip_suffix(":1")?.parse().ok());
         let Some(to) = to else {
-            let text = format!("{address:?} is no address of the simulation");
+            let text = format!("{address:?} is not a simulated address");
             return std::future::ready(Err(io::Error::other(text))).boxed();
         };
         let conn = {
@@ -505,7 +505,7 @@ impl Dial for Dialer {
             inner.at(at, Event::Ask(id));
             id
         };
-        // Dropped before it is answered, it closes its end.
+        // Create the socket now, so that cancelling the attempt closes this side.
         let socket = Socket {
             net: self.net.clone(),
             conn,

@@ -1,4 +1,4 @@
-//! One simulated node: the product from the store up to the replicas and their transport, on a runtime of its own.
+//! A simulated node: the real store, replicas and transport on a dedicated runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ impl MetaObserver for Nobody {
     fn changed(&self, _changes: &[MetaChange]) {}
 }
 
-/// What was seen of a replica last.
+/// The last observed status of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Seen {
     pub term: Term,
@@ -33,23 +33,23 @@ pub struct Seen {
     pub last: Option<LogIndex>,
 }
 
-/// A replica that the node shall run.
+/// A replica that the node should run.
 #[derive(Debug, Clone)]
 pub struct Wanted {
     pub group: GroupId,
     pub replica: ReplicaId,
     pub origin: Origin,
-    /// It was removed, and what it had is gone; who believes otherwise must not succeed.
+    /// Whether the replica was removed and its data deleted. Starting it must fail.
     pub gone: bool,
 }
 
-/// What a node is to its cluster.
+/// A node's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// It is not let in yet.
+    /// The node has not joined yet.
     Outside,
     Member,
-    /// It was removed, and never runs again.
+    /// The node was removed and never runs again.
     Removed,
 }
 
@@ -60,7 +60,7 @@ pub struct Node {
     pub disk: Disk,
     pub wanted: Vec<Wanted>,
     pub run: Option<Run>,
-    /// Raised at each start.
+    /// Incremented at each start.
     pub boot: u64,
 }
 
@@ -70,22 +70,22 @@ pub struct Run {
     pub store: Arc<Store>,
     pub groups: Arc<Groups>,
     pub map: Arc<PeerMap>,
-    /// When a timer of it ends next.
+    /// Time of the node's next timer.
     pub deadline: Option<u64>,
     pub paused_until: u64,
-    /// A write is under way.
+    /// Whether a log write is in flight.
     pub writing: bool,
     pub slow_until: u64,
-    /// The next sync of it does.
+    /// Whether the next fsync fails.
     pub sync_fails: bool,
     pub seen: BTreeMap<GroupId, Seen>,
-    /// How far each group's state was looked at, and what its log has behind that.
+    /// For each group, the last observed applied index. `ahead` holds the log entries after it.
     pub applied: BTreeMap<GroupId, LogIndex>,
     pub ahead: BTreeMap<GroupId, BTreeMap<u64, Entered>>,
-    /// Next sequence of each shard that was not looked at.
+    /// For each shard, the next sequence that has not been checked yet.
     pub next: BTreeMap<ShardId, Sequence>,
     pub failures: Arc<Mutex<Vec<String>>>,
-    /// `None`: its catalog is played.
+    /// `None` if the scenario models the catalog instead of running it.
     pub plane: Option<Plane>,
 }
 
@@ -107,7 +107,7 @@ impl Node {
             dir: self.disk.dir().to_owned(),
             min_free_bytes: 0,
             threads: false,
-            // They are allocated in eighths.
+            // RocksDB allocates write buffers in eighths of this size.
             log_write_buffer_bytes: 8 << 20,
             state_write_buffer_bytes: 8 << 20,
             block_cache_bytes: 1 << 20,
@@ -116,7 +116,7 @@ impl Node {
         Store::open(options, Some(NodeId::new(self.no as u64)))
     }
 
-    /// Opens the store and starts everything on it.
+    /// Opens the store and starts the node.
     pub fn start(
         &mut self,
         net: &Net,
@@ -159,7 +159,7 @@ impl Node {
                 Peers::new(config, map.clone())
             }
         };
-        let peers = peers.expect("the settings are good");
+        let peers = peers.expect("the peer settings are valid");
         let options = GroupsOptions {
             recent_bytes: 1 << 20,
             timings: RaftTimings::default(),
@@ -177,7 +177,7 @@ impl Node {
             .add_service(server.service())
             .serve_with_incoming(net.listen(self.no));
         runtime.spawn(async move {
-            // It ends with the node.
+            // Runs until the node's runtime is dropped.
             let _ = serving.await;
         });
         runtime.spawn(groups.clone().upkeep(CancellationToken::new()));
@@ -208,7 +208,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts a replica, if the node runs.
+    /// Starts a replica if the node is running.
     pub fn start_replica(&self, wanted: Wanted, floor: LogIndex) {
         let Some(run) = &self.run else { return };
         let (groups, failures) = (run.groups.clone(), run.failures.clone());
@@ -221,7 +221,7 @@ impl Node {
             } = wanted;
             match groups.start_at(group, replica, origin, floor).await {
                 Err(error) if !gone => failures.lock().push(error.to_string()),
-                // One that is gone and starts is found where it is looked at what runs.
+                // If a removed replica does start, the ownership invariant catches it.
                 Ok(_) | Err(_) => {}
             }
         });
@@ -231,19 +231,19 @@ impl Node {
         self.run.as_ref()?.groups.get(group)
     }
 
-    /// The control plane, if the node runs and has one.
+    /// Returns the control plane if the node is running and has one.
     pub fn plane(&self) -> Option<&Plane> {
         self.run.as_ref()?.plane.as_ref()
     }
 }
 
 impl Run {
-    /// Runs everything that can run now.
+    /// Runs the node's tasks until all of them are blocked.
     pub fn slice(&mut self) {
         self.deadline = self.runtime.block_on(UntilIdle);
     }
 
-    /// Ends at once: no task of the node does anything any more. Gives the store, for the disk to be done with.
+    /// Stops all of the node's tasks immediately. Returns the store so that the caller can simulate the crash on disk.
     pub fn end(self) -> Arc<Store> {
         let Run {
             runtime, store, groups, ..
@@ -254,12 +254,12 @@ impl Run {
     }
 }
 
-/// The first voters of a group, by node: replica ids are never given twice.
+/// Returns the id of a group's `n`th replica. Ids are never reused.
 pub fn replica(group: GroupId, n: usize) -> ReplicaId {
     ReplicaId::new(group.get() * 100 + n as u64)
 }
 
-/// How the first voters of a group begin.
+/// Returns the replica ids of a group's initial voters.
 pub fn founders(group: GroupId, nodes: &[NodeNo]) -> BTreeSet<ReplicaId> {
     nodes.iter().map(|n| replica(group, *n)).collect()
 }

@@ -1,4 +1,4 @@
-//! What is seen of the nodes from outside, held against what must hold.
+//! Observes the nodes from outside and checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ use super::node::Seen;
 use super::world::{Planted, World};
 
 impl World {
-    /// Looks at every replica of a node.
+    /// Checks every replica of a node.
     pub fn look(&mut self, no: NodeNo) -> Verdict {
         let node = &mut self.nodes[no - 1];
         let boot = node.boot;
@@ -30,7 +30,7 @@ impl World {
         let mut notes = Vec::new();
         let is_odd = |fault: &(_, _, _)| !self.whole.ended.contains(&fault.1);
         if let Some(fault) = run.groups.faults().into_iter().find(is_odd) {
-            return Err(broken("a replica goes on", format!("node {no}: {fault:?}")));
+            return Err(broken("no replica fails unexpectedly", format!("node {no}: {fault:?}")));
         }
         let store_id = run.store.identity().store_id;
         for group in run.groups.all() {
@@ -69,7 +69,7 @@ impl World {
                 };
                 let elected = &mut self.invariants.one_leader;
                 elected.leads(group.id, id, boot, at.get(), members.as_ref())?;
-                // One that was superseded before it was seen need not have what was acknowledged since.
+                // A leader that was deposed before it was observed may be missing later acknowledgements.
                 if elected.is_latest(group.id, id) {
                     let stays = &self.invariants.acked_stays;
                     stays.leads(group.id, group.replica, id, term_of)?;
@@ -90,13 +90,13 @@ impl World {
         let state = run.store.state();
         let mut changed = false;
         for group in run.groups.all() {
-            // Of the state itself: it is ahead of what the replica says of itself.
+            // Read the index from the state, which is ahead of the replica's metrics.
             let applied = state.applied_index(group.id).unwrap_or_default();
             let known = run.applied.insert(group.id, applied);
             let before = known.unwrap_or_default();
-            // The first entry of a log is #0, and says who votes.
+            // A log starts at #0 with the initial membership.
             let from = if before.get() == 0 { before } else { before.next() };
-            // Some is read before it is applied: then it may be purged at once.
+            // Read entries before they are applied, because they may be purged right afterwards.
             let ahead = run.ahead.entry(group.id).or_default();
             if let Some(last) = group.log().last().filter(|last| last.index >= from.get()) {
                 ahead.extend(between(&group, from, LogIndex::new(last.index)));
@@ -149,7 +149,7 @@ impl World {
                 .read_batches(shard.shard, *next, usize::MAX)
                 .map_err(|e| broken("state can be read", format!("node {no}: {e}")))?;
             if *next < positions.floor {
-                // What was removed before it was looked at is not there any more.
+                // Skip messages that were removed before they were observed.
                 let first = found.first().map_or(positions.floor, |batch| batch.base);
                 *next = first.min(positions.floor);
             }
@@ -173,14 +173,14 @@ impl World {
         Ok(())
     }
 
-    /// Notes the votes that a node has on disk now.
+    /// Records the votes that a node has on disk.
     pub fn look_at_votes(&mut self, no: NodeNo) {
         let node = &self.nodes[no - 1];
         let Some(run) = &node.run else { return };
         let log = run.store.log();
         for group in log.groups() {
             let meta = log.meta(group).unwrap_or_default();
-            // It is noted whose log it is before anything else is written to it.
+            // A log's owner is written before anything else.
             if let (Some(voter), Some(vote)) = (meta.owner, meta.vote) {
                 let vote = pb::Vote::decode(vote).expect("a vote can be read");
                 self.invariants.one_leader.stored(group, voter, &vote, node.boot);
@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// Notes whose logs a node has on disk now.
+    /// Records which replicas' logs a node has on disk.
     pub fn look_at_disk(&mut self, no: NodeNo) -> Verdict {
         let Some(run) = self.nodes[no - 1].run.as_ref().filter(|run| run.plane.is_some()) else {
             return Ok(());
@@ -212,7 +212,7 @@ impl World {
         Ok(())
     }
 
-    /// A group's log on a node's disk, by index.
+    /// Returns a group's log on a node's disk, by index.
     fn log_of(&self, no: NodeNo, group: GroupId) -> Option<BTreeMap<u64, Entry>> {
         let store = &self.nodes[no - 1].run.as_ref()?.store;
         let meta = store.log().meta(group).ok()?;
@@ -224,16 +224,16 @@ impl World {
             })
         };
         let parsed = entries.into_iter().map(|(index, raw)| {
-            let entry = pb::LogEntry::decode(&raw[..]).expect("what the log holds can be read");
+            let entry = pb::LogEntry::decode(&raw[..]).expect("a log entry can be decoded");
             let term = entry.id.map_or((0, 0), |id| (id.term, id.leader));
             (index.get(), (term, digest(&raw)))
         });
         Some(parsed.collect())
     }
 
-    /// Holds the logs of all running replicas of each group against each other.
+    /// Checks log matching between all running replicas of each group.
     pub fn compare_logs(&self) -> Verdict {
-        // The planted bug begins with such a difference; what it leads to is to be found.
+        // This planted bug starts with a log mismatch. The test must catch its consequences instead.
         if self.scene.planted == Some(Planted::LearnersCount) {
             return Ok(());
         }
@@ -250,7 +250,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether every running member of each group has applied all that its leader has.
+    /// Returns whether every member of each group has applied the leader's whole log.
     pub fn is_settled(&self) -> bool {
         if !self.catalog.moving.is_empty() || !self.former.is_empty() {
             return false;
@@ -274,12 +274,12 @@ impl World {
         })
     }
 
-    /// What every member holds in the end.
+    /// Checks the final state of every member.
     pub fn compare_states(&self) -> Verdict {
         let mut held = BTreeSet::new();
         for group in self.groups() {
             let Some(leader) = self.leader(group).and_then(|no| self.nodes[no - 1].group(group)) else {
-                return Err(broken("a group has a leader in the end", group.to_string()));
+                return Err(broken("every group eventually has a leader", group.to_string()));
             };
             let members = leader.members();
             let mut first: Option<(ReplicaId, Vec<u8>)> = None;
@@ -307,26 +307,26 @@ impl World {
                 }
             }
         }
-        // One that is nowhere would have been compared with nothing.
+        // A shard that is missing everywhere would otherwise pass unnoticed.
         match self.made.difference(&held).next() {
             None => Ok(()),
-            Some(shard) => Err(broken("a shard is there in the end", shard.to_string())),
+            Some(shard) => Err(broken("no shard is lost", shard.to_string())),
         }
     }
 }
 
-/// What an entry of a log is.
+/// A decoded log entry.
 pub enum Entered {
     Command(Box<pb::GroupCommand>),
     Members(Members),
     Nothing,
 }
 
-/// What a replica's log has between these two, both inclusive: also what it has not synced yet.
+/// Returns the replica's log entries in `from..=to`, including unsynced ones.
 fn between(group: &Group, from: LogIndex, to: LogIndex) -> BTreeMap<u64, Entered> {
     let mut log = group.log().clone();
     let entries = log.try_get_log_entries(from.get()..to.get() + 1).now_or_never();
-    let entries = entries.expect("it reads at once").expect("the log can be read");
+    let entries = entries.expect("the read does not block").expect("the log can be read");
     let entered = entries.into_iter().map(|entry| {
         let (index, by) = (entry.log_id.index, entry.log_id.leader_id);
         let entered = match entry.payload {
@@ -350,7 +350,7 @@ fn between(group: &Group, from: LogIndex, to: LogIndex) -> BTreeMap<u64, Entered
     entered.collect()
 }
 
-/// Everything a group's state holds.
+/// Exports a group's complete state.
 fn export(store: &Store, group: GroupId) -> Vec<u8> {
     let mut out = Vec::new();
     let sink = |chunk: bytes::Bytes| {
@@ -361,7 +361,7 @@ fn export(store: &Store, group: GroupId) -> Vec<u8> {
     out
 }
 
-/// Where each message is.
+/// Returns the sequences at which each token is stored.
 fn tokens(store: &Store, shard: ShardId) -> BTreeMap<u64, Vec<Sequence>> {
     let mut found: BTreeMap<u64, Vec<Sequence>> = BTreeMap::new();
     for batch in store.state().batches(shard, Sequence::FIRST) {

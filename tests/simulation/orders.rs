@@ -1,5 +1,5 @@
-//! What people ask a whole cluster for, by chance, each time at another node: streams that come, change and go, and nodes that
-//! do.
+//! Random operator commands, each sent to a random node: streams are created, updated and deleted, and nodes are added,
+//! drained and removed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,11 @@ use super::invariants::Verdict;
 use super::net::{MS, NodeNo};
 use super::world::{Asker, Due, Planted, World};
 
-/// Streams at a time.
+/// Maximum number of streams at a time.
 const STREAMS_MAX: usize = 3;
-/// How long the meta group's leader may take with a proposal.
+/// Timeout for a catalog proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// As a node that is told to stop has it.
+/// Time that a stopping node allows for leadership transfers.
 const HAND_OVER: Duration = Duration::from_secs(2);
 
 pub fn reply_of<T>(result: Result<T, AdminError>) -> AskResult {
@@ -34,7 +34,7 @@ pub fn reply_of<T>(result: Result<T, AdminError>) -> AskResult {
 }
 
 impl World {
-    /// The next order, and when to look again.
+    /// Issues a random command and schedules the next one.
     pub fn order(&mut self) -> Verdict {
         let next = self.now + self.rng.range(100, 1_200) * MS;
         self.at(next, Due::Order);
@@ -47,15 +47,15 @@ impl World {
         let draining = nodes.iter().filter(|node| node.state() == pb::NodeState::Draining);
         let draining: Vec<(u64, bool)> = draining.map(|node| (node.node_id, node.leaders_only)).collect();
         if self.scene.planted == Some(Planted::RashNodes) {
-            // Those of its data.
+            // Skip the catalog group.
             let groups = self.groups().split_off(1);
             let (group, no) = (*self.rng.pick(&groups), self.any_node().unwrap_or(1));
-            self.entrust(no, Asker::Change(format!("{group} goes")), |run| {
+            self.entrust(no, Asker::Change(format!("delete {group}")), |run| {
                 ask::clear_out(run.groups.clone(), group)
             })?;
         }
         if self.quiet || self.whole.rushing {
-            // Whoever worked on one is done; and with several that take nothing there would be too few.
+            // Maintenance is over, so undrain. At most one node may stay drained, or too few would accept replicas.
             let back = draining.iter().find(|(_, leaders_only)| *leaders_only);
             return match back.or(draining.get(1)) {
                 Some((node_id, _)) => self.undrain(*node_id),
@@ -99,7 +99,7 @@ impl World {
         )
     }
 
-    /// A node that runs, if there is one.
+    /// Returns a random running node.
     fn any_node(&mut self) -> Option<NodeNo> {
         let running = self.nodes.iter().filter(|node| node.run.is_some()).map(|node| node.no);
         let running: Vec<NodeNo> = running.collect();
@@ -111,14 +111,20 @@ impl World {
         W: Future<Output = AskResult> + Send + 'static,
     {
         let Some(no) = self.any_node() else { return Ok(()) };
-        self.note(format_args!("n{no} is asked: {what}"));
+        self.note(format_args!("n{no} receives: {what}"));
         let asker = Asker::Change(what);
         self.entrust(no, asker, |run| {
-            work(run.plane.as_ref().expect("it has one").control.clone())
+            work(
+                run.plane
+                    .as_ref()
+                    .expect("the node has a control plane")
+                    .control
+                    .clone(),
+            )
         })
     }
 
-    /// A stream in one of these states.
+    /// Returns a random stream in one of these states.
     fn any_stream(&mut self, states: &[StreamState]) -> Option<Arc<mainstem::control::view::StreamView>> {
         let mut all = self.whole.truth.all_streams();
         all.retain(|stream| states.contains(&stream.state));
@@ -131,7 +137,7 @@ impl World {
             return Ok(());
         }
         self.whole.streams += 1;
-        // The name of one that was removed is free.
+        // A deleted stream's name can be reused.
         let removed = self.any_stream(&[StreamState::Removed]).filter(|_| self.rng.one_in(2));
         let name = match removed {
             Some(removed) => removed.spec.name.clone(),
@@ -192,12 +198,17 @@ impl World {
         })
     }
 
-    /// A node is told to stop, and hands over what it leads first.
+    /// Stops a node gracefully, after it has transferred its leaderships.
     fn stop(&mut self) -> Verdict {
         let Some(no) = self.any_node() else { return Ok(()) };
-        self.note(format_args!("n{no} is told to stop"));
+        self.note(format_args!("n{no} is shutting down"));
         self.entrust(no, Asker::Stopping(no), |run| {
-            let control = run.plane.as_ref().expect("it has one").control.clone();
+            let control = run
+                .plane
+                .as_ref()
+                .expect("the node has a control plane")
+                .control
+                .clone();
             async move {
                 control.hand_over(HAND_OVER).await;
                 AskResult::Done
@@ -205,20 +216,25 @@ impl World {
         })
     }
 
-    /// Proposes to the catalog as nodes do for those who ask them: at the meta group's leader, as far as one knows it.
+    /// Forwards a proposal from a random node to the catalog leader, as a node does for its clients.
     pub fn propose(&mut self, what: String, op: Op) -> Verdict {
         let Some(no) = self.any_node() else { return Ok(()) };
-        self.note(format_args!("n{no} is asked: {what}"));
+        self.note(format_args!("n{no} receives: {what}"));
         self.entrust(no, Asker::Change(what), |run| {
             let (groups, view) = (
                 run.groups.clone(),
-                run.plane.as_ref().expect("it has one").picture.view.clone(),
+                run.plane
+                    .as_ref()
+                    .expect("the node has a control plane")
+                    .picture
+                    .view
+                    .clone(),
             );
             async move {
                 let leader = groups.get(GroupId::META).and_then(|meta| meta.status().leader);
                 let (Some(leader), Some(peers)) = (leader.and_then(|leader| view.meta_node(leader)), groups.peers())
                 else {
-                    return AskResult::Failed(RetryClass::DidNotHappen, None, "it knows of no leader".into());
+                    return AskResult::Failed(RetryClass::DidNotHappen, None, "no leader is known".into());
                 };
                 let command = pb::MetaCommand {
                     window_us: 0,
@@ -230,7 +246,7 @@ impl World {
                 match answer.await {
                     Err(e) => AskResult::Failed(e.retry, None, e.message),
                     Ok(raw) => {
-                        let answer = pb::MetaAnswer::decode(raw).expect("an answer can be read");
+                        let answer = pb::MetaAnswer::decode(raw).expect("the response can be decoded");
                         match answer.result.and_then(|result| result.outcome) {
                             Some(Outcome::Refused(refused)) => {
                                 AskResult::Failed(RetryClass::CannotWork, None, format!("{refused:?}"))

@@ -1,4 +1,4 @@
-//! The control plane of a node: the product's, from its copy of the catalog to the duties of the leaders that it has.
+//! Runs the real control plane on a simulated node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use parking_lot::Mutex;
 use super::net::{NodeNo, address};
 
 pub const CLUSTER: &str = "simulation";
-/// Groups that streams share.
+/// Number of groups that are shared between streams.
 const POOL_GROUPS: u32 = 2;
-/// A node that is away for longer is replaced.
+/// Downtime after which a node is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
 
-/// A node's picture of the cluster. The changes that it gets are also noted, step by step.
+/// A node's view of the catalog, which also records each batch of changes.
 #[derive(Default)]
 pub struct Picture {
     pub view: Arc<View>,
@@ -37,13 +37,13 @@ impl MetaObserver for Picture {
 }
 
 impl Picture {
-    /// The changes since this was asked last.
+    /// Returns the changes since the previous call.
     pub fn take_changes(&self) -> Vec<Vec<MetaChange>> {
         std::mem::take(&mut *self.changes.lock())
     }
 }
 
-/// What a node knows of its cluster when it starts.
+/// A node's cluster membership, as loaded at startup.
 pub struct Member {
     pub picture: Arc<Picture>,
     pub keeper: Arc<HintsKeeper>,
@@ -52,10 +52,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// `None`: the node has no control plane.
+    /// Returns `None` if the node has no control plane.
     pub fn of(store: &Store, map: &PeerMap) -> Option<Self> {
         let dir = store.options().dir.clone();
-        let hints = ClusterHints::load(&dir).expect("what is known of the cluster can be read")?;
+        let hints = ClusterHints::load(&dir).expect("the cluster hints can be read")?;
         let (replica, founder) = (hints.meta_replica, hints.founder);
         let keeper = HintsKeeper::new(dir, hints);
         keeper.tell(map);
@@ -68,7 +68,7 @@ impl Member {
         })
     }
 
-    /// As `node/start` has it, within the node's runtime.
+    /// Starts the control plane as the real node does. Must be called within the node's runtime.
     pub fn start(
         self,
         store: &Store,
@@ -107,14 +107,14 @@ impl Member {
     }
 }
 
-/// A control plane that runs.
+/// A running control plane.
 pub struct Plane {
     pub control: Arc<Control>,
     pub picture: Arc<Picture>,
     pub tasks: Tasks,
 }
 
-/// What the node of a store tells its cluster.
+/// Returns the facts that the store's node registers in the catalog.
 pub fn facts(store: &Store) -> NodeFacts {
     let identity = store.identity();
     let no = identity.node_id.get() as NodeNo;
@@ -134,7 +134,7 @@ pub fn facts(store: &Store) -> NodeFacts {
     }
 }
 
-/// What the founder of a cluster knows of it.
+/// Returns the cluster hints of the founding node.
 pub fn founder() -> ClusterHints {
     ClusterHints {
         founder: true,

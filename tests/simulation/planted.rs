@@ -1,4 +1,4 @@
-//! Bugs that are planted. Here is how a replica comes to count the learners of its group among the voters.
+//! Planted bugs, which verify that the invariants detect real errors.
 
 use mainstem::model::{GroupId, LogIndex, ReplicaId};
 use mainstem::wire::internal as pb;
@@ -10,42 +10,43 @@ use super::net::{MS, NodeNo};
 use super::node::replica;
 use super::world::{Asker, World};
 
-/// Bugs that must be caught.
+/// A bug that the simulation must catch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Planted {
     SkippedSync,
-    /// The same, and whoever leads is asked at once whether the votes for it are on disk.
+    /// Like `SkippedSync`, but must be caught by checking each new leader's votes on disk.
     UnsyncedVotes,
-    /// What a failed sync has left is not written again.
+    /// Data from a failed fsync is not rewritten.
     TrustedSync,
     LearnersCount,
     EarlyAck,
-    /// What an entry removes depends on what a replica has cached.
+    /// The messages that an entry removes depend on the replica's cache.
     CachedHeads,
-    /// Nodes remove replicas that nobody has told them to.
+    /// Nodes delete replicas without the catalog's approval.
     RashNodes,
-    /// Nodes are removed without a look at who votes by the log.
+    /// Nodes are removed without checking the voters in the log.
     BlindRemovals,
-    /// Replicas are changed without a look at who answers.
+    /// Memberships are changed without checking which replicas respond.
     HastyChanges,
-    /// A leader that was away goes on with what it remembers of a consumer.
+    /// A re-elected leader uses consumer state from its previous term.
     StaleConsumerState,
-    /// An ack moves a consumer past messages that were never recorded as sent.
+    /// An ack advances a consumer past messages that were never recorded as delivered.
     AckMovesNext,
 }
 
-/// The node that believes so.
+/// The node that counts learners as voters.
 const CARELESS: NodeNo = 1;
 
 impl World {
-    /// The voters of a group, as most replicas have them.
+    /// Returns the group's voters, according to the replica that reports the fewest.
     pub fn voters_of(&self, group: GroupId) -> Vec<ReplicaId> {
         let all = self.nodes.iter().filter_map(|node| Some(node.group(group)?.members()));
         let least = all.filter(|m| !m.voters.is_empty()).min_by_key(|m| m.voters.len());
         least.map(|m| m.voters.into_iter().collect()).unwrap_or_default()
     }
 
-    /// Makes the nodes without a voter learners, and then rewrites what one voter's log says of the members.
+    /// Adds a learner on each node without a voter, then rewrites one voter's log so that it counts the learners as
+    /// voters.
     pub fn plant_voters(&mut self) -> Verdict {
         let groups: Vec<GroupId> = self.scene.groups.iter().map(|(group, _)| *group).collect();
         for group in groups {
@@ -57,28 +58,28 @@ impl World {
                         leader,
                         group,
                         Ask::AddLearner(new),
-                        Asker::Change(format!("{new} is to learn")),
+                        Asker::Change(format!("add learner {new}")),
                     )?;
                     self.run_until(self.now + 200 * MS)?;
                 }
             }
             self.crash(CARELESS, false)?;
             self.rewrite(group);
-            self.note(format_args!("n{CARELESS} takes the learners of {group} for voters"));
+            self.note(format_args!("n{CARELESS} counts the learners of {group} as voters"));
             self.start(CARELESS)?;
         }
         Ok(())
     }
 
     fn rewrite(&mut self, group: GroupId) {
-        let store = self.node(CARELESS).open().expect("the store is whole");
+        let store = self.node(CARELESS).open().expect("the store is intact");
         let log = store.log();
         let meta = log.meta(group).expect("the log can be read");
         let first = meta.first.expect("the log has entries");
         let end = meta.last.map_or(first, LogIndex::next);
         let entries = log.read(group, first, end, usize::MAX).expect("the log can be read");
         let entries = entries.into_iter().map(|(index, raw)| {
-            let mut entry = pb::LogEntry::decode(raw).expect("what the log holds can be read");
+            let mut entry = pb::LogEntry::decode(raw).expect("a log entry can be decoded");
             if let Some(pb::log_entry::Payload::Membership(members)) = &mut entry.payload {
                 for config in &mut members.configs {
                     config.replicas = members.replicas.clone();

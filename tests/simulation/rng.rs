@@ -1,4 +1,4 @@
-//! The simulation's own choices. One generator, from the seed.
+//! The seeded generator behind the simulation's own random choices.
 
 use super::host::mix;
 
@@ -16,7 +16,7 @@ impl Rng {
         mix(&mut self.0)
     }
 
-    /// In `from..to`.
+    /// Returns a number in `from..to`.
     pub fn range(&mut self, from: u64, to: u64) -> u64 {
         from + self.next() % (to - from).max(1)
     }

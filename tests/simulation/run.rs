@@ -1,4 +1,4 @@
-//! One simulation from its seed to its end.
+//! Runs one simulation from a seed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,30 +11,30 @@ use super::net::MS;
 use super::rush::ROUNDS;
 use super::world::{Due, Planted, Scene, World};
 
-/// How a simulation ended.
+/// The result of a simulation.
 pub struct Ended {
     pub trace: String,
-    /// What was broken.
+    /// The violated invariant, if any.
     pub broken: Option<String>,
-    /// Messages.
+    /// Number of acknowledged messages.
     pub acked: u64,
     /// Simulated seconds.
     pub seconds: u64,
-    /// Segments of the network.
+    /// Number of delivered network segments.
     pub delivered: u64,
-    /// Shards that went from one group to another.
+    /// Number of shard moves.
     pub adoptions: u64,
-    /// Replicas that were brought up to date by a snapshot.
+    /// Number of installed snapshots.
     pub snapshots: u64,
-    /// Removals of messages that needed another entry.
+    /// Number of message removals that needed another entry.
     pub continued: u64,
 }
 
-/// Names what the child process is to simulate, and where it puts the outcome.
+/// Environment variables that pass the scenario and the result path to the child process.
 const SCENE: &str = "MAINSTEM_SIMULATION_SCENE";
 const OUTCOME: &str = "MAINSTEM_SIMULATION_OUTCOME";
 
-/// In memory, where there is such a place: a simulation needs no disk, and would wear one.
+/// Returns a new scratch directory, in memory if possible to avoid wearing the disk.
 fn place() -> PathBuf {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let memory = Path::new("/dev/shm");
@@ -47,12 +47,12 @@ fn place() -> PathBuf {
     base.join(format!("mainstem-test-simulation-{:010}-{n:06}", std::process::id()))
 }
 
-/// How long the end may take, in simulated time.
+/// Simulated time within which the cluster must converge after the faults stop.
 const SETTLE: u64 = 120_000 * MS;
 
-/// Runs a simulation in a process of its own, in which nothing was ever random or counted before.
+/// Runs a simulation in a fresh process, so that no random state or global counter carries over.
 pub fn simulate(seed: u64, scene: &'static str) -> Ended {
-    let again = format!("again: SEED={seed} cargo test --workspace --test simulation");
+    let again = format!("rerun with: SEED={seed} cargo test --workspace --test simulation");
     let dir = place();
     std::fs::create_dir_all(&dir).expect("a folder can be made");
     let outcome = dir.join("outcome");
@@ -64,13 +64,13 @@ pub fn simulate(seed: u64, scene: &'static str) -> Ended {
         .status()
         .expect("this program can be run");
     let text = std::fs::read_to_string(&outcome);
-    // What is left is no concern of the simulation.
+    // Cleanup is best effort.
     let _ = std::fs::remove_dir_all(&dir);
-    let text = text.unwrap_or_else(|_| panic!("the simulation {scene} of seed {seed} ended with {child}; {again}"));
-    parse(&text).unwrap_or_else(|| panic!("the simulation {scene} of seed {seed} has an odd outcome; {again}"))
+    let text = text.unwrap_or_else(|_| panic!("the simulation {scene} with seed {seed} exited with {child}; {again}"));
+    parse(&text).unwrap_or_else(|| panic!("the simulation {scene} with seed {seed} wrote an invalid result; {again}"))
 }
 
-/// First line: figures; second: what was broken, if anything; then the trace.
+/// Parses a result file: one line of statistics, one line with the violation if any, then the trace.
 fn parse(text: &str) -> Option<Ended> {
     let (figures, rest) = text.split_once('\n')?;
     let (broken, trace) = rest.split_once('\n')?;
@@ -87,16 +87,16 @@ fn parse(text: &str) -> Option<Ended> {
     })
 }
 
-/// What the child process does; nothing in any other.
+/// Runs the simulation if this is a child process, and does nothing otherwise.
 pub fn child(scene: impl Fn(&str) -> Scene) {
     let (Ok(what), Some(outcome)) = (std::env::var(SCENE), std::env::var_os(OUTCOME)) else {
         return;
     };
-    let (name, seed) = what.split_once(' ').expect("a scene and a seed");
+    let (name, seed) = what.split_once(' ').expect("a scenario and a seed");
     let (scene, seed) = (scene(name), seed.parse().expect("a seed is a number"));
     let outcome = PathBuf::from(outcome);
-    let dir = outcome.parent().expect("it is in a folder").to_owned();
-    // A new thread: this one may have used randomness already.
+    let dir = outcome.parent().expect("the result path has a parent").to_owned();
+    // Use a new thread, because this one may already have seeded its random state.
     let thread = std::thread::Builder::new().name("simulation".into()).spawn(move || {
         host::enter(seed);
         run(seed, scene, &dir)
@@ -104,7 +104,7 @@ pub fn child(scene: impl Fn(&str) -> Scene) {
     let ended = thread
         .expect("a thread can be started")
         .join()
-        .expect("it does not panic");
+        .expect("the simulation does not panic");
     let figures = format!(
         "{} {} {} {} {} {}",
         ended.acked, ended.seconds, ended.delivered, ended.adoptions, ended.snapshots, ended.continued
@@ -196,7 +196,7 @@ fn story(world: &mut World) -> Verdict {
         world.rush()?;
         settle(world)?;
     }
-    world.note(format_args!("power fails everywhere, for the last time"));
+    world.note(format_args!("final power failure on all nodes"));
     for no in 1..=world.nodes.len() {
         world.crash(no, true)?;
     }
@@ -204,7 +204,7 @@ fn story(world: &mut World) -> Verdict {
     settle(world)
 }
 
-/// Puts everything right, waits until nothing is under way, and looks at what there is.
+/// Heals all faults, waits until the cluster is idle, and checks the final state.
 fn settle(world: &mut World) -> Verdict {
     world.calm()?;
     let begun = world.now;
@@ -240,7 +240,7 @@ fn unsettled(world: &World) -> Violation {
     }
     let waiting = world.clients.iter().filter(|c| !c.is_idle()).count();
     broken(
-        "it settles",
+        "the cluster converges",
         format!(
             "{waiting} clients wait; {:?}; {}",
             world.catalog.moving,

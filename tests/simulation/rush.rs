@@ -1,5 +1,7 @@
-//! Many orders at once, given a moment after a node has died: replicas become fewer, nodes are drained and removed. Whatever had a
-//! majority left then goes on, whoever the orders have taken for live.
+//! A burst of operator commands right after a node has died: streams are scaled down, and nodes are drained and
+//! removed.
+//!
+//! Every group that still had a quorum must stay available, even if the commands assumed that the dead node was alive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,17 +18,17 @@ use super::net::{MS, NodeNo};
 use super::orders::reply_of;
 use super::world::{Asker, Planted, World};
 
-pub const NAME: &str = "what has a majority left goes on";
+pub const NAME: &str = "a group with a surviving quorum stays available";
 pub const ROUNDS: u64 = 2;
-/// Streams there are at least.
+/// Minimum number of streams.
 const STREAMS: usize = 3;
-/// How long the orders may take: changes that are given up and planned again, elections, removals that wait for each other.
+/// Time allowed for the commands, including replanned changes, elections and removals that wait for each other.
 const OVER: u64 = 25_000 * MS;
-/// A leader is one that a quorum has answered so lately.
+/// A leader counts as available if a quorum has responded within this time.
 const ANSWERED: Duration = Duration::from_secs(2);
 
 impl World {
-    /// As many nodes as the scene has, and streams that can lose a replica.
+    /// Restores the scenario's node count, and creates streams that can tolerate the loss of a replica.
     pub fn gather(&mut self) -> Verdict {
         let end = self.now + OVER;
         loop {
@@ -41,7 +43,7 @@ impl World {
                 self.enter()?;
             }
             if self.now > end {
-                return Err(broken("nodes are let in", format!("{nodes:?}")));
+                return Err(broken("nodes can join", format!("{nodes:?}")));
             }
             self.run_until(self.now + 500 * MS)?;
         }
@@ -61,7 +63,7 @@ impl World {
         self.edit_all(3)
     }
 
-    /// Every stream is to have so many replicas.
+    /// Sets the replica count of every stream.
     fn edit_all(&mut self, replicas: u32) -> Verdict {
         for stream in self.whole.truth.all_streams() {
             if stream.state != StreamState::Active || stream.spec.replicas == replicas {
@@ -79,9 +81,9 @@ impl World {
         Ok(())
     }
 
-    /// In a cluster that rests: a node dies and does not come back before the orders are done.
+    /// Kills a node of an idle cluster and issues the commands. The node stays down until they have finished.
     pub fn rush(&mut self) -> Verdict {
-        // Nothing else goes wrong any more, and clients go on.
+        // Clients keep running, but no other faults are injected.
         (self.quiet, self.whole.rushing) = (false, true);
         let held = self.holders();
         let mut nodes: Vec<NodeNo> = self
@@ -94,7 +96,7 @@ impl World {
         let Some(dead) = nodes.pop() else { return Ok(()) };
         self.crash(dead, false)?;
         if self.rng.one_in(4) {
-            // Those who ask know of it.
+            // Give the cluster time to notice the dead node.
             self.run_until(self.now + 4_000 * MS)?;
         }
         if self.rng.one_in(3) {
@@ -118,7 +120,7 @@ impl World {
                 self.make_changes_at_once()?;
             }
         }
-        self.note(format_args!("the orders are over"));
+        self.note(format_args!("the burst has finished"));
         for (group, nodes) in held {
             let left = nodes.iter().filter(|no| **no != dead).count();
             let serves = |no: &NodeNo| {
@@ -128,14 +130,14 @@ impl World {
             let is_there = group == GroupId::META || self.whole.truth.group(group).is_some();
             if is_there && left * 2 > nodes.len() && !(1..=self.nodes.len()).any(|no| serves(&no)) {
                 let record = self.whole.truth.group_record(group);
-                let what = format!("{group} was on {nodes:?}, n{dead} has died, and nobody leads it: {record:?}");
+                let what = format!("{group} was on {nodes:?} and has no leader since n{dead} died: {record:?}");
                 return Err(broken(NAME, what));
             }
         }
         Ok(())
     }
 
-    /// The nodes of the voters of the catalog, and of each group that holds something.
+    /// Returns the nodes of the catalog's voters and of every group that has shards.
     fn holders(&self) -> BTreeMap<GroupId, BTreeSet<NodeNo>> {
         let records = self.whole.truth.group_records().into_iter();
         let held = records.filter(|record| record.shards > 0).map(|record| {
@@ -157,7 +159,7 @@ impl World {
         if self.scene.planted != Some(Planted::BlindRemovals) {
             return self.propose(what, Op::RemoveNode(remove));
         }
-        // As a leader has it that looks only at what the catalog wants.
+        // Planted bug: propose directly, skipping the leader's check of the actual voters.
         let command = pb::MetaCommand {
             window_us: 0,
             time_us: 1_750_000_000_000_000 + self.now / 1_000,
@@ -175,7 +177,7 @@ impl World {
         self.ask(leader, GroupId::META, ask, Asker::Change(what)).map(drop)
     }
 
-    /// Planted: leaders make the changes that are ready without a look at who answers.
+    /// Planted bug: leaders apply pending changes without checking which replicas respond.
     fn make_changes_at_once(&mut self) -> Verdict {
         for record in self.whole.truth.group_records() {
             let group = GroupId::new(record.group_id);
@@ -191,7 +193,7 @@ impl World {
             else {
                 continue;
             };
-            let asker = Asker::Change(format!("{group} has {voters:?} at once"));
+            let asker = Asker::Change(format!("set the voters of {group} to {voters:?} unchecked"));
             self.ask(leader, group, Ask::Change(voters), asker)?;
         }
         Ok(())

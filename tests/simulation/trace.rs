@@ -1,9 +1,9 @@
-//! What happened, in order. The same seed gives the same text.
+//! The ordered log of a simulation's events. The same seed produces the same trace.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hasher as _};
 
-/// Tells whether two traces are the same, of runs of the same program.
+/// Returns a digest of a trace. Digests are comparable only between runs of the same binary.
 pub fn digest(trace: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(trace.as_bytes());
@@ -13,9 +13,9 @@ pub fn digest(trace: &str) -> u64 {
 #[derive(Debug, Default)]
 pub struct Trace {
     text: String,
-    /// Also to standard error, as it happens.
+    /// Whether events are also printed to standard error as they happen.
     pub loud: bool,
-    /// Also every step of every node, and all that is sent.
+    /// Whether every scheduling step and network segment is traced too.
     pub deep: bool,
 }
 

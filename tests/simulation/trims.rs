@@ -1,5 +1,7 @@
-//! Shards from which messages go: by subject, by number, by age, and by limits that change. An entry looks at very few
-//! batches, so that most removals need several; between two of them replicas restart, and other ones lead.
+//! Message removal by subject, sequence, age and changing limits.
+//!
+//! Each entry examines only a few batches, so most removals span several entries, with restarts and leader changes in
+//! between.
 
 use std::collections::BTreeMap;
 
@@ -19,17 +21,17 @@ use super::net::MS;
 use super::rng::Rng;
 use super::world::{Asker, Due, Planted, World};
 
-/// Batches that an entry looks at.
+/// Maximum number of batches that one entry examines.
 const BATCHES: u32 = 3;
 const SUBJECTS: [&str; 3] = ["old", "new.a", "new.b"];
 
-/// What is known of such a shard.
+/// The workload's state for one shard.
 #[derive(Debug, Default)]
 struct Trimmed {
     waiting: bool,
-    /// What goes on with the last removal.
+    /// The operation that continues the last removal.
     next: Option<Op>,
-    /// Next sequence, as of the last answer.
+    /// The tail as of the last response.
     tail: u64,
     revision: u64,
 }
@@ -37,11 +39,11 @@ struct Trimmed {
 #[derive(Debug, Default)]
 pub struct Trims {
     shards: BTreeMap<ShardId, Trimmed>,
-    /// Removals that needed another entry.
+    /// Number of removals that needed another entry.
     pub continued: u64,
 }
 
-/// The group's own shard of this kind.
+/// Returns the id of the group's shard for this workload.
 fn shard_of(group: GroupId) -> ShardId {
     ShardId::new(group.get() * 10 + 4)
 }
@@ -76,12 +78,12 @@ fn batch(rng: &mut Rng) -> Bytes {
             payload: b"gone soon",
             ..RecordFields::default()
         };
-        builder.push(&fields).expect("it is within every limit");
+        builder.push(&fields).expect("the record is within the limits");
     }
-    builder.build(Codec::None).expect("it has a record")
+    builder.build(Codec::None).expect("the batch is not empty")
 }
 
-/// Something new to do with a shard.
+/// Returns a random operation on a shard.
 fn something(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) -> Op {
     let purge = |filter: &str| pb::Purge {
         shard_id: shard.get(),
@@ -129,7 +131,7 @@ fn something(shard: ShardId, known: &mut Trimmed, now_us: u64, rng: &mut Rng) ->
 }
 
 impl World {
-    /// The next step with each shard, and when to look again.
+    /// Advances each shard and schedules the next step.
     pub fn trim(&mut self) -> Verdict {
         let next = self.now + self.rng.range(2, 40) * MS;
         self.at(next, Due::Trim);
@@ -154,14 +156,14 @@ impl World {
                 }),
             };
             let command = pb::GroupCommand {
-                // At level 1 it counted whether the oldest batch had to be read.
+                // At feature level 1, reading an uncached oldest batch counts against the limit.
                 feature_level: match self.scene.planted {
                     Some(Planted::CachedHeads) => 1,
                     Some(_) | None => FEATURE_LEVEL,
                 },
                 op: Some(op),
             };
-            // So that an answer that comes at once finds it.
+            // Set this first, because the response may arrive immediately.
             self.set_waiting(shard, true);
             let ask = Ask::Propose(command.encode_to_vec().into());
             if self.ask(leader, owner, ask, Asker::Trim(shard, group))?.is_none() {
@@ -175,10 +177,10 @@ impl World {
         self.trims.shards.entry(shard).or_default().waiting = waiting;
     }
 
-    /// A step was answered.
+    /// Handles the response to an operation.
     pub fn on_trim_reply(&mut self, shard: ShardId, group: GroupId, reply: &AskResult) -> Verdict {
         self.set_waiting(shard, false);
-        // What is not known to have been done is not carried on.
+        // Do not continue a removal whose outcome is unknown.
         let AskResult::Applied(_, _, Applied::Command(outcome)) = reply else {
             return Ok(());
         };
@@ -207,7 +209,7 @@ impl World {
             | GroupOutcome::Updated(_)
             | GroupOutcome::Moved { .. }
             | GroupOutcome::NoShard => {}
-            other => return Err(broken("an answer fits its question", format!("{other:?}"))),
+            other => return Err(broken("a response matches its request", format!("{other:?}"))),
         }
         self.trims.continued += u64::from(known.next.is_some());
         Ok(())

@@ -1,5 +1,6 @@
-//! A whole cluster: every node has a control plane of its own, and the catalog is theirs. Seen from outside: what it says, who
-//! publishes what, which nodes there are; and whether the cluster has come to rest.
+//! Scenarios in which every node runs the real control plane.
+//!
+//! Follows the catalog from outside to start and stop nodes and clients, and detects when the cluster has converged.
 
 use std::collections::BTreeSet;
 
@@ -19,29 +20,29 @@ use super::node::{Node, Standing};
 use super::plane::{facts, founder};
 use super::world::{Due, World};
 
-/// How long the founding may take.
+/// Time allowed for bootstrapping the cluster.
 const FOUNDING: u64 = 60_000 * MS;
-/// Nothing may happen for so long in a cluster that rests: several rounds of everything that looks for something to do.
+/// Time for which a converged cluster must stay idle. Covers several rounds of every control loop.
 const REST: u64 = 4_000 * MS;
 
-/// What is known of a whole cluster.
+/// The simulation's view of a cluster with a real control plane.
 #[derive(Default)]
 pub struct Whole {
     /// The newest catalog that any node has applied.
     pub truth: View,
     revision: u64,
-    /// The node that is to be let in.
+    /// The pending request of a joining node.
     joins: Option<pb::JoinNode>,
-    /// Streams that were asked for so far.
+    /// Number of streams requested so far.
     pub streams: u64,
-    /// Orders come by plan, not by chance.
+    /// Whether a command burst is running, which suspends the random commands.
     pub rushing: bool,
-    /// Replicas that have ended for good while their nodes went on.
+    /// Replicas that have failed permanently while their node kept running.
     pub ended: BTreeSet<ReplicaId>,
 }
 
 impl World {
-    /// The groups that there are.
+    /// Returns all existing groups.
     pub fn groups(&self) -> Vec<GroupId> {
         if !self.scene.whole {
             return self.scene.groups.iter().map(|(group, _)| *group).collect();
@@ -50,13 +51,13 @@ impl World {
         std::iter::once(GroupId::META).chain(data).collect()
     }
 
-    /// Takes in what the catalog has sent to a node.
+    /// Processes the catalog changes that a node has applied.
     pub fn hear(&mut self, no: NodeNo) -> Verdict {
         let Some(plane) = self.nodes[no - 1].plane() else {
             return Ok(());
         };
         if let Some(failure) = plane.tasks.failures().borrow().as_ref() {
-            return Err(broken("a control plane goes on", format!("node {no}: {failure:?}")));
+            return Err(broken("no control plane task fails", format!("node {no}: {failure:?}")));
         }
         let steps = plane.picture.take_changes();
         for changes in steps {
@@ -104,7 +105,7 @@ impl World {
         Ok(())
     }
 
-    /// A version of a stream's record: whoever publishes to it, or reads it, comes and goes with it.
+    /// Handles a new version of a stream's record. Clients start and stop with the stream.
     fn stream(&mut self, stream: &pb::StreamRecord) -> Verdict {
         let Invariants {
             catalog,
@@ -117,7 +118,7 @@ impl World {
             let former = self.catalog.owners.insert(shard, group);
             self.catalog.adoptions += u64::from(former.is_some_and(|former| former != group));
             if stream.state() == StreamState::Active && self.made.insert(shard) {
-                self.note(format_args!("{shard} is there, in {group}"));
+                self.note(format_args!("{shard} was created in {group}"));
                 let first = self.clients.len() as u64 * 10;
                 for kind in [Kind::Producer(first), Kind::Plain, Kind::Reader] {
                     self.clients
@@ -133,7 +134,7 @@ impl World {
                     is_replaced: false,
                 };
                 for client in self.clients.iter_mut().filter(|client| client.shard == shard) {
-                    // Before every node knows what a closed shard is, none is closed.
+                    // Shards are closed only once every node's version supports that.
                     match client.kind == Kind::Plain && stream.publish_revision > 0 {
                         true => client.fall_behind(late.clone()),
                         false => client.retire(),
@@ -144,7 +145,7 @@ impl World {
         Ok(())
     }
 
-    /// A node that says it leads, of the latest term.
+    /// Returns the node that claims leadership in the latest term.
     pub fn leader(&self, group: GroupId) -> Option<NodeNo> {
         let claims = self.nodes.iter().filter_map(|node| {
             let status = node.group(group)?.status();
@@ -153,7 +154,7 @@ impl World {
         claims.max().map(|(_, no)| no)
     }
 
-    /// For a client that goes by an old view: whether another stream has the name of the one that it knows.
+    /// For a client with a stale view, records whether another stream has taken its stream's name.
     pub fn look_at_name(&mut self, at: usize) {
         let Some(late) = self.clients[at].late().cloned() else {
             return;
@@ -164,14 +165,17 @@ impl World {
         self.clients[at].fall_behind(Late { is_replaced, ..late });
     }
 
-    /// The first node founds the cluster, the others are let in one after the other.
+    /// Bootstraps the cluster on the first node and joins the others one at a time.
     pub fn found(&mut self) -> Verdict {
         self.note_cluster(1, &founder());
         self.start(1)?;
         let end = self.now + FOUNDING;
         while self.nodes.iter().filter(|node| node.run.is_some()).count() < self.scene.nodes {
             if self.now > end {
-                return Err(broken("a cluster begins", format!("{:?}", self.whole.truth.nodes())));
+                return Err(broken(
+                    "the cluster bootstraps",
+                    format!("{:?}", self.whole.truth.nodes()),
+                ));
             }
             if self.whole.truth.cluster().is_some() {
                 self.enter()?;
@@ -182,14 +186,14 @@ impl World {
         Ok(())
     }
 
-    /// Writes down what a node knows of its cluster before it hears of it. Its store is made, if it is new.
+    /// Stores a node's cluster hints before it starts, creating its store if necessary.
     fn note_cluster(&mut self, no: NodeNo, hints: &ClusterHints) {
         let node = self.node(no);
         drop(node.open().expect("a store can be opened"));
-        hints.store(node.disk.dir()).expect("what is known can be written");
+        hints.store(node.disk.dir()).expect("the cluster hints can be written");
     }
 
-    /// Has a new node let in; the one that was to be, if it is not yet.
+    /// Requests that a new node joins, or repeats the pending request.
     pub fn enter(&mut self) -> Verdict {
         if self.whole.joins.is_none() {
             let no = self.nodes.len() + 1;
@@ -201,12 +205,12 @@ impl World {
             self.nodes.push(node);
         }
         match self.whole.joins.clone() {
-            Some(join) => self.propose(format!("let n{} in", join.node_id), Op::JoinNode(join)),
+            Some(join) => self.propose(format!("join n{}", join.node_id), Op::JoinNode(join)),
             None => Ok(()),
         }
     }
 
-    /// Nodes that were let in are started, those that were removed end.
+    /// Starts the nodes that have joined and stops those that were removed.
     pub fn see_to_nodes(&mut self) -> Verdict {
         for record in self.whole.truth.nodes() {
             let no = record.node_id as NodeNo;
@@ -219,7 +223,7 @@ impl World {
                     self.node(no).standing = Standing::Member;
                     self.start(no)?;
                 }
-                // It may go on for a while.
+                // A removed node may keep running for a while.
                 Standing::Member if is_removed && (self.quiet || self.rng.one_in(3)) => {
                     self.note(format_args!("n{no} was removed"));
                     self.crash(no, false)?;
@@ -231,7 +235,7 @@ impl World {
         Ok(())
     }
 
-    /// What a node is told that is let in.
+    /// Returns the cluster hints for a joining node.
     fn hints(&self, node: &pb::NodeRecord) -> ClusterHints {
         let others = self.whole.truth.nodes().into_iter();
         let others = others.filter(|other| other.state() != pb::NodeState::Removed);
@@ -249,20 +253,20 @@ impl World {
         }
     }
 
-    /// Why a whole cluster has not come to rest.
+    /// Returns the reason why the cluster has not converged, if it has not.
     pub fn unrest(&self) -> Option<String> {
         let truth = &self.whole.truth;
         for record in truth.nodes() {
             let node = &self.nodes[record.node_id as NodeNo - 1];
             if node.run.is_some() != (record.state() != pb::NodeState::Removed) {
-                return Some(format!("n{} runs, or not", node.no));
+                return Some(format!("whether n{} is running does not match the catalog", node.no));
             }
         }
         let shape = truth.shape().unwrap_or_default();
         for node in &self.nodes {
             let plane = node.plane();
             if plane.is_some_and(|plane| plane.picture.view.shape().as_ref() != Some(&shape)) {
-                return Some(format!("n{} has another catalog", node.no));
+                return Some(format!("n{} has a different catalog", node.no));
             }
         }
         for stream in truth.all_streams() {
@@ -285,7 +289,7 @@ impl World {
         actions.first().map(|action| format!("still planned: {action}"))
     }
 
-    /// Whether a group's replicas are all there, on nodes of their own that are there to stay, and led.
+    /// Returns whether the group has a leader and all its replicas are voters on distinct active nodes.
     fn is_at_rest(&self, record: &pb::GroupRecord) -> bool {
         let group = GroupId::new(record.group_id);
         let is_active = |node: &u64| {
@@ -308,7 +312,7 @@ impl World {
             })
     }
 
-    /// What the nodes would tell the planner now.
+    /// Returns the reports that the nodes would send to the planner.
     fn reports(&self, now: TimeUs) -> Reports {
         let mut reports = Reports::default();
         for node in &self.nodes {
@@ -338,8 +342,7 @@ impl World {
         reports
     }
 
-    /// Whether a whole cluster has come to rest, and stays so: nobody proposes anything to the catalog, and no group gets
-    /// another leader.
+    /// Returns whether the cluster has converged and stays idle, with no catalog proposals and no leader changes.
     pub fn rests(&mut self) -> Result<bool, Violation> {
         if !self.scene.whole {
             return Ok(true);
@@ -369,6 +372,14 @@ fn brief(record: &pb::GroupRecord) -> String {
     };
     let (id, replicas, removed) = (record.group_id, of(&record.replicas), of(&record.removed));
     let change = record.change.as_ref();
-    let change = change.map(|change| format!("; {:?} come, {:?} go: {}", change.add, change.remove, change.why));
-    format!("g{id} has {replicas}; gone: [{removed}]{}", change.unwrap_or_default())
+    let change = change.map(|change| {
+        format!(
+            "; adding {:?}, removing {:?}: {}",
+            change.add, change.remove, change.why
+        )
+    });
+    format!(
+        "g{id} has {replicas}; removed: [{removed}]{}",
+        change.unwrap_or_default()
+    )
 }

@@ -1,8 +1,8 @@
-//! The simulation itself: what happens next, and to whom.
+//! The simulation's event loop.
 //!
-//! There is one thread. Time stands still while anything can run; then it goes on to the next thing that is due: a timer
-//! of a node, something that arrives, a write that is done, a fault, a client. Nodes that are due at the same moment run
-//! in an order that the seed says.
+//! Everything runs on one thread. Time stands still while any task can run, and then jumps to the next event: a node's
+//! timer, a network delivery, a completed write, a fault or a client request. The seed determines the order of nodes
+//! that are ready at the same time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -28,31 +28,31 @@ use super::trace::Trace;
 use super::trims::Trims;
 use super::whole::Whole;
 
-/// What is simulated.
+/// The configuration of a simulation.
 #[derive(Debug, Clone)]
 pub struct Scene {
     pub nodes: usize,
-    /// Groups with the nodes of their first voters.
+    /// Each group with the nodes of its initial voters.
     pub groups: Vec<(GroupId, Vec<NodeNo>)>,
     pub keep: LogKeep,
-    /// How long faults last.
+    /// Duration of the fault injection phase.
     pub chaos: Duration,
     pub planted: Option<Planted>,
-    /// Members come and go.
+    /// Enables membership changes.
     pub changes: bool,
-    /// Shards go from group to group.
+    /// Enables shard moves.
     pub moves: bool,
-    /// There are shards from which messages go.
+    /// Enables trims and purges.
     pub trims: bool,
-    /// Shards have consumers.
+    /// Enables consumers.
     pub consumers: bool,
-    /// Syncs fail, which ends a node.
+    /// Enables fsync failures, which stop the node.
     pub failed_syncs: bool,
-    /// The nodes have control planes, and groups are whatever their catalog says.
+    /// Runs the real control plane, whose catalog determines the groups.
     pub whole: bool,
-    /// Of a whole cluster: many orders come at once while a node is dead.
+    /// Enables bursts of operator commands while a node is down. Requires `control_plane`.
     pub rushes: bool,
-    /// Of a whole cluster: replicas end for good while their nodes go on.
+    /// Enables permanent replica failures on running nodes. Requires `control_plane`.
     pub ends: bool,
 }
 
@@ -63,7 +63,7 @@ pub enum Due {
     Resume(NodeNo),
     Flush(NodeNo),
     Client(usize),
-    /// An ask was not answered in time.
+    /// A request has timed out.
     Late(u64),
     Make(GroupId),
     Fault,
@@ -74,25 +74,25 @@ pub enum Due {
     Order,
 }
 
-/// Who waits for an answer.
+/// The recipient of a response.
 #[derive(Debug, Clone)]
 pub enum Asker {
     Client(usize),
     Shard(ShardId, GroupId),
     Change(String),
-    /// What a removed replica has left there is removed.
+    /// The deletion of a removed replica's data.
     Emptied(ReplicaId),
-    /// The step of a shard's move of this number.
+    /// A step of the shard move with this id.
     Move(ShardId, u64),
-    /// A seal for a move that was given up.
+    /// The seal of an aborted move.
     LateSeal(ShardId, u64),
-    /// Whether this node has applied and flushed the seal of that move.
+    /// A node's confirmation that it has applied and flushed the seal of a move.
     Flush(ShardId, u64, NodeNo),
-    /// A step with the shard that this group began with.
+    /// An operation on the shard that this group originally owned.
     Trim(ShardId, GroupId),
     /// A consumer's client.
     Claimer(usize),
-    /// The node ends when it has handed over what it leads.
+    /// A graceful shutdown. The node stops once it has transferred its leaderships.
     Stopping(NodeNo),
 }
 
@@ -108,23 +108,23 @@ pub struct World {
     pub invariants: Invariants,
     pub clients: Vec<Client>,
     pub tokens: u64,
-    /// Clients begin nothing new.
+    /// When set, no new faults or client requests start.
     pub quiet: bool,
     answers: Answers,
     asked: BTreeMap<u64, (NodeNo, Asker)>,
     numbers: u64,
     pub slices: u64,
-    /// Replicas that were brought up to date by a snapshot.
+    /// Number of installed snapshots.
     pub snapshots: u64,
-    /// Shards that are there.
+    /// The shards that exist.
     pub made: BTreeSet<ShardId>,
     pub catalog: Catalog,
     pub swaps: BTreeMap<GroupId, Swap>,
-    /// Until when a group is left alone.
+    /// For each group, the time before which no further change is requested.
     pub busy: BTreeMap<GroupId, u64>,
-    /// Replicas that have left their groups, and whose nodes have not confirmed that they are empty.
+    /// Replicas that have left their group but whose data has not been deleted yet.
     pub former: BTreeMap<ReplicaId, (GroupId, NodeNo)>,
-    /// Replicas that were given to groups after the first.
+    /// Number of replicas added after the initial ones.
     pub given: usize,
     pub whole: Whole,
     pub trims: Trims,
@@ -139,7 +139,7 @@ impl World {
     pub fn new(seed: u64, scene: Scene, dir: &std::path::Path) -> Self {
         let mut nodes = Vec::new();
         let mut places = BTreeMap::new();
-        // The others of a whole cluster are let in.
+        // With a control plane, the other nodes join later.
         for no in 1..=if scene.whole { 1 } else { scene.nodes } {
             let path: PathBuf = dir.join(format!("node-{no}"));
             let mut node = Node::new(no, path);
@@ -214,7 +214,7 @@ impl World {
         &mut self.nodes[no - 1]
     }
 
-    /// Starts a node.
+    /// Starts a node unless it is running or is not a member.
     pub fn start(&mut self, no: NodeNo) -> Verdict {
         let (nodes, keep) = (self.scene.nodes, self.scene.keep);
         let node = &mut self.nodes[no - 1];
@@ -222,11 +222,11 @@ impl World {
             return Ok(());
         }
         node.start(&self.net, nodes, &self.places, keep, &self.catalog.floors)
-            .map_err(|e| broken("a crash is not damage", format!("node {no}: {e}")))?;
+            .map_err(|e| broken("a node restarts after a crash", format!("node {no}: {e}")))?;
         let boot = node.boot;
         let mut flush = self.rng.range(300, 3_000) * MS;
         if self.scene.planted == Some(Planted::LearnersCount) {
-            // What is planted is in the log, and must be read from there.
+            // Delay the flush, so that the planted bug is read from the log.
             flush += 5_000 * MS;
         }
         self.at(self.now + flush, Due::Flush(no));
@@ -236,7 +236,7 @@ impl World {
         self.slice(no)
     }
 
-    /// Ends a node at once; with `power`, what was not synced may be gone.
+    /// Kills a node. If `power` is set, unsynced data may be lost too.
     pub fn crash(&mut self, no: NodeNo, power: bool) -> Verdict {
         if power {
             self.nodes[no - 1].disk.lose_unstored();
@@ -254,16 +254,16 @@ impl World {
             let half = run.writing && self.rng.one_in(2);
             let store = run.end();
             if half {
-                // Nobody is told of it, and the witness has not seen it.
+                // The write reaches the WAL, but it is not acknowledged and the witness file does not record it.
                 store.commit_waiting();
             }
             let Some(store) = std::sync::Arc::into_inner(store) else {
-                return Err(broken("a node that ended lets go of its store", format!("node {no}")));
+                return Err(broken("a stopped node releases its store", format!("node {no}")));
             };
             drop(store);
             let what = node.disk.crash(&mark, power, &mut self.rng);
             let how = if power { "loses power" } else { "is killed" };
-            let cut = if half { ", a write cut short" } else { "" };
+            let cut = if half { ", with an interrupted write" } else { "" };
             self.note(format_args!("n{no} {how}{cut}: {what}"));
         }
         let lost: Vec<u64> = (self.asked.iter())
@@ -276,7 +276,7 @@ impl World {
         Ok(())
     }
 
-    /// Runs until then.
+    /// Runs the simulation until the time `end`.
     pub fn run_until(&mut self, end: u64) -> Verdict {
         loop {
             let timers = self.nodes.iter().filter_map(|node| {
@@ -316,7 +316,7 @@ impl World {
         while !ready.is_empty() {
             rounds += 1;
             if rounds > 10_000 {
-                return Err(broken("a moment ends", format!("nodes {ready:?} go on and on")));
+                return Err(broken("time advances", format!("nodes {ready:?} never become idle")));
             }
             let mut order: Vec<NodeNo> = std::mem::take(&mut ready).into_iter().collect();
             self.rng.shuffle(&mut order);
@@ -328,7 +328,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets a node run as far as it can now, and looks at it.
+    /// Runs a node until it is idle, then checks the invariants.
     pub fn slice(&mut self, no: NodeNo) -> Verdict {
         let now = self.now;
         let Some(run) = self.nodes[no - 1].run.as_mut() else {
@@ -431,7 +431,7 @@ impl World {
             self.note(format_args!("a sync of n{no} fails"));
             return self.end_and_start(no, false);
         }
-        // Where syncs are skipped for it, what that leads to is to be found.
+        // With the planted skipped fsyncs, the test must catch the consequences instead of the missing votes.
         if synced || self.scene.planted == Some(Planted::SkippedSync) {
             self.look_at_votes(no);
             self.look_at_disk(no)?;
@@ -439,7 +439,7 @@ impl World {
         self.slice(no)
     }
 
-    /// Asks a node; false: it does not run, or has no replica of the group.
+    /// Sends a request to a node and returns its id. Returns `None` if the node is down or has no replica of the group.
     pub fn ask(&mut self, no: NodeNo, group: GroupId, ask: Ask, asker: Asker) -> Result<Option<u64>, Violation> {
         let node = &self.nodes[no - 1];
         let (Some(run), Some(found)) = (&node.run, node.group(group)) else {
@@ -460,7 +460,7 @@ impl World {
         Ok(Some(id))
     }
 
-    /// Lets a node that runs work on something, however long it takes.
+    /// Spawns `work` on a running node, without a timeout.
     pub fn entrust<W>(&mut self, no: NodeNo, asker: Asker, work: impl FnOnce(&Run) -> W) -> Verdict
     where
         W: Future<Output = AskResult> + Send + 'static,
@@ -478,13 +478,13 @@ impl World {
         self.slice(no)
     }
 
-    /// Whether a node works on that.
+    /// Returns whether the replica's data is being deleted.
     pub fn is_clearing(&self, old: ReplicaId) -> bool {
         let of = |asker: &Asker| matches!(asker, Asker::Emptied(replica) if *replica == old);
         self.asked.values().any(|(_, asker)| of(asker))
     }
 
-    /// Takes an answer to where it is waited for, unless it is late.
+    /// Delivers a response to its requester, unless the request has already timed out.
     fn on_reply(&mut self, id: u64, reply: AskResult) -> Verdict {
         let Some((no, asker)) = self.asked.remove(&id) else {
             return Ok(());
@@ -507,7 +507,7 @@ impl World {
                         wait
                     }
                 };
-                // There are more of them where streams come and go.
+                // Slow each client down, because scenarios with a control plane have more clients.
                 let wait = if self.scene.whole { 8 * wait } else { wait };
                 self.at(self.now + wait, Due::Client(at));
             }
@@ -518,7 +518,7 @@ impl World {
                 ) {
                     self.made.insert(shard);
                     self.catalog.owners.entry(shard).or_insert(group);
-                    self.note(format_args!("{shard} is there"));
+                    self.note(format_args!("{shard} was created"));
                 } else {
                     self.at(self.now + 20 * MS, Due::Make(group));
                 }
@@ -536,7 +536,7 @@ impl World {
         Ok(())
     }
 
-    /// A client looks who has its shard by now.
+    /// Updates the group in which a client expects its shard.
     fn look_up(&mut self, at: usize) {
         let client = &mut self.clients[at];
         let owner = self.catalog.owners.get(&client.shard).copied();
@@ -560,13 +560,13 @@ impl World {
             self.at(self.now + 100 * MS, Due::Client(at));
             return Ok(());
         };
-        // So that an answer that comes at once finds it.
+        // Set this first, because the response may arrive immediately.
         self.clients[at].waiting = Some(0);
         if self.ask(target, group, ask, Asker::Client(at))?.is_none() {
             self.clients[at].waiting = None;
             self.clients[at].target = self.rng.range(1, self.nodes.len() as u64 + 1) as NodeNo;
             if self.scene.whole {
-                // The group may be no more.
+                // The group may have been deleted.
                 self.look_up(at);
             }
             let wait = self.rng.range(1, 30) * MS;
@@ -575,7 +575,7 @@ impl World {
         Ok(())
     }
 
-    /// Sees to it that a shard comes to be.
+    /// Proposes the creation of the group's shard, and retries until it succeeds.
     fn make_shard(&mut self, group: GroupId) -> Verdict {
         let shard = shard_of(group);
         let leader = self.leader(group);
@@ -587,7 +587,7 @@ impl World {
         Ok(())
     }
 
-    /// Tells every running node where a replica is.
+    /// Records a replica's location in every running node's peer map.
     pub fn place(&mut self, replica: ReplicaId, no: NodeNo) {
         self.places.insert(replica, no);
         for node in &self.nodes {

@@ -1,5 +1,7 @@
-//! What was acknowledged stays: every later leader has its entry, every read that begins later sees it, and in the end
-//! every replica holds it, once, where the ack said. What was said not to have happened has not.
+//! Acknowledged messages are never lost.
+//!
+//! Every later leader has the message's entry, every later read sees it, and in the end every replica stores it exactly
+//! once, at the acknowledged sequence. A message that was reported as not processed is never stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,9 +10,9 @@ use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
 use super::log_matching::Leader;
 use super::{Verdict, broken};
 
-const NAME: &str = "what was acknowledged stays";
+const NAME: &str = "acknowledged messages are not lost";
 
-/// Stands for the term of an entry that was applied and purged.
+/// Placeholder for the term of an entry that was applied and purged.
 pub const PURGED: Leader = (u64::MAX, u64::MAX);
 
 /// An acknowledged message.
@@ -18,9 +20,9 @@ pub const PURGED: Leader = (u64::MAX, u64::MAX);
 pub struct Ack {
     pub group: GroupId,
     pub shard: ShardId,
-    /// Nothing: the ack did not say.
+    /// `None` if the ack did not include a sequence.
     pub sequence: Option<Sequence>,
-    /// Index in the group's log, and term, of the entry that the ack names: that of the answer.
+    /// Log index and term of the entry that produced the ack.
     pub entry: Option<(u64, Leader)>,
 }
 
@@ -32,7 +34,7 @@ pub struct AckedStays {
 }
 
 impl AckedStays {
-    /// A message was acknowledged.
+    /// Records an acknowledged message.
     pub fn acked(&mut self, token: u64, ack: Ack) {
         if let Some(sequence) = ack.sequence {
             let tail = self.tails.entry(ack.shard).or_default();
@@ -41,7 +43,7 @@ impl AckedStays {
         self.acks.insert(token, ack);
     }
 
-    /// A message was answered as not processed, and was not sent again.
+    /// Records a message that was reported as not processed and was not retried.
     pub fn did_not_happen(&mut self, token: u64) {
         self.never.insert(token);
     }
@@ -50,13 +52,12 @@ impl AckedStays {
         self.acks.len()
     }
 
-    /// The tail that a linearizable read of the shard which begins now must see, at least: what was acknowledged, or read,
-    /// before.
+    /// Returns the minimum tail that a linearizable read starting now must see, given earlier acks and reads.
     pub fn tail(&self, shard: ShardId) -> Sequence {
         self.tails.get(&shard).copied().unwrap_or(Sequence::FIRST)
     }
 
-    /// A linearizable read has seen a tail.
+    /// Checks and records the tail that a linearizable read returned.
     pub fn read(&mut self, shard: ShardId, at_least: Sequence, seen: Sequence) -> Verdict {
         if seen >= at_least {
             let tail = self.tails.entry(shard).or_default();
@@ -66,13 +67,13 @@ impl AckedStays {
         Err(broken(
             "reads are linearizable",
             format!(
-                "{shard}: messages below {at_least} were acknowledged or read before, the read saw them below {seen}"
+                "{shard}: messages below {at_least} had been acknowledged or read, but the read saw the tail {seen}"
             ),
         ))
     }
 
-    /// A replica leads; `term_of` gives the term of its entry at an index ([`PURGED`]: it has applied and dropped it;
-    /// nothing: it has none there).
+    /// Checks that a new leader has every acknowledged entry. `term_of` returns the term of its entry at an index,
+    /// [`PURGED`] if the entry was applied and purged, or `None` if there is none.
     pub fn leads(
         &self,
         group: GroupId,
@@ -101,7 +102,7 @@ impl AckedStays {
         Ok(())
     }
 
-    /// What a replica holds of a shard in the end: sequence of each message.
+    /// Checks a replica's final content. `found` maps each token to the sequences at which it is stored.
     pub fn holds(&self, shard: ShardId, replica: ReplicaId, found: &BTreeMap<u64, Vec<Sequence>>) -> Verdict {
         let all = |token: &u64| found.get(token).map_or(&[][..], Vec::as_slice);
         for (token, ack) in self.acks.iter().filter(|(_, ack)| ack.shard == shard) {
@@ -125,9 +126,9 @@ impl AckedStays {
         match self.never.iter().find(|token| found.contains_key(token)) {
             None => Ok(()),
             Some(token) => Err(broken(
-                "what did not happen has not",
+                "an unprocessed message is not stored",
                 format!(
-                    "message {token} of {shard} was answered as not processed, {replica} has it at {:?}",
+                    "message {token} of {shard} was reported as not processed, but {replica} has it at {:?}",
                     all(token)
                 ),
             )),
@@ -143,7 +144,7 @@ mod tests {
     const SHARD: ShardId = ShardId::new(73);
     const BY: ReplicaId = ReplicaId::new(701);
 
-    /// Message 1 was acknowledged at sequence 5, as entry #9 of term (2, 701); message 2 did not happen.
+    /// Message 1 was acknowledged at sequence 5, as entry #9 of term (2, 701). Message 2 was not processed.
     fn acked() -> AckedStays {
         let mut checker = AckedStays::default();
         let ack = Ack {
@@ -164,12 +165,19 @@ mod tests {
             let found = found.iter().map(|(token, at)| (*token, all(at))).collect();
             acked().holds(SHARD, BY, &found)
         };
-        assert_eq!(holds(&[(1, &[5]), (3, &[6])]), Ok(()), "and one of unknown outcome");
+        assert_eq!(
+            holds(&[(1, &[5]), (3, &[6])]),
+            Ok(()),
+            "an unknown outcome may be stored"
+        );
         assert!(holds(&[]).is_err(), "lost");
-        assert!(holds(&[(1, &[6])]).is_err(), "elsewhere");
-        assert!(holds(&[(1, &[5, 6])]).is_err(), "twice");
-        assert!(holds(&[(1, &[5]), (3, &[6, 7])]).is_err(), "another one twice");
-        assert!(holds(&[(1, &[5]), (2, &[6])]).is_err(), "what did not happen");
+        assert!(holds(&[(1, &[6])]).is_err(), "wrong sequence");
+        assert!(holds(&[(1, &[5, 6])]).is_err(), "duplicate");
+        assert!(
+            holds(&[(1, &[5]), (3, &[6, 7])]).is_err(),
+            "duplicate of an unacknowledged message"
+        );
+        assert!(holds(&[(1, &[5]), (2, &[6])]).is_err(), "unprocessed message is stored");
     }
 
     #[test]
@@ -177,9 +185,12 @@ mod tests {
         let leads = |in_term, has| acked().leads(GROUP, BY, in_term, |index| if index == 9 { has } else { None });
         assert_eq!(leads((3, 702), Some((2, 701))), Ok(()));
         assert_eq!(leads((3, 702), Some(PURGED)), Ok(()));
-        assert!(leads((3, 702), None).is_err(), "it is shorter");
-        assert!(leads((3, 702), Some((3, 702))).is_err(), "it has another entry there");
-        assert_eq!(leads((1, 703), None), Ok(()), "of an earlier term");
+        assert!(leads((3, 702), None).is_err(), "the log is too short");
+        assert!(
+            leads((3, 702), Some((3, 702))).is_err(),
+            "the log has a different entry"
+        );
+        assert_eq!(leads((1, 703), None), Ok(()), "leader of an earlier term");
     }
 
     #[test]
@@ -191,7 +202,7 @@ mod tests {
         assert_eq!(checker.read(SHARD, before, Sequence::new(8)), Ok(()));
         assert!(
             checker.read(SHARD, checker.tail(SHARD), Sequence::new(7)).is_err(),
-            "it goes back"
+            "the tail moved backwards"
         );
     }
 }

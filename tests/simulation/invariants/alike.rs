@@ -1,4 +1,4 @@
-//! What an entry does is the same on every replica, whatever each of them has been through.
+//! Applying an entry has the same effect on every replica, regardless of restarts and snapshots.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use mainstem::wire::internal as pb;
 
 use super::{Verdict, broken};
 
-pub const NAME: &str = "replicas are alike";
+pub const NAME: &str = "replicas apply entries identically";
 
-/// By shard, group, and the last entry of that group that was applied: the first record seen, and who had it.
+/// The first shard record observed for each (shard, group, applied index), and the node that had it.
 #[derive(Default)]
 pub struct Alike(BTreeMap<(ShardId, GroupId, u64), (pb::ShardRecord, String)>);
 
 impl Alike {
-    /// The record of a shard on a node, whose replica of the group that has it has applied so much.
+    /// Checks a shard's record on a node whose replica of `group` has applied the log up to `applied`.
     pub fn holds(
         &mut self,
         shard: ShardId,

@@ -1,11 +1,11 @@
-//! What the catalog must never do, whoever asks it to, and what nobody may do without its word:
+//! Safety of the catalog and of the nodes that follow it:
 //!
-//! * a replica's data is removed only after the catalog has said that the replica is, or is to be, if its successor comes to the
-//!   same node; and while a majority of those that vote now have on disk whatever was applied anywhere;
-//! * it is said to be gone only when it is, and until then its node gets no other replica of the group;
-//! * a shard belongs to one stream and one group; and to another group only once that has adopted it.
+//! - A replica's data is deleted only after the catalog has removed the replica or planned its replacement on the same
+//!   node, and only while a majority of the current voters has every applied entry on disk.
+//! - The catalog records a replica as deleted only once it is. Until then, its node gets no other replica of the group.
+//! - A shard belongs to one stream and one group, and changes its group only after the new group has adopted it.
 //!
-//! Observed from outside: every version of the catalog's records, in order, and what the nodes have on disk.
+//! The checker observes every version of the catalog's records, in order, and the logs on each node's disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,19 +17,19 @@ use super::seal_before_adopt::SealBeforeAdopt;
 use super::{Verdict, Violation, broken};
 use crate::net::NodeNo;
 
-pub const NAME: &str = "the catalog gives nothing away";
+pub const NAME: &str = "the catalog protects all data";
 
-/// The logs that a node has on disk: whose each is, and how far it goes.
+/// The logs on a node's disk, each with its owner and last index.
 pub type Logs = BTreeMap<GroupId, (ReplicaId, u64)>;
 
 #[derive(Default)]
 pub struct Catalog {
-    /// The node of each replica that there is.
+    /// The node of each existing replica.
     replicas: BTreeMap<(GroupId, ReplicaId), u64>,
     removed: BTreeSet<ReplicaId>,
-    /// Replicas that have to go before their successors can come to the same node.
+    /// Replicas that must be deleted before their replacement can start on the same node.
     succeeded: BTreeSet<ReplicaId>,
-    /// Replicas whose nodes have not said that they are gone.
+    /// Removed replicas whose deletion has not been confirmed.
     leaving: BTreeMap<ReplicaId, (GroupId, u64)>,
     nodes_removed: BTreeSet<u64>,
     owners: BTreeMap<ShardId, (String, u64)>,
@@ -37,12 +37,12 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// A node was removed: it will say nothing any more.
+    /// Records that a node was removed. It will not confirm any more deletions.
     pub fn node_removed(&mut self, node: u64) {
         self.nodes_removed.insert(node);
     }
 
-    /// A node has this replica of the catalog, and no earlier one any more; 0: none.
+    /// Records a node's catalog replica, which replaces any earlier one. Replica 0 means none.
     pub fn node_of_catalog(&mut self, replica: ReplicaId, node: u64) {
         let is_former = |id: ReplicaId, on: u64| on == node && id != replica;
         let former = (self.replicas.iter()).filter(|((of, id), on)| *of == GroupId::META && is_former(*id, **on));
@@ -53,7 +53,7 @@ impl Catalog {
         }
     }
 
-    /// A version of a group's record.
+    /// Checks a new version of a group's record.
     pub fn group(&mut self, record: &pb::GroupRecord) -> Verdict {
         let group = GroupId::new(record.group_id);
         let wrong = |why: String| Err(broken(NAME, format!("{group}: {why}")));
@@ -62,14 +62,17 @@ impl Catalog {
         let stays = |replica: &&pb::ReplicaRecord| !self.succeeded.contains(&ReplicaId::new(replica.replica_id));
         for replica in record.replicas.iter().chain(&record.removed).filter(stays) {
             if !nodes.insert(replica.node_id) {
-                return wrong(format!("n{} has two replicas of it: {record:?}", replica.node_id));
+                return wrong(format!(
+                    "n{} has two replicas of the group: {record:?}",
+                    replica.node_id
+                ));
             }
         }
         let now: BTreeMap<ReplicaId, u64> = (record.replicas.iter())
             .map(|replica| (ReplicaId::new(replica.replica_id), replica.node_id))
             .collect();
         if let Some(back) = now.keys().find(|id| self.removed.contains(id)) {
-            return wrong(format!("{back} was removed, and is back"));
+            return wrong(format!("{back} reappeared after it was removed"));
         }
         self.keep_only(group, |id| now.contains_key(&id));
         for (id, node) in now {
@@ -87,7 +90,7 @@ impl Catalog {
             self.leaving.remove(&id);
             let there = self.disks.get(&(node as NodeNo)).and_then(|logs| logs.get(&group));
             if there.is_some_and(|(owner, _)| *owner == id) && !self.nodes_removed.contains(&node) {
-                return wrong(format!("{id} is said to be gone, and n{node} has its log"));
+                return wrong(format!("{id} is recorded as deleted, but n{node} still has its log"));
             }
         }
         for replica in &record.removed {
@@ -97,7 +100,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// There are these groups and no others.
+    /// Records that only the groups for which `exists` returns `true` remain.
     pub fn groups(&mut self, there: impl Fn(GroupId) -> bool) {
         let known: BTreeSet<GroupId> = self.replicas.keys().map(|(group, _)| *group).collect();
         for group in known
@@ -118,7 +121,7 @@ impl Catalog {
         }
     }
 
-    /// A version of a stream's record; `shards` knows what the groups have done.
+    /// Checks a new version of a stream's record against the adoptions recorded in `shards`.
     pub fn stream(&mut self, record: &pb::StreamRecord, shards: &SealBeforeAdopt) -> Verdict {
         for place in &record.shards {
             let shard = ShardId::new(place.shard_id);
@@ -135,15 +138,17 @@ impl Catalog {
                 there && shards.is_adopted(shard, moving.move_id, GroupId::new(now.1))
             });
             if !moved {
-                let what = format!("it is said to be in g{}, not in g{} any more", now.1, before.1);
-                return wrong(format!("{what}, and was not adopted there: {place:?}"));
+                let what = format!("the catalog moved it to g{} from g{}", now.1, before.1);
+                return wrong(format!("{what}, but it was not adopted there: {place:?}"));
             }
         }
         Ok(())
     }
 
-    /// What a node has on disk now. `applied` tells how far anybody has applied a group, and `members` who voted by then. Gives
-    /// the replicas that are gone from there.
+    /// Checks the logs that a node now has on disk, and returns the replicas that it has deleted.
+    ///
+    /// `applied` returns the highest index that any replica of a group has applied, and `members` the membership at
+    /// that index.
     pub fn has(
         &mut self,
         node: NodeNo,
@@ -160,10 +165,10 @@ impl Catalog {
             }
             let wrong = |why: String| Err(broken(NAME, format!("n{node} has removed {replica} of {group}: {why}")));
             if !self.removed.contains(&replica) && !self.succeeded.contains(&replica) {
-                return wrong("the catalog has not said so".into());
+                return wrong("the catalog has not approved this".into());
             }
             gone.push(replica);
-            // Nobody needs what a group had that is no more.
+            // The data of a deleted group is no longer needed.
             if !self.replicas.keys().any(|(of, _)| *of == group) {
                 continue;
             }
@@ -174,12 +179,12 @@ impl Catalog {
                 let mut disks = self.disks.values().filter_map(|logs| logs.get(&group));
                 disks.any(|(owner, last)| owner == *voter && *last >= upto)
             };
-            // While a change is under way, those of one side are enough: a later entry may have ended it.
+            // During joint consensus one majority is enough, because a later entry may have completed the change.
             let enough = |set: &BTreeSet<ReplicaId>| set.iter().filter(has).count() * 2 > set.len();
             if !members.voters.iter().any(enough) {
                 let voters = &members.voters;
                 return wrong(format!(
-                    "of the voters {voters:?} no majority has everything up to #{upto}"
+                    "no majority of the voters {voters:?} has every entry up to #{upto}"
                 ));
             }
         }
@@ -187,7 +192,7 @@ impl Catalog {
     }
 }
 
-/// The replicas that the change under way replaces by others on the same nodes.
+/// Returns the replicas that the pending change replaces on the same node.
 fn succeeded(record: &pb::GroupRecord) -> impl Iterator<Item = ReplicaId> {
     let change = record.change.clone().unwrap_or_default();
     let on = |ids: &[u64]| -> BTreeMap<u64, u64> {
@@ -209,7 +214,7 @@ mod tests {
     const GROUP: GroupId = GroupId::new(7);
     const SHARD: ShardId = ShardId::new(73);
 
-    /// A group whose replicas are on the nodes of their numbers, as those are that it has removed.
+    /// Builds a group record. Each replica is on the node given by the last digit of its id.
     fn record(replicas: &[u64], removed: &[u64]) -> pb::GroupRecord {
         let all = |ids: &[u64]| {
             let replica = |id: &u64| pb::ReplicaRecord {
@@ -227,7 +232,7 @@ mod tests {
         }
     }
 
-    /// What a node has on disk; #9 was applied somewhere, and these vote.
+    /// Reports a node's log, assuming that #9 has been applied somewhere and that these replicas are the voters.
     fn has(checker: &mut Catalog, node: NodeNo, log: Option<(u64, u64)>, voters: &[u64]) -> Verdict {
         let log = log.map(|(replica, last)| (GROUP, (ReplicaId::new(replica), last)));
         let members = Members {
@@ -240,7 +245,7 @@ mod tests {
             .map(drop)
     }
 
-    /// Replicas 1, 2 and 3 have everything; 4 comes for 3, and has this much.
+    /// Replicas 1 and 3 have every entry, and 2 lags. Replica 4 replaces 3 and has the entries up to `last`.
     fn replaced(last: u64) -> Catalog {
         let mut checker = Catalog::default();
         assert_eq!(checker.group(&record(&[1, 2, 3, 4], &[])), Ok(()));
@@ -258,7 +263,10 @@ mod tests {
         assert_eq!(checker.group(&record(&[1, 2, 4], &[3])), Ok(()));
         assert_eq!(has(&mut checker, 3, None, &[1, 2, 4]), Ok(()));
         assert_eq!(checker.group(&record(&[1, 2, 4], &[])), Ok(()));
-        assert!(checker.group(&record(&[1, 2, 3], &[])).is_err(), "it is back");
+        assert!(
+            checker.group(&record(&[1, 2, 3], &[])).is_err(),
+            "a removed replica reappeared"
+        );
     }
 
     #[test]
@@ -282,7 +290,7 @@ mod tests {
             checker.group(&record(&[1, 2, 4], &[]))
         };
         assert!(gone(false).is_err());
-        assert_eq!(gone(true), Ok(()), "nobody waits for a node that was removed");
+        assert_eq!(gone(true), Ok(()), "a removed node need not confirm");
     }
 
     #[test]
@@ -290,7 +298,10 @@ mod tests {
         let check = |replicas: &[u64], removed: &[u64]| Catalog::default().group(&record(replicas, removed));
         assert_eq!(check(&[1, 2, 3], &[]), Ok(()));
         assert!(check(&[1, 2, 12], &[]).is_err());
-        assert!(check(&[1, 12], &[2]).is_err(), "the former one is not gone yet");
+        assert!(
+            check(&[1, 12], &[2]).is_err(),
+            "the old replica has not been deleted yet"
+        );
     }
 
     #[test]
@@ -330,8 +341,11 @@ mod tests {
         assert_eq!(checker.stream(&stream("a", 7), &shards), Ok(()));
         assert!(
             checker.stream(&stream("a", 8), &shards).is_err(),
-            "nobody has adopted it"
+            "no group has adopted the shard"
         );
-        assert!(checker.stream(&stream("b", 8), &shards).is_err(), "of two streams");
+        assert!(
+            checker.stream(&stream("b", 8), &shards).is_err(),
+            "the shard is in two streams"
+        );
     }
 }

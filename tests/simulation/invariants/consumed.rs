@@ -1,4 +1,4 @@
-//! An acknowledged message never comes again, and every other one does: a consumer is done only with what a client has acknowledged.
+//! An acknowledged message is never redelivered, and a consumer's ack floor never passes an unacknowledged message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,16 +6,16 @@ use mainstem::model::ShardId;
 
 use super::{Verdict, broken};
 
-pub const AGAIN: &str = "an acknowledged message does not come again";
-pub const SKIPPED: &str = "a consumer is done with what was acknowledged";
+pub const AGAIN: &str = "an acknowledged message is not redelivered";
+pub const SKIPPED: &str = "the ack floor covers only acknowledged messages";
 
 #[derive(Default)]
 struct OfShard {
-    /// What clients have acknowledged, whether that came through or not.
+    /// Sequences that clients have acknowledged, whether or not the ack arrived.
     said: BTreeSet<u64>,
-    /// Everything below was.
+    /// Every sequence below this one is in `sent`.
     said_below: u64,
-    /// When the clients were told that their acks are stored.
+    /// Time at which each ack was confirmed to the client.
     confirmed: BTreeMap<u64, u64>,
 }
 
@@ -42,7 +42,7 @@ impl Consumed {
             .or_insert(now);
     }
 
-    /// A client got a message that it asked for then.
+    /// Checks a message that was delivered for a request made at `requested_at`.
     pub fn delivered(&self, shard: ShardId, sequence: u64, asked_at: u64) -> Verdict {
         let confirmed = self
             .0
@@ -54,13 +54,13 @@ impl Consumed {
         }
     }
 
-    /// A replica shows that the consumer is done with everything below this sequence.
+    /// Checks the ack floor that a replica reports.
     pub fn done_below(&self, shard: ShardId, floor: u64) -> Verdict {
         let said_below = self.0.get(&shard).map_or(1, |of_shard| of_shard.said_below.max(1));
         match floor > said_below {
             true => Err(broken(
                 SKIPPED,
-                format!("{said_below} of {shard} was not, and {floor} is next"),
+                format!("{said_below} of {shard} was not acknowledged, but the ack floor is {floor}"),
             )),
             false => Ok(()),
         }
@@ -72,13 +72,20 @@ fn repetitions_and_gaps_are_caught() {
     let shard = ShardId::new(73);
     let mut seen = Consumed::default();
     assert_eq!(seen.done_below(shard, 1), Ok(()));
-    assert!(seen.done_below(shard, 2).is_err(), "nobody has acknowledged 1");
+    assert!(
+        seen.done_below(shard, 2).is_err(),
+        "message 1 has not been acknowledged"
+    );
     seen.said(shard, 2);
     assert!(seen.done_below(shard, 3).is_err());
     seen.said(shard, 1);
     assert_eq!(seen.done_below(shard, 3), Ok(()));
-    assert_eq!(seen.delivered(shard, 1, 9), Ok(()), "the ack may not have come through");
+    assert_eq!(seen.delivered(shard, 1, 9), Ok(()), "the ack may have been lost");
     seen.confirmed(shard, 1, 5);
-    assert_eq!(seen.delivered(shard, 1, 5), Ok(()), "it was on its way");
+    assert_eq!(
+        seen.delivered(shard, 1, 5),
+        Ok(()),
+        "the delivery was already in flight"
+    );
     assert!(seen.delivered(shard, 1, 6).is_err());
 }

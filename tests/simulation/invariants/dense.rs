@@ -1,4 +1,4 @@
-//! Sequences are dense, and none ever changes its content, on no replica.
+//! Sequences have no gaps, and the content at a sequence is the same on every replica and never changes.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,15 @@ use super::{Verdict, broken};
 pub struct Dense(BTreeMap<(ShardId, Sequence), (StoredBatch, ReplicaId)>);
 
 impl Dense {
-    /// A replica shows a batch where `expected` is the next sequence.
+    /// Checks a batch that a replica exposes. `expected` is the next sequence that it should start at.
     pub fn shows(&mut self, shard: ShardId, expected: Sequence, batch: &StoredBatch, by: ReplicaId) -> Verdict {
         if batch.base != expected {
             return Err(broken(
                 "sequences are dense",
-                format!("{by} shows {} of {shard} after {expected} was next", batch.base),
+                format!(
+                    "{by} has a batch at {} of {shard}, but {expected} was expected",
+                    batch.base
+                ),
             ));
         }
         let (first, first_by) = self.0.entry((shard, batch.base)).or_insert_with(|| (batch.clone(), by));
@@ -54,6 +57,6 @@ fn gaps_and_changes_are_caught() {
     );
     assert!(
         seen.shows(shard, Sequence::FIRST, &batch(1, b"c"), other).is_err(),
-        "other content"
+        "different content"
     );
 }

@@ -1,5 +1,7 @@
-//! Two logs with an entry of one index and term are the same up to there, and what one replica has applied at an index no
-//! other applies otherwise.
+//! Raft's log matching and state machine safety.
+//!
+//! Two logs that share an index and term are identical up to that entry, and all replicas apply the same entry at each
+//! index.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +9,10 @@ use mainstem::model::{GroupId, ReplicaId};
 
 use super::{Verdict, broken};
 
-/// A term, as Raft has it: openraft's leader id.
+/// A term in the sense of the Raft paper, which corresponds to openraft's leader id.
 pub type Leader = (u64, u64);
 
-/// An entry: by which leader, and a digest of all of it.
+/// An entry's term and the digest of its content.
 pub type Entry = (Leader, u64);
 
 #[derive(Default)]
@@ -19,7 +21,7 @@ pub struct LogMatching {
 }
 
 impl LogMatching {
-    /// A replica has applied the entry of that index and term.
+    /// Checks that a replica applied the same entry at `index` as every other replica.
     pub fn applied(&mut self, group: GroupId, index: u64, term: Leader, by: ReplicaId) -> Verdict {
         let (first, first_by) = *self.applied.entry((group, index)).or_insert((term, by));
         if first == term {
@@ -31,13 +33,13 @@ impl LogMatching {
         ))
     }
 
-    /// How far anybody has applied a group.
+    /// Returns the highest index that any replica of the group has applied.
     pub fn upto(&self, group: GroupId) -> u64 {
         let all = self.applied.range((group, 0)..=(group, u64::MAX));
         all.last().map_or(0, |((_, index), _)| *index)
     }
 
-    /// Two logs as they are on disk, by index.
+    /// Checks two on-disk logs against each other.
     pub fn compare(
         &self,
         group: GroupId,
@@ -75,15 +77,21 @@ fn logs_that_differ_where_they_must_not_are_caught() {
     assert_eq!(
         compare(&[(4, (first, 40)), (5, (first, 51))]),
         Ok(()),
-        "an end of its own"
+        "a conflicting suffix is allowed"
     );
-    assert!(compare(&[(4, (first, 41))]).is_err(), "another entry of one term");
+    assert!(
+        compare(&[(4, (first, 41))]).is_err(),
+        "different entries in the same term"
+    );
     assert!(
         compare(&[(4, (second, 41)), (5, (second, 50))]).is_err(),
-        "another entry before one that is the same"
+        "different entries before a matching one"
     );
     let mut checker = LogMatching::default();
     assert_eq!(checker.applied(group, 4, first, one), Ok(()));
     assert_eq!(checker.applied(group, 4, first, other), Ok(()));
-    assert!(checker.applied(group, 4, second, other).is_err(), "applied otherwise");
+    assert!(
+        checker.applied(group, 4, second, other).is_err(),
+        "a different entry was applied"
+    );
 }

@@ -1,4 +1,4 @@
-//! What must hold, one fact per file. Each is told what is seen of the nodes from outside and says when it is broken.
+//! The invariants that the simulation checks. Each checker receives observations of the nodes and reports violations.
 
 pub mod acked_stays;
 pub mod alike;
@@ -10,7 +10,7 @@ pub mod one_leader;
 pub mod one_owner;
 pub mod seal_before_adopt;
 
-/// Something that must never be.
+/// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub invariant: &'static str,
@@ -32,7 +32,7 @@ pub fn broken(invariant: &'static str, what: impl Into<String>) -> Violation {
     }
 }
 
-/// All of them.
+/// All invariant checkers.
 #[derive(Default)]
 pub struct Invariants {
     pub one_leader: one_leader::OneLeader,

@@ -1,17 +1,18 @@
-//! Whoever leads was elected: a majority of the voters has its vote on disk.
+//! Every leader was elected: a majority of the voters has stored its vote on disk.
 //!
-//! What Raft calls a term is openraft's leader id here: a number and, within it, the replica, and of two of one number the
-//! greater replica supersedes the other (`leader_id_adv`). So two replicas may lead in one number, and two can never lead by
-//! one id. A leader that nobody has elected is found out by the votes alone.
+//! A Raft term corresponds to openraft's leader id (`leader_id_adv`), which is a pair of term number and replica.
+//! Within one term number, the higher replica id wins. Two replicas may therefore lead in the same term number but
+//! never with the same leader id, and only the stored votes can reveal an unelected leader.
 //!
-//! What is guaranteed, and looked at when a replica is first seen to lead:
+//! When a replica is first observed as the leader, the checker verifies that:
 //!
-//! * a candidate has its own vote on disk before it asks, and every other voter before it answers. It may have gone on to a
-//!   later vote since: that it had this one is what counts. Who has only heard of a candidate stores the vote as well:
-//!   too many may be counted, never too few;
-//! * who votes is what the candidate's log says last. That may be a change which is not committed yet, but nothing older
-//!   than what was committed before it asked;
-//! * no leader goes on after a restart (docs/decisions/0025): it is elected again, by another id.
+//! - The candidate stored its own vote before requesting votes, and each voter stored its vote before responding. A
+//!   voter may have moved on to a later vote since. A replica that merely learns of a candidate also stores the vote,
+//!   so the checker may count too many votes but never too few.
+//! - The voters are those of the last membership in the candidate's log. That membership may be uncommitted, but it is
+//!   not older than the one that was committed when the election started.
+//! - The leader has not restarted since its election. After a restart it needs a new leader id (see
+//!   `docs/internals/replication.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,53 +22,53 @@ use mainstem::wire::internal as pb;
 use super::log_matching::Leader;
 use super::{Verdict, broken};
 
-pub const NAME: &str = "whoever leads was elected";
+pub const NAME: &str = "every leader was elected";
 
-/// Who votes, as an entry of the log says.
+/// The voters according to a membership entry.
 #[derive(Debug, Clone)]
 pub struct Members {
     pub index: u64,
-    /// Of the entry.
+    /// Term of the entry.
     pub term: Leader,
-    /// While a change is under way two sets: a majority of each is needed.
+    /// There are two sets during joint consensus, and each needs a majority.
     pub voters: Vec<BTreeSet<ReplicaId>>,
 }
 
 #[derive(Default)]
 struct Election {
-    /// Who has had the vote on disk before there was a leader.
+    /// The replicas that stored the vote before the election was decided.
     votes: BTreeSet<ReplicaId>,
-    /// The start of the candidate's node in which it voted for itself.
+    /// The boot of the candidate's node in which it voted for itself.
     boot: Option<u64>,
-    /// Index of the last members that were committed by then.
+    /// Index of the last membership that was committed when the election started.
     members: u64,
 }
 
 #[derive(Default)]
 pub struct OneLeader {
     elections: BTreeMap<(GroupId, Leader), Election>,
-    /// Of each group, by index.
+    /// The committed memberships of each group, by index.
     committed: BTreeMap<GroupId, BTreeMap<u64, Members>>,
-    /// The greatest id by which anybody was seen to lead.
+    /// The highest leader id observed in each group.
     latest: BTreeMap<GroupId, Leader>,
 }
 
 impl OneLeader {
-    /// An entry that says who votes was applied somewhere.
+    /// Records a membership entry that a replica has applied.
     pub fn committed(&mut self, group: GroupId, members: Members) {
         let known = self.committed.entry(group).or_default();
         known.entry(members.index).or_insert(members);
     }
 
-    /// Who votes, as the last entry says that was applied somewhere.
+    /// Returns the latest membership that any replica has applied.
     pub fn members(&self, group: GroupId) -> Option<Members> {
         Some(self.committed.get(&group)?.last_key_value()?.1.clone())
     }
 
-    /// A replica has this vote on disk, in this start of its node.
+    /// Records a vote that a replica has on disk during the given boot of its node.
     pub fn stored(&mut self, group: GroupId, voter: ReplicaId, vote: &pb::Vote, boot: u64) {
         let own = voter.get() == vote.leader;
-        // As a leader tells it to those who follow it: that says nothing of who has elected it.
+        // A follower's committed vote comes from the leader and does not show that the follower voted for it.
         if vote.committed && !own {
             return;
         }
@@ -84,8 +85,8 @@ impl OneLeader {
         }
     }
 
-    /// A replica is first seen to lead by this id, in this start of its node. Its log says who votes at `index`, with this
-    /// entry, unless that is purged.
+    /// Checks a replica that is first observed as the leader with this id. Its latest membership is at `index`, and
+    /// `own` is that entry unless it has been purged.
     pub fn leads(&mut self, group: GroupId, id: Leader, boot: u64, index: u64, own: Option<&Members>) -> Verdict {
         let latest = self.latest.entry(group).or_insert(id);
         *latest = id.max(*latest);
@@ -94,23 +95,27 @@ impl OneLeader {
             Err(broken(NAME, format!("{replica} leads {group} in term {}: {why}", id.0)))
         };
         let Some(election) = self.elections.get(&(group, id)) else {
-            return wrong("nobody has its vote on disk".into());
+            return wrong("no replica has its vote on disk".into());
         };
         match election.boot {
             Some(voted) if voted == boot => {}
-            Some(voted) => return wrong(format!("it was elected in start {voted} of its node, this is {boot}")),
-            None => return wrong("it has not its own vote on disk".into()),
+            Some(voted) => {
+                return wrong(format!(
+                    "it was elected in boot {voted} of its node, but this is boot {boot}"
+                ));
+            }
+            None => return wrong("its own vote is not on disk".into()),
         }
         if index < election.members {
             let members = election.members;
             return wrong(format!(
-                "it goes by the members of #{index}, those of #{members} were committed before it asked"
+                "it uses the membership of #{index}, but #{members} was committed before the election"
             ));
         }
-        // What a replica has made of an entry that is committed does not count.
+        // Prefer the committed entry over the replica's own copy of it.
         let committed = self.committed.get(&group).and_then(|all| all.get(&index));
         let committed = committed.filter(|known| own.is_none_or(|own| own.term == known.term));
-        // Purged, and never seen: nothing can be said.
+        // The entry was purged and never observed, so there is nothing to check.
         let Some(members) = committed.or(own) else {
             return Ok(());
         };
@@ -118,13 +123,11 @@ impl OneLeader {
         let lacks = |set: &&BTreeSet<ReplicaId>| 2 * set.intersection(votes).count() <= set.len();
         match members.voters.iter().find(lacks) {
             None => Ok(()),
-            Some(set) => wrong(format!(
-                "of the voters {set:?} only {votes:?} have had its vote on disk"
-            )),
+            Some(set) => wrong(format!("of the voters {set:?}, only {votes:?} stored its vote")),
         }
     }
 
-    /// Whether nobody was seen to lead by a later id.
+    /// Returns whether no leader with a higher id has been observed.
     pub fn is_latest(&self, group: GroupId, id: Leader) -> bool {
         self.latest.get(&group).is_none_or(|latest| *latest <= id)
     }
@@ -145,11 +148,11 @@ mod tests {
         }
     }
 
-    /// A group whose members were committed, and the votes that were stored since, all in the first start of every node.
+    /// A group with a committed membership and the votes stored since, all during each node's first boot.
     struct Elections(OneLeader);
 
     impl Elections {
-        /// Replicas 1, 2 and 3 vote, as entry #5 says.
+        /// Entry #5 makes replicas 1, 2 and 3 the voters.
         fn three() -> Self {
             let mut history = Self(OneLeader::default());
             history.0.committed(GROUP, members(5, &[&[1, 2, 3]]));
@@ -182,9 +185,9 @@ mod tests {
         let mut history = Elections::three().voted((4, 2), &[2, 3]).voted((4, 3), &[3, 1]);
         assert_eq!(history.leads((4, 2)), Ok(()));
         assert!(history.0.is_latest(GROUP, (4, 2)));
-        assert_eq!(history.leads((4, 3)), Ok(()), "of the same number, and later");
+        assert_eq!(history.leads((4, 3)), Ok(()), "a higher id in the same term number");
         assert!(history.0.is_latest(GROUP, (4, 3)) && !history.0.is_latest(GROUP, (4, 2)));
-        // Its own vote may be seen only when it is committed.
+        // The leader's own vote may first be observed after it is committed.
         let mut history = Elections::three().stored((4, 2), true, &[2]).voted((4, 2), &[1]);
         assert_eq!(history.leads((4, 2)), Ok(()));
     }
@@ -192,13 +195,19 @@ mod tests {
     #[test]
     fn a_leader_without_a_majority_of_votes_is_caught() {
         assert!(Elections::three().leads((4, 2)).is_err(), "no vote at all");
-        assert!(Elections::three().voted((4, 2), &[2]).leads((4, 2)).is_err(), "its own");
+        assert!(
+            Elections::three().voted((4, 2), &[2]).leads((4, 2)).is_err(),
+            "only its own vote"
+        );
         let mut others = Elections::three().voted((4, 2), &[1, 3]);
         assert!(others.leads((4, 2)).is_err(), "all but its own");
         let mut elsewhere = Elections::three().voted((4, 2), &[2]).voted((4, 3), &[1, 3]);
-        assert!(elsewhere.leads((4, 2)).is_err(), "another one's, of the same number");
+        assert!(
+            elsewhere.leads((4, 2)).is_err(),
+            "votes for another candidate in the same term number"
+        );
         let mut heard = Elections::three().voted((4, 2), &[2]).stored((4, 2), true, &[1, 3]);
-        assert!(heard.leads((4, 2)).is_err(), "of those who heard that it leads");
+        assert!(heard.leads((4, 2)).is_err(), "votes learned from the leader");
     }
 
     #[test]
@@ -207,10 +216,7 @@ mod tests {
         assert!(learners().leads((4, 2)).is_err());
         let believed = members(5, &[&[1, 2, 3, 4, 5]]);
         let led = learners().0.leads(GROUP, (4, 2), 1, 5, Some(&believed));
-        assert!(
-            led.is_err(),
-            "whatever the leader believes of an entry that is committed"
-        );
+        assert!(led.is_err(), "the committed membership overrides the leader's copy");
     }
 
     #[test]
@@ -220,8 +226,8 @@ mod tests {
             let mut history = Elections::three().voted((4, 3), voters);
             history.0.leads(GROUP, (4, 3), 1, 9, Some(&joint))
         };
-        assert!(led(&[1, 2, 3]).is_err(), "only of those before");
-        assert!(led(&[3, 4, 5]).is_err(), "only of those after");
+        assert!(led(&[1, 2, 3]).is_err(), "only the old majority");
+        assert!(led(&[3, 4, 5]).is_err(), "only the new majority");
         assert_eq!(led(&[1, 3, 4]), Ok(()));
     }
 
@@ -233,7 +239,7 @@ mod tests {
         assert!(history.voted((4, 2), &[1, 2]).leads((4, 2)).is_err());
         let mut history = Elections::three().voted((4, 2), &[1, 2]);
         history.0.committed(GROUP, after);
-        assert_eq!(history.leads((4, 2)), Ok(()), "it had asked before, and is seen late");
+        assert_eq!(history.leads((4, 2)), Ok(()), "the election started before the change");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A replica id has one owner, for ever: the store on which it ran first. Once it was removed from there it runs nowhere.
+//! A replica id belongs permanently to the store on which it first ran. After its data is deleted, it never runs again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use mainstem::model::ReplicaId;
 
 use super::{Verdict, broken};
 
-const NAME: &str = "one owner of a replica id";
+const NAME: &str = "a replica id has one owner";
 
 #[derive(Default)]
 pub struct OneOwner {
@@ -15,7 +15,7 @@ pub struct OneOwner {
 }
 
 impl OneOwner {
-    /// A replica runs on a store.
+    /// Checks that a replica may run on this store.
     pub fn runs(&mut self, replica: ReplicaId, store: u128) -> Verdict {
         if self.gone.contains(&replica) {
             return Err(broken(
@@ -33,7 +33,7 @@ impl OneOwner {
         ))
     }
 
-    /// What a replica had was removed, and with it what it promised.
+    /// Records that a replica's data, including its votes and acknowledgements, was deleted.
     pub fn emptied(&mut self, replica: ReplicaId) {
         self.gone.insert(replica);
     }

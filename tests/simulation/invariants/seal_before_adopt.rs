@@ -1,7 +1,8 @@
-//! A shard is open in one group at a time: its seal is committed in the one before the other adopts it, with all that was
-//! stored before; and after its seal the one stores nothing of it any more.
+//! A shard is writable in only one group at a time.
 //!
-//! Observed from outside: what each group has committed, in order; what each replica's records say; what was acknowledged where.
+//! The source group commits the seal before the target group adopts the shard. The adoption includes everything stored
+//! before the seal, and the source stores nothing afterwards. The checker observes each group's committed entries in
+//! order, each replica's shard records, and all acks.
 
 use std::collections::BTreeMap;
 
@@ -13,46 +14,46 @@ use super::{Verdict, Violation, broken};
 
 const NAME: &str = "seal before adopt";
 
-/// From when on a group has a shard: the entry that created or adopted it, and until when: its seal.
+/// The log range in which a group owns a shard, from the creating or adopting entry to the seal.
 #[derive(Debug, Clone)]
 struct Term {
     group: GroupId,
     from: u64,
     until: Option<u64>,
-    /// Entries between a seal and what undid it, both without.
+    /// Ranges from a seal to the unseal that reverted it.
     shut: Vec<(u64, u64)>,
 }
 
-/// A seal that was committed.
+/// A committed seal.
 #[derive(Debug, Clone, Copy)]
 struct Seal {
     from: GroupId,
     to: GroupId,
     index: u64,
-    /// Once anybody has reported it.
+    /// The sealed tail, once a replica has reported it.
     tail: Option<Sequence>,
-    /// The move was given up.
+    /// Whether the move was aborted.
     undone: bool,
 }
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// By the move that began it, in order; 0: where it was created.
+    /// Ownerships by the move that started them. Move 0 is the shard's creation.
     terms: BTreeMap<u64, Term>,
     seals: BTreeMap<u64, Seal>,
-    /// Moves up to this one were given up.
+    /// Moves up to this id were aborted.
     given_up: u64,
 }
 
 #[derive(Default)]
 pub struct SealBeforeAdopt {
     shards: BTreeMap<ShardId, Shard>,
-    /// How far each group's entries were seen.
+    /// Highest index observed in each group.
     seen: BTreeMap<GroupId, u64>,
 }
 
 impl SealBeforeAdopt {
-    /// A replica has applied an entry with this command; `own` tells how far its node has applied another group.
+    /// Checks a command that a replica has applied. `own` returns the applied index of another group on the same node.
     pub fn applied(
         &mut self,
         group: GroupId,
@@ -64,12 +65,14 @@ impl SealBeforeAdopt {
         if let Some(Op::AdoptShard(adopt)) = &command.op {
             let (from, seal) = (GroupId::new(adopt.from_group), adopt.seal.unwrap_or_default());
             let has = own(from);
-            // Of a group whose replica here was removed nothing is left but what it had sealed for this one.
+            // If the source group's local replica was removed, only the sealed shard remains and there is no applied
+            // index.
             if has > 0 && has < seal.index {
                 return Err(broken(
                     NAME,
                     format!(
-                        "{by} has applied the adoption {group} #{index}, and of {from} only #{has}: the seal is #{}",
+                        "{by} applied the adoption {group} #{index}, but its node has applied {from} only up to \
+                         #{has}, and the seal is #{}",
                         seal.index
                     ),
                 ));
@@ -106,7 +109,7 @@ impl SealBeforeAdopt {
         if seal.move_id <= shard.given_up {
             return Ok(());
         }
-        // Of one that is not open here it is of no effect: it was sealed before.
+        // Sealing a shard that is already sealed has no effect.
         let open = shard.terms.values_mut().find(|t| t.group == group && t.until.is_none());
         if let Some(term) = open {
             term.until = Some(index);
@@ -156,7 +159,7 @@ impl SealBeforeAdopt {
             return wrong("there is no such shard".into());
         };
         if shard.terms.range(adopt.move_id..).next().is_some() {
-            // Again.
+            // A repeated adoption.
             return Ok(());
         }
         let (from, claimed) = (GroupId::new(adopt.from_group), adopt.seal.unwrap_or_default());
@@ -164,10 +167,10 @@ impl SealBeforeAdopt {
             return wrong(format!("no seal of move {} is committed", adopt.move_id));
         };
         if seal.undone {
-            return wrong(format!("move {} was given up", adopt.move_id));
+            return wrong(format!("move {} was aborted", adopt.move_id));
         }
         if (seal.from, seal.to) != (from, group) || claimed.index < seal.index {
-            return wrong(format!("its seal is another: {seal:?}, not {claimed:?} of {from}"));
+            return wrong(format!("the seal is {seal:?}, not {claimed:?} of {from}"));
         }
         let tail = *seal.tail.get_or_insert(Sequence::new(claimed.tail));
         if tail.get() != claimed.tail {
@@ -186,13 +189,13 @@ impl SealBeforeAdopt {
         Ok(())
     }
 
-    /// Whether the group has adopted the shard by this move.
+    /// Returns whether the group has adopted the shard in this move.
     pub fn is_adopted(&self, shard: ShardId, move_id: u64, by: GroupId) -> bool {
         let term = self.shards.get(&shard).and_then(|shard| shard.terms.get(&move_id));
         term.is_some_and(|term| term.group == by)
     }
 
-    /// Whoever sealed a shard was told its tail; `acked` is that up to which messages were acknowledged by then.
+    /// Checks the tail in the response to a seal. `acked` is the tail of the messages acknowledged so far.
     pub fn sealed(&mut self, shard: ShardId, move_id: u64, tail: Sequence, acked: Sequence) -> Verdict {
         if tail < acked {
             return Err(broken(
@@ -200,7 +203,7 @@ impl SealBeforeAdopt {
                 format!("{shard} is sealed at {tail}, messages below {acked} were acknowledged"),
             ));
         }
-        self.rests_at(shard, move_id, tail, &"the answer to its seal")
+        self.rests_at(shard, move_id, tail, &"the response to the seal")
     }
 
     fn rests_at(&mut self, id: ShardId, move_id: u64, tail: Sequence, by: &dyn std::fmt::Display) -> Verdict {
@@ -211,7 +214,7 @@ impl SealBeforeAdopt {
         }
         Err(broken(
             NAME,
-            format!("{id} rests at {first} after the seal of move {move_id}; {by} says {tail}"),
+            format!("{id} was sealed at {first} in move {move_id}, but {by} reports {tail}"),
         ))
     }
 
@@ -222,20 +225,19 @@ impl SealBeforeAdopt {
             .ok_or_else(|| broken(NAME, format!("{by}: no seal of {id} for move {move_id} is committed")))
     }
 
-    /// The record of a shard on a node, which says that this group has it; `applied` is how far that group's replica there
-    /// has applied.
+    /// Checks a shard record that assigns the shard to `group`. `applied` is that group's applied index on the node.
     pub fn holds(&mut self, id: ShardId, group: GroupId, record: &pb::ShardRecord, by: &str, applied: u64) -> Verdict {
         let tail = Sequence::new(record.tail);
         let begun = record.origin.map_or(0, |origin| origin.move_id);
         let wrong = |why: String| Err(broken(NAME, format!("{by} has {id} with {group}: {why}")));
         let known = self.shards.get(&id).and_then(|shard| shard.terms.get(&begun)).cloned();
         let Some(term) = known.filter(|term| term.group == group) else {
-            return wrong(format!("it did not come there by move {begun}"));
+            return wrong(format!("that group did not get it in move {begun}"));
         };
         if begun > 0 {
             let seal = *self.seal(id, begun, &by)?;
             if seal.tail.is_some_and(|at| tail < at) {
-                return wrong(format!("it ends at {tail}, its seal said {:?}", seal.tail));
+                return wrong(format!("its tail is {tail}, but it was sealed at {:?}", seal.tail));
             }
         }
         match (record.seal, term.until) {
@@ -251,7 +253,7 @@ impl SealBeforeAdopt {
         }
     }
 
-    /// A message was acknowledged as this entry of a group.
+    /// Checks that the group owned the shard at the entry that acknowledged a message.
     pub fn acked(&self, id: ShardId, group: GroupId, index: u64) -> Verdict {
         let terms = self.shards.get(&id).into_iter().flat_map(|shard| shard.terms.values());
         let open = |term: &&Term| {
@@ -266,7 +268,7 @@ impl SealBeforeAdopt {
         let terms: Vec<&Term> = terms.collect();
         Err(broken(
             NAME,
-            format!("{group} has taken a message for {id} as #{index}; it was open {terms:?}"),
+            format!("{group} accepted a message for {id} at #{index}, outside its ownerships {terms:?}"),
         ))
     }
 }
@@ -280,7 +282,7 @@ mod tests {
     const SHARD: ShardId = ShardId::new(73);
     const BY: ReplicaId = ReplicaId::new(701);
 
-    /// A history built step by step, where every replica has applied everything.
+    /// A history that is built step by step, in which every replica has applied everything.
     #[derive(Default)]
     struct MoveHistory(SealBeforeAdopt);
 
@@ -303,7 +305,7 @@ mod tests {
             history
         }
 
-        /// Created in the one group, sealed there at #10 with the tail 5.
+        /// The shard was created in group A and sealed there at #10 with tail 5.
         fn sealed() -> Self {
             let mut history = Self::created();
             assert_eq!(history.entry(A, 10, seal(B, 1)), Ok(()));
@@ -312,7 +314,7 @@ mod tests {
             history
         }
 
-        /// And adopted by the other at #20.
+        /// Like `sealed`, and then adopted by group B at #20.
         fn adopted() -> Self {
             let mut history = Self::sealed();
             assert_eq!(history.entry(B, 20, adopt(A, 1, 10, 5)), Ok(()));
@@ -355,7 +357,7 @@ mod tests {
     #[test]
     fn a_shard_goes_there_and_back() {
         let mut history = MoveHistory::adopted();
-        assert_eq!(history.entry(B, 21, adopt(A, 1, 12, 5)), Ok(()), "again");
+        assert_eq!(history.entry(B, 21, adopt(A, 1, 12, 5)), Ok(()), "a repeated adoption");
         assert_eq!(history.0.acked(SHARD, A, 9), Ok(()));
         assert_eq!(history.0.acked(SHARD, B, 22), Ok(()));
         assert_eq!(history.entry(B, 30, seal(A, 2)), Ok(()));
@@ -371,11 +373,11 @@ mod tests {
         assert!(history.0.acked(SHARD, B, 19).is_err(), "before the adoption");
         assert!(
             history.0.holds(SHARD, A, &record(6, None, Some(1)), "n", 11).is_err(),
-            "it grew"
+            "the tail grew after the seal"
         );
         assert!(
             history.0.holds(SHARD, A, &record(5, None, None), "n", 11).is_err(),
-            "it is open"
+            "the shard is open after the seal"
         );
         assert_eq!(
             history.0.holds(SHARD, A, &record(4, None, None), "n", 9),
@@ -426,17 +428,23 @@ mod tests {
             history
         };
         let mut history = unsealed();
-        assert!(history.0.acked(SHARD, A, 12).is_err(), "between the seal and its end");
+        assert!(
+            history.0.acked(SHARD, A, 12).is_err(),
+            "between the seal and the unseal"
+        );
         assert_eq!(history.0.acked(SHARD, A, 16), Ok(()));
         assert_eq!(
             history.0.holds(SHARD, A, &record(5, None, Some(1)), "n", 12),
             Ok(()),
-            "behind"
+            "a lagging replica"
         );
         assert_eq!(history.0.holds(SHARD, A, &record(7, None, None), "n", 18), Ok(()));
-        assert_eq!(history.entry(A, 19, seal(B, 1)), Ok(()), "it comes late");
-        assert_eq!(history.0.acked(SHARD, A, 20), Ok(()), "and is of no effect");
-        assert!(unsealed().entry(B, 20, adopt(A, 1, 10, 5)).is_err(), "given up");
+        assert_eq!(history.entry(A, 19, seal(B, 1)), Ok(()), "a stale seal");
+        assert_eq!(history.0.acked(SHARD, A, 20), Ok(()), "the stale seal has no effect");
+        assert!(
+            unsealed().entry(B, 20, adopt(A, 1, 10, 5)).is_err(),
+            "the move was aborted"
+        );
         let late = pb::UnsealShard {
             shard_id: SHARD.get(),
             move_id: 1,
@@ -460,8 +468,14 @@ mod tests {
         );
         let mut history = MoveHistory::adopted();
         let short = record(4, Some(1), None);
-        assert!(history.0.holds(SHARD, B, &short, "n", 20).is_err(), "it is shorter");
+        assert!(
+            history.0.holds(SHARD, B, &short, "n", 20).is_err(),
+            "the tail is too short"
+        );
         let unknown = record(5, Some(3), None);
-        assert!(history.0.holds(SHARD, B, &unknown, "n", 20).is_err(), "it never came");
+        assert!(
+            history.0.holds(SHARD, B, &unknown, "n", 20).is_err(),
+            "the move is unknown"
+        );
     }
 }
