@@ -1,4 +1,4 @@
-//! What contestants do: the loads, the trait, the meter, the turns.
+//! The publish workload, the trait for systems under test, and throughput measurement.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,21 +13,21 @@ use crate::lab::Lab;
 use crate::process::settle_disk;
 use crate::report::number;
 
-/// Asynchronous publishing of random messages to one new stream on a new server, for a time.
+/// A timed workload that publishes random messages asynchronously to a new stream on a new server.
 #[derive(Debug, Clone)]
 pub struct PublishLoad {
     pub message_bytes: usize,
     pub subjects: usize,
     pub shards: u32,
-    /// Messages kept of each subject; 0: all.
+    /// Messages retained per subject. 0 retains all.
     pub max_per_subject: u32,
-    /// One node for each.
+    /// Number of replicas, each on its own node.
     pub replicas: u32,
-    /// Every sync takes this long (preload library).
+    /// Latency that the preload library gives every fsync.
     pub sync_ms: Option<u64>,
-    /// Size of a batch: what Mainstem's publisher fills, and what the storage limit writes.
+    /// Batch size of Mainstem's publisher and of the storage limit's writes.
     pub batch_bytes: usize,
-    /// Bytes that Mainstem's last turn wrote with one sync, on average: the storage limit does the same. 0: not known.
+    /// Average bytes per fsync in Mainstem's last run, which the storage limit then matches. 0 if unknown.
     pub sync_bytes: Arc<AtomicU64>,
     pub warmup: Duration,
     pub measure: Duration,
@@ -53,7 +53,7 @@ impl PublishLoad {
         self.sync_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Two batches, one of each publisher, where Mainstem has not shown what it does.
+    /// Returns the bytes per fsync. Until Mainstem has run, assumes one batch from each of the two publishers.
     pub fn sync_bytes(&self) -> u64 {
         match self.sync_bytes.load(Ordering::Relaxed) {
             0 => 2 * self.batch_bytes as u64,
@@ -76,25 +76,25 @@ impl PublishLoad {
     }
 }
 
-/// What a turn gave: messages (or whatever is counted) a second, and what else there is to tell.
+/// The result of one run: operations per second, and details for the report.
 pub struct Turn {
     pub rate: f64,
     pub details: BTreeMap<String, String>,
 }
 
 pub trait Publishes: Send + Sync {
-    /// As it is called in the report.
+    /// Returns the system's name in the report.
     fn name(&self) -> &'static str;
     fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>>;
 }
 
-/// Every contestant's rates, round by round, and what the last turn of each reported.
+/// Each system's rate in every round, and the details of its last run.
 pub struct Outcome {
     pub rates: Vec<Vec<f64>>,
     pub details: BTreeMap<String, String>,
 }
 
-/// All contestants in turn, as many rounds as the lab says, each round beginning with another one.
+/// Runs every system once per round, rotating the order between rounds.
 pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publishes]) -> Result<Outcome> {
     let mut outcome = Outcome {
         rates: vec![Vec::new(); contestants.len()],
@@ -124,7 +124,7 @@ pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publis
     Ok(outcome)
 }
 
-/// Processor time of a contestant's servers, per message, from the readings at both ends.
+/// Adds the servers' CPU time per message, given readings from the start and the end of the measurement.
 pub fn add_cpu(details: &mut BTreeMap<String, String>, readings: Vec<Result<Duration>>, messages: u64) {
     if let [Ok(before), Ok(after)] = readings.as_slice() {
         let micros = (*after - *before).as_secs_f64() * 1e6 / messages.max(1) as f64;
@@ -138,14 +138,14 @@ pub async fn settle(path: &Path) -> Result<()> {
     tokio::task::spawn_blocking(move || settle_disk(&path)).await?
 }
 
-/// Counts what publishers have acknowledged, and tells them when to end.
+/// Counts acknowledged messages and tells the publishers when to stop.
 #[derive(Clone)]
 pub struct Meter {
     counts: Arc<[Count]>,
     stopped: Arc<AtomicBool>,
 }
 
-/// A cache line of its own, so that publishers do not slow each other.
+/// A counter on its own cache line, to avoid false sharing between publishers.
 #[repr(align(128))]
 #[derive(Default)]
 struct Count(AtomicU64);
@@ -174,7 +174,8 @@ impl Meter {
         self.counts.iter().map(|c| c.0.load(Ordering::Relaxed)).sum()
     }
 
-    /// Lets the publishers warm up, measures, tells them to end. Messages a second, and how many were measured.
+    /// Waits for the warm-up, measures, and then stops the publishers. Calls `at_edge` at the start and the end of the
+    /// measurement. Returns the messages per second and the number of messages.
     pub async fn measure(&self, warmup: Duration, measure: Duration, at_edge: impl FnMut()) -> (f64, u64) {
         let mut at_edge = at_edge;
         tokio::time::sleep(warmup).await;

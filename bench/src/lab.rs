@@ -1,4 +1,4 @@
-//! Where a run happens: its binaries, its scratch directory, its measure of the disk.
+//! The benchmark environment: binaries, scratch directory and measured fsync latency.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,23 +13,23 @@ use tempfile::TempDir;
 use crate::nats::NatsBinary;
 use crate::report::median;
 
-/// What every figure is given.
+/// The environment and settings that every benchmark receives.
 pub struct Lab {
     pub rounds: usize,
     pub warmup: Duration,
     pub measure: Duration,
-    /// Smaller amounts everywhere: to see that it runs, not to be quoted.
+    /// Whether this is a smoke test with little data and meaningless results.
     pub quick: bool,
-    /// Only these contestants take part; empty: all.
+    /// The systems to run. Empty means all.
     only: Vec<String>,
     pub nats: Option<NatsBinary>,
-    /// The server's binary.
+    /// Path to the server binary.
     pub mainstem: PathBuf,
-    /// The preload library for slow syncs.
+    /// Path to the preload library that slows down fsync.
     pub faults: PathBuf,
-    /// Median of a bare fdatasync after a 4 KiB append, in this directory.
+    /// Median latency of an fdatasync after a 4 KiB append in the scratch directory.
     pub sync: Duration,
-    /// Seconds since the Unix epoch.
+    /// Start time in seconds since the Unix epoch.
     pub run: u64,
     scratch: PathBuf,
 }
@@ -68,9 +68,9 @@ impl Lab {
         })
     }
 
-    /// An empty directory that goes when dropped.
+    /// Creates an empty directory that is deleted on drop.
     pub fn dir(&self) -> Result<TempDir> {
-        tempfile::tempdir_in(&self.scratch).context("a scratch directory")
+        tempfile::tempdir_in(&self.scratch).context("cannot create a scratch directory")
     }
 
     pub fn scratch(&self) -> &Path {
@@ -81,7 +81,7 @@ impl Lab {
         self.only.is_empty() || self.only.iter().any(|name| name == contestant)
     }
 
-    /// What is the same for every figure of this run.
+    /// Returns the conditions that apply to every benchmark.
     pub fn conditions(&self) -> BTreeMap<String, String> {
         let mut conditions = BTreeMap::new();
         let mut put = |name: &str, value: String| conditions.insert(name.to_owned(), value);
@@ -96,7 +96,7 @@ impl Lab {
         );
         put("rounds", self.rounds.to_string());
         if self.quick {
-            put("quick", "yes: small amounts, not to be quoted".to_owned());
+            put("quick", "yes: smoke test, not for publication".to_owned());
         }
         if let Some(nats) = &self.nats {
             put("nats-server", nats.version.to_string());
@@ -104,7 +104,7 @@ impl Lab {
         conditions
     }
 
-    /// The same measure of the disk under the preload library.
+    /// Measures the fsync latency with the preload library active.
     pub fn sync_latency_preloaded(&self, sync_ms: u64) -> Result<Duration> {
         let dir = self.dir()?;
         let output = Command::new(std::env::current_exe()?)
@@ -115,14 +115,14 @@ impl Lab {
             .output()?;
         if !output.status.success() {
             bail!(
-                "measuring sync under the preload library: {}",
+                "cannot measure the fsync latency with the preload library: {}",
                 String::from_utf8_lossy(&output.stderr)
             );
         }
         let micros: f64 = String::from_utf8_lossy(&output.stdout)
             .trim()
             .parse()
-            .context("the measure of sync")?;
+            .context("cannot parse the fsync latency")?;
         Ok(Duration::from_secs_f64(micros / 1e6))
     }
 }
@@ -131,13 +131,16 @@ pub fn millis(duration: Duration) -> f64 {
     duration.as_secs_f64() * 1e3
 }
 
-/// Where the binaries of this build are.
+/// Returns the directory that contains this build's binaries.
 pub fn binaries_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
-    Ok(exe.parent().context("a directory of binaries")?.to_path_buf())
+    Ok(exe
+        .parent()
+        .context("the executable has no parent directory")?
+        .to_path_buf())
 }
 
-/// Median time of fdatasync after appending 4 KiB to a file.
+/// Measures the median latency of an fdatasync after a 4 KiB append.
 pub fn sync_latency(dir: &Path) -> Result<Duration> {
     let mut file = tempfile::tempfile_in(dir)?;
     file.write_all(&vec![0x5a; 4 << 20])?;
@@ -149,5 +152,7 @@ pub fn sync_latency(dir: &Path) -> Result<Duration> {
         file.sync_data()?;
         times.push(begin.elapsed().as_secs_f64());
     }
-    Ok(Duration::from_secs_f64(median(&times).context("200 syncs")?))
+    Ok(Duration::from_secs_f64(
+        median(&times).context("no fsync was measured")?,
+    ))
 }

@@ -1,6 +1,6 @@
-//! The figures of Mainstem, next to those of others doing the same work on the same box in the same run.
+//! Benchmarks that compare Mainstem with other systems doing the same work on the same machine.
 //!
-//! `make bench`, or `make bench FIGURE=name`. See README.md beside this crate.
+//! Run them with `make bench` or `make bench FIGURE=name`. See `bench/README.md`.
 
 mod contest;
 mod figures;
@@ -25,48 +25,48 @@ use clap::Parser;
 
 use crate::lab::{Lab, Settings};
 
-/// RocksDB of the storage limit and the clients' buffers use the allocator that the server uses.
+/// The storage limit and the clients use the same allocator as the server.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Measures Mainstem, nats-server with JetStream and the storage limit, alternating, and compares them.
+/// Benchmarks Mainstem, nats-server with JetStream and the storage limit in alternating runs, and compares the results.
 #[derive(Parser)]
 #[command(name = "mainstem-bench")]
 struct Args {
-    /// Figure to measure; several: repeat it or separate by commas. All, if none is named.
+    /// Benchmark to run. Repeat the flag or separate names with commas. Default: all benchmarks.
     #[arg(long, value_delimiter = ',')]
     figure: Vec<String>,
-    /// Rounds; in each, every contestant has a turn. The median counts.
+    /// Number of rounds. Each system runs once per round, and the median is reported.
     #[arg(long)]
     rounds: Option<usize>,
-    /// Seconds measured of each turn, after a quarter of that to warm up.
+    /// Measured seconds per run. A warm-up of a quarter of that time comes first.
     #[arg(long)]
     seconds: Option<f64>,
-    /// One short round of small amounts: shows that everything runs, its numbers mean nothing.
+    /// Run one short round with little data as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// Only these contestants: mainstem, nats-default, nats-always, storage-limit. For a look at one of them.
+    /// Run only these systems: mainstem, nats-default, nats-always, storage-limit.
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
-    /// Tells the figures and their bars.
+    /// List the benchmarks and their targets.
     #[arg(long)]
     list: bool,
-    /// nats-server's binary. Default: the one in PATH. Some figures need 2.10 or newer.
+    /// Path to nats-server. Default: the one in PATH. Some benchmarks need version 2.10 or newer.
     #[arg(long, env = "MAINSTEM_BENCH_NATS")]
     nats_server: Option<PathBuf>,
-    /// The server's binary. Default: the one beside this program.
+    /// Path to the mainstem binary. Default: the one next to this binary.
     #[arg(long, env = "MAINSTEM_BENCH_SERVER")]
     mainstem: Option<PathBuf>,
-    /// The preload library for slow syncs. Default: the one beside this program.
+    /// Path to the preload library that slows down fsync. Default: the one next to this binary.
     #[arg(long, env = "MAINSTEM_BENCH_FAULTS")]
     faults: Option<PathBuf>,
-    /// Where the data goes while it runs: the disk to measure. Default: the build's own directory.
+    /// Directory for temporary data, on the disk to be measured. Default: the build directory.
     #[arg(long, env = "MAINSTEM_BENCH_DATA")]
     data: Option<PathBuf>,
-    /// The report. Default: bench-report.json in cargo's target folder.
+    /// Path of the JSON report. Default: bench-report.json in Cargo's target directory.
     #[arg(long)]
     report: Option<PathBuf>,
-    /// Prints the median time of fdatasync in that directory, in microseconds.
+    /// Print the median fdatasync latency in this directory, in microseconds.
     #[arg(long, hide = true)]
     sync_latency_of: Option<PathBuf>,
 }
@@ -75,7 +75,7 @@ struct Args {
 pub fn main() -> ExitCode {
     match run(Args::parse()) {
         Ok(true) => ExitCode::SUCCESS,
-        // A missed bar is a result, shown in the table and the report; it is not a failure of the run.
+        // A benchmark could not be run. A missed target is not a failure; it only appears in the results.
         Ok(false) => ExitCode::from(1),
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -84,7 +84,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// False: some figure could not be measured.
+/// Returns `false` if a benchmark could not be run.
 fn run(args: Args) -> Result<bool> {
     if args.list {
         for figure in figures::ALL {
@@ -101,7 +101,7 @@ fn run(args: Args) -> Result<bool> {
         Some(path) => path,
         None => lab::binaries_dir()?
             .parent()
-            .context("cargo's target folder")?
+            .context("cannot find Cargo's target directory")?
             .join("bench-report.json"),
     };
     let lab = Lab::new(Settings {
@@ -117,17 +117,17 @@ fn run(args: Args) -> Result<bool> {
     for (name, value) in lab.conditions() {
         eprintln!("{name}: {value}");
     }
-    // Children die with the thread that started them (see Process), and figures start them from the future that is
-    // blocked on here: on this thread, which lives to the end.
+    // Child processes are killed when the thread that started them exits (see `Process`). Benchmarks start them from
+    // the future that is blocked on below, so they belong to the main thread.
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        // More than processors: publishers that never wait must not hold up the tasks that send for them.
+        // More threads than CPUs, so that busy publishers do not starve the tasks that send their batches.
         .worker_threads(4)
         .enable_all()
         .build()?;
     runtime.block_on(async {
         tokio::select! {
             done = measure(&lab, &chosen, &report) => done,
-            // Dropping the figure kills its servers and removes its data.
+            // Dropping a benchmark kills its servers and deletes its data.
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
         }
     })
@@ -144,7 +144,7 @@ async fn measure(lab: &Lab, chosen: &[&figures::Figure], report: &std::path::Pat
                 report::write(report, &rows)?;
             }
             Ok(Err(error)) => failed.push(format!("{}: {error:#}", figure.name)),
-            Err(_) => failed.push(format!("{}: not done within {:?}", figure.name, figure.time_max)),
+            Err(_) => failed.push(format!("{}: timed out after {:?}", figure.name, figure.time_max)),
         }
         if let Some(error) = failed.last().filter(|e| e.starts_with(&format!("{}:", figure.name))) {
             eprintln!("error: {error}");

@@ -1,9 +1,9 @@
-//! The storage limit: a bare pair of RocksDB instances that is given the bytes, and nothing else.
+//! The storage limit: the throughput of two bare RocksDB instances with a node's write pattern.
 //!
-//! The same shape of writes as a node's: batches, several of them in one synced write of the log-like instance (WAL
-//! on), then one unsynced write of the state-like one (WAL off, large values in blob files); the log is dropped up to
-//! what the state has flushed. No network, no encoding, no check sums of ours, no indexes, no Raft, and everything in
-//! this process. Against several replicas: as many pairs side by side, each of which is given all the bytes.
+//! Several batches go into one synced write to the log instance (WAL on), followed by one unsynced write to the state
+//! instance (WAL off, large values in blob files). The log is deleted up to the state's last flush. Everything runs in
+//! this process, without network, encoding, extra checksums, indexes or Raft. For N replicas, N such pairs run in
+//! parallel and each writes all the data.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,24 +21,23 @@ use crate::lab::Lab;
 use crate::payload::Payloads;
 use crate::process::own_written_bytes;
 
-// The options of the server's own store (src/storage: options.rs, engine.rs) as far as they bear on plain writing, so
-// that what differs is what the server does besides.
+// The write-related options of the server's store, so that the comparison isolates the server's other work.
 const LOG_WRITE_BUFFER_BYTES: usize = 128 << 20;
 const STATE_WRITE_BUFFER_BYTES: usize = 32 << 20;
 const STATE_MIN_BLOB_BYTES: u64 = 1 << 10;
 const STATE_BLOB_FILE_BYTES: u64 = 64 << 20;
 
-/// Header of an encoded batch, and what a record adds to its subject and payload.
+/// Size of an encoded batch's header, and per-record overhead beyond the subject and payload.
 const BATCH_HEADER_BYTES: usize = 24;
 const RECORD_EXTRA_BYTES: usize = 10;
 
 pub struct Limit;
 
-/// What is written.
+/// The sizes of the writes.
 struct Shape {
     batch_bytes: usize,
     batch_messages: u64,
-    /// Batches in one synced write.
+    /// Batches per synced write.
     group: u64,
 }
 
@@ -55,7 +54,7 @@ impl Shape {
     }
 }
 
-/// Batches `first ..= last`, which one write of the log holds.
+/// The batches `first..=last`, which share one log write.
 #[derive(Clone, Copy)]
 struct Group {
     first: u64,
@@ -76,13 +75,13 @@ impl Publishes for Limit {
             });
             let mut turns: Vec<Turn> = futures_util::future::try_join_all(pairs).await?;
             let rate = turns.iter().map(|turn| turn.rate).sum::<f64>() / turns.len() as f64;
-            let details = turns.pop().context("a pair")?.details;
+            let details = turns.pop().context("no replica was measured")?.details;
             Ok(Turn { rate, details })
         })
     }
 }
 
-/// Threads and the two instances; ends when time is up.
+/// Runs one pair of instances for the duration of the load.
 fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
     let shape = Shape::of(load);
     let batches = Payloads::new(shape.batch_bytes, 0);
@@ -121,7 +120,7 @@ fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
     })?;
 
     state.flush_opt(&flush_and_wait())?;
-    // What is written is counted for the whole process: for all pairs.
+    // The kernel counts written bytes per process, which covers all pairs.
     let published =
         stored.load(Ordering::Relaxed) * shape.batch_messages * load.message_bytes as u64 * u64::from(load.replicas);
     let written = own_written_bytes()? - written_before;
@@ -134,7 +133,7 @@ fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
     add_detail("batches_in_sync", shape.group.to_string());
     add_detail(
         "sync",
-        "of every write of the log, before its batches are put into the state".to_owned(),
+        "after every log write, before its batches are written to the state".to_owned(),
     );
     add_detail("indexes", "none".to_owned());
     add_detail("measured_messages", messages.to_string());
@@ -156,7 +155,7 @@ fn key(area: u64, number: u64) -> [u8; 16] {
     key
 }
 
-/// Prepares the log's writes, ahead of it.
+/// Prepares log writes ahead of the log writer.
 fn source(batches: &Payloads, shape: &Shape, stop: &AtomicBool, to_log: &SyncSender<(Group, WriteBatch)>) {
     let mut next = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -176,7 +175,7 @@ fn source(batches: &Payloads, shape: &Shape, stop: &AtomicBool, to_log: &SyncSen
     }
 }
 
-/// One write and one sync for each group.
+/// Writes and fsyncs each group of batches.
 fn write_log(log: &DB, from_source: &Receiver<(Group, WriteBatch)>, to_state: &SyncSender<Group>) -> Result<()> {
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
@@ -189,7 +188,7 @@ fn write_log(log: &DB, from_source: &Receiver<(Group, WriteBatch)>, to_state: &S
     Ok(())
 }
 
-/// The batches once more, as applied, with the applied marker, in one write.
+/// Writes each group of batches to the state, together with the applied marker.
 fn write_state(
     state: &DB,
     batches: &Payloads,
@@ -210,7 +209,7 @@ fn write_state(
         state.write_opt(write, &unlogged)?;
         stored.fetch_add(shape.group, Ordering::Relaxed);
         since_flush += shape.group * shape.batch_bytes as u64;
-        // Busy with the last flush: this one is reported with the next write.
+        // If the previous flush is still running, try again after the next write.
         if since_flush >= STATE_WRITE_BUFFER_BYTES as u64 && to_purge.try_send(group.last).is_ok() {
             since_flush = 0;
         }
@@ -218,7 +217,7 @@ fn write_state(
     Ok(())
 }
 
-/// Makes the state durable up to a batch, then drops the log up to it.
+/// Flushes the state, then deletes the log up to the flushed batch.
 fn purge(log: &DB, state: &DB, from_state: &Receiver<u64>) -> Result<()> {
     while let Ok(applied) = from_state.recv() {
         state.flush_opt(&flush_and_wait())?;
@@ -235,7 +234,7 @@ fn flush_and_wait() -> FlushOptions {
     options
 }
 
-/// What both have in common.
+/// Returns the options that both instances share.
 fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);

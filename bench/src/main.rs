@@ -1,4 +1,4 @@
-//! The benchmark: `make bench`.
+//! The benchmark binary. Run it with `make bench`.
 
 fn main() -> std::process::ExitCode {
     mainstem_bench::main()

@@ -1,4 +1,4 @@
-//! Mainstem itself: the real server as a process with its defaults, driven by its own Rust client.
+//! Runs Mainstem as real server processes with default settings, and drives it with the Rust client.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,27 +17,27 @@ use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
 use crate::process::{Ended, Process, free_ports};
 
-/// The stream of most figures; subjects `s.0` and so on are its own by default.
+/// The stream that most benchmarks use. By default it captures the subjects `s.0`, `s.1` and so on.
 pub const STREAM: &str = "s";
 const PUBLISHERS: usize = 2;
-/// Messages between two chances for other tasks to run: giving a message to the publisher seldom waits.
+/// Number of messages between yields to other tasks. Sending to the publisher rarely blocks.
 const YIELD_EVERY: u64 = 128;
-/// How long nodes may take to form a cluster in which nothing is wrong.
+/// Time allowed for a cluster to become healthy.
 const FORM_TIME_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// One node, or several that are a cluster.
+/// A single node or a cluster.
 pub struct Server {
     nodes: Vec<Node>,
 }
 
 impl Server {
-    /// Starts one on an empty directory and waits until it is ready.
+    /// Starts a single node on an empty directory and waits until it is ready.
     pub async fn start(lab: &Lab, sync_ms: Option<u64>) -> Result<Self> {
         Self::start_with(lab, Vec::new(), sync_ms).await
     }
 
-    /// The same, with additional flags.
+    /// Like [`start`](Self::start), with additional flags.
     pub async fn start_with(lab: &Lab, flags: Vec<String>, sync_ms: Option<u64>) -> Result<Self> {
         let mut node = Node::new(lab, flags, sync_ms)?;
         node.launch()?;
@@ -45,7 +45,7 @@ impl Server {
         Ok(Self { nodes: vec![node] })
     }
 
-    /// Starts so many, each on an empty directory, and waits until nothing is wrong with their cluster.
+    /// Starts `nodes` nodes on empty directories and waits until the cluster is healthy.
     pub async fn cluster(lab: &Lab, nodes: usize, sync_ms: Option<u64>) -> Result<Self> {
         if nodes == 1 {
             return Self::start(lab, sync_ms).await;
@@ -53,14 +53,14 @@ impl Server {
         Self::cluster_with(lab, nodes, sync_ms, |_| Vec::new()).await
     }
 
-    /// The same, each node with more flags.
+    /// Like [`cluster`](Self::cluster), with additional flags for each node.
     pub async fn cluster_with(
         lab: &Lab,
         nodes: usize,
         sync_ms: Option<u64>,
         more: impl Fn(usize) -> Vec<String>,
     ) -> Result<Self> {
-        // Theirs for good: they are started again, and the others look for them where they were.
+        // Use fixed ports, so that peers find a node at the same address after a restart.
         let ports = free_ports(2 * nodes)?;
         let listen = |port: u16| format!("127.0.0.1:{port}");
         let founder = listen(ports[1]);
@@ -93,7 +93,7 @@ impl Server {
         Ok(server)
     }
 
-    /// So many nodes with the stream [`STREAM`], of which each has a replica.
+    /// Starts a cluster and creates [`STREAM`] with a replica on every node.
     pub async fn with_stream(lab: &Lab, nodes: usize) -> Result<Self> {
         let server = Self::cluster(lab, nodes, None).await?;
         let spec = StreamSpec {
@@ -105,7 +105,7 @@ impl Server {
         Ok(server)
     }
 
-    /// A node for each replica, and the stream.
+    /// Starts one node per replica and creates the load's stream.
     async fn for_load(lab: &Lab, load: &PublishLoad) -> Result<Self> {
         let server = Self::cluster(lab, load.replicas as usize, load.sync_ms).await?;
         server
@@ -124,22 +124,22 @@ impl Server {
         &self.nodes
     }
 
-    /// The process of the first node.
+    /// Returns the process of the first node.
     pub fn process(&self) -> &Process {
         self.nodes[0].process()
     }
 
-    /// Processor time that all nodes have used.
+    /// Returns the total CPU time of all nodes.
     pub fn cpu(&self) -> Result<Duration> {
         self.nodes.iter().map(|node| node.process().cpu()).sum()
     }
 
-    /// kill -9 of a node.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, node: usize) -> Result<()> {
         self.nodes[node].kill()
     }
 
-    /// Starts a node again on the same directory. How long that took, until it said that it is ready.
+    /// Restarts a node on its directory and returns the time until it was ready.
     pub async fn restart(&mut self, node: usize) -> Result<Duration> {
         let begin = Instant::now();
         self.nodes[node].launch()?;
@@ -147,12 +147,12 @@ impl Server {
         Ok(begin.elapsed())
     }
 
-    /// Ends a node in an orderly way.
+    /// Shuts a node down gracefully.
     pub async fn stop(&mut self, node: usize) -> Result<Ended> {
         self.nodes[node].terminate().await
     }
 
-    /// Runs the command line against all nodes.
+    /// Runs a CLI command against the cluster.
     pub async fn command(&self, lab: &Lab, words: &[&str]) -> Result<()> {
         let addresses: Vec<&str> = self.nodes.iter().filter_map(Node::client_address).collect();
         let mut command = tokio::process::Command::new(&lab.mainstem);
@@ -163,41 +163,41 @@ impl Server {
         Ok(())
     }
 
-    /// Ends the first node in an orderly way.
+    /// Shuts the first node down gracefully.
     pub async fn terminate(&mut self) -> Result<Ended> {
         self.nodes[0].terminate().await
     }
 
-    /// Of the first node.
+    /// Returns the data directory of the first node.
     pub fn data_dir(&self) -> PathBuf {
         self.nodes[0].data_dir()
     }
 
-    /// Waits until all nodes are there, nothing is wrong, and the meta group has its voters.
+    /// Waits until all nodes are live, the cluster reports no problems, and the catalog has all its voters.
     pub async fn healthy(&self) -> Result<()> {
         let client = self.client().await?;
         let voters = [0, 1, 1, 3, 3][self.nodes.len().min(4)];
         let begin = Instant::now();
         loop {
-            // Of no stream: a short one.
+            // Poll the report of the whole cluster.
             let report = client.cluster_report(None, Vec::new()).await?;
             let live = report.summary.unwrap_or_default().live_nodes as usize;
             let meta = report.meta.unwrap_or_default();
             let wrong = match report.problems.first() {
                 Some(problem) => problem.text.clone(),
                 None if live < self.nodes.len() => format!("{live} nodes are live"),
-                None if meta.voters < voters => format!("the meta group has {} voters", meta.voters),
+                None if meta.voters < voters => format!("the catalog has {} voters", meta.voters),
                 None => return Ok(()),
             };
             ensure!(
                 begin.elapsed() < FORM_TIME_MAX,
-                "the cluster is not well after {FORM_TIME_MAX:?}: {wrong}"
+                "the cluster is not healthy after {FORM_TIME_MAX:?}: {wrong}"
             );
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    /// The node that leads the only shard of a stream.
+    /// Returns the index of the node that leads a single-shard stream.
     pub async fn leader(&self, stream: &str) -> Result<usize> {
         let client = self.client().await?;
         let begin = Instant::now();
@@ -207,14 +207,14 @@ impl Server {
                 let nodes = client.nodes(false).await?;
                 let name = nodes.iter().find(|node| node.node_id == id).map(|node| &node.name);
                 let known = (0..self.nodes.len()).find(|n| Some(&node_name(*n)) == name);
-                return known.with_context(|| format!("node {id} is none of these"));
+                return known.with_context(|| format!("node {id} is not part of this cluster"));
             }
             ensure!(begin.elapsed() < FORM_TIME_MAX, "{stream} has no leader");
             tokio::time::sleep(LOOK_EVERY).await;
         }
     }
 
-    /// A connection of its own.
+    /// Connects a new client.
     pub async fn client(&self) -> Result<Client> {
         let addresses: Vec<&str> = self.nodes.iter().filter_map(Node::client_address).collect();
         Client::connect(&addresses.join(","))
@@ -222,7 +222,7 @@ impl Server {
             .context("connecting to the server")
     }
 
-    /// Creates a stream of one replica, with the defaults but for what is given.
+    /// Creates a stream with one replica and otherwise default settings.
     pub async fn create(&self, name: &str, shards: u32, limits: Limits) -> Result<()> {
         self.create_as(StreamSpec {
             name: name.to_owned(),
@@ -243,7 +243,7 @@ impl Server {
         Ok(())
     }
 
-    /// Messages and stored bytes of a stream, all shards together.
+    /// Returns a stream's message and byte counts, summed over its shards.
     pub async fn stored(&self, stream: &str) -> Result<Stored> {
         let stream = self.client().await?.get_stream(stream).await?;
         Ok(Stored {
@@ -253,12 +253,12 @@ impl Server {
         })
     }
 
-    /// Publishes that many messages by several publishers and waits for all acks.
+    /// Publishes `messages` messages from several publishers and waits for all acks.
     pub async fn fill(&self, stream: &str, message_bytes: usize, messages: u64, publishers: u64) -> Result<()> {
         self.fill_subjects(stream, message_bytes, messages, publishers, 1).await
     }
 
-    /// The same over so many subjects.
+    /// Like [`fill`](Self::fill), spread over `subjects` subjects.
     pub async fn fill_subjects(
         &self,
         stream: &str,
@@ -290,8 +290,8 @@ impl Server {
         Ok(())
     }
 
-    /// Reads everything from the beginning, checking it. Messages a second. The stream has one shard and was filled by
-    /// one publisher.
+    /// Reads and verifies the whole stream, and returns the messages per second. The stream must have one shard and
+    /// have been filled by one publisher.
     pub async fn read(&self, payloads: &Payloads, messages: u64) -> Result<f64> {
         let client = self.client().await?;
         let begin = Instant::now();
@@ -304,7 +304,7 @@ impl Server {
         let mut next = 1;
         while let Some(batch) = reader.next_batch().await? {
             for (sequence, message) in &batch {
-                ensure!(sequence == next, "sequence {sequence} in place of {next}");
+                ensure!(sequence == next, "got sequence {sequence}, expected {next}");
                 ensure!(
                     payloads.is_nth(sequence - 1, message.payload),
                     "message {sequence} differs"
@@ -317,7 +317,7 @@ impl Server {
         Ok(messages as f64 / elapsed.as_secs_f64())
     }
 
-    /// One message, from a new connection to the ack.
+    /// Publishes one message on a new connection and waits for the ack.
     pub async fn publish_one(&self, stream: &str) -> Result<()> {
         let publisher = self.client().await?.publisher(stream).open().await?;
         publisher
@@ -328,7 +328,7 @@ impl Server {
         Ok(())
     }
 
-    /// A metric's sum over all its labels and all nodes, if they tell their metrics.
+    /// Returns a metric summed over all labels and nodes, or `None` if a node does not export it.
     async fn metric(&self, name: &str) -> Option<f64> {
         let mut sum = None;
         for node in &self.nodes {
@@ -337,7 +337,7 @@ impl Server {
         sum
     }
 
-    /// Bytes and requests per synced write so far, on average.
+    /// Returns the average bytes and requests per fsync so far.
     async fn per_sync(&self) -> Option<(f64, f64)> {
         let writes = self.metric("storage_commit_bytes_count").await.filter(|n| *n > 0.0)?;
         let bytes = self.metric("storage_commit_bytes_sum").await?;
@@ -346,22 +346,22 @@ impl Server {
     }
 }
 
-/// As the nodes of a cluster are called.
+/// Returns the name of the node at `index`.
 pub fn node_name(index: usize) -> String {
     format!("n{}", index + 1)
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct Stored {
-    /// Retained.
+    /// Number of retained messages.
     pub messages: u64,
-    /// Ever.
+    /// Number of messages ever written.
     pub written: u64,
-    /// Retained.
+    /// Size of the retained messages.
     pub bytes: u64,
 }
 
-/// The contestant.
+/// Mainstem as a system under test.
 pub struct Mainstem;
 
 impl Mainstem {
@@ -428,15 +428,15 @@ impl Mainstem {
         Ok(Turn { rate, details })
     }
 
-    /// Messages to a new stream, one after the other: see [`one_at_a_time`].
+    /// Runs [`one_at_a_time`] against a new server.
     pub async fn one_at_a_time(lab: &Lab, load: &PublishLoad) -> Result<Histogram<u64>> {
         let server = Server::for_load(lab, load).await?;
         one_at_a_time(&server.client().await?, load).await
     }
 }
 
-/// Messages sent one after the other, each when the last was acknowledged: all times after the warm-up, in microseconds. Nobody else
-/// publishes to the stream.
+/// Publishes sequentially, waiting for each ack, and returns the latencies after the warm-up in microseconds. There
+/// must be no other publisher.
 pub async fn one_at_a_time(client: &Client, load: &PublishLoad) -> Result<Histogram<u64>> {
     let publisher = client.publisher(STREAM).open().await?;
     let payloads = Payloads::new(load.message_bytes, 0);
@@ -450,7 +450,7 @@ pub async fn one_at_a_time(client: &Client, load: &PublishLoad) -> Result<Histog
         let ack = publisher.publish(&message).await?.await?;
         let time = one.elapsed();
         sent += 1;
-        let sequence = ack.sequence.context("a message was taken for a duplicate")?;
+        let sequence = ack.sequence.context("a message was treated as a duplicate")?;
         ensure!(
             last.is_none_or(|last| sequence == last + 1),
             "message {sent} was stored at {sequence}, the one before it at {last:?}"
@@ -474,7 +474,7 @@ impl Publishes for Mainstem {
     }
 }
 
-/// One publisher: as fast as it takes messages until the meter stops it, then every ack. How many it sent.
+/// Publishes at full speed until the meter stops, then waits for all acks. Returns the number of messages sent.
 async fn publish(publisher: Publisher, payloads: Payloads, subjects: Subjects, meter: Meter) -> Result<u64> {
     let mut number = 0;
     while !meter.stopped() {

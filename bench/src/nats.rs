@@ -1,4 +1,4 @@
-//! nats-server with JetStream, driven by the official Rust client as well as that can be done.
+//! Runs nats-server with JetStream, and drives it with the official Rust client, tuned for its best throughput.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -22,12 +22,12 @@ use crate::process::{Process, free_ports};
 
 pub const STREAM: &str = "bench";
 const PUBLISHERS: usize = 2;
-/// Messages in flight per publisher, of which the best is found before the first turn.
+/// Candidate numbers of in-flight messages per publisher. The best one is chosen before the first run.
 const WINDOWS: [usize; 3] = [256, 1_000, 4_000];
-/// Generous: a full window at a slow disk's pace, one sync for each message.
+/// Long enough for a full window on a slow disk with one fsync per message.
 const ACK_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// A nats-server to run.
+/// A nats-server binary.
 #[derive(Debug, Clone)]
 pub struct NatsBinary {
     path: PathBuf,
@@ -43,14 +43,14 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// `sync_interval: always` came with this one.
+/// First version that supports `sync_interval: always`.
 const SYNC_ALWAYS_SINCE: Version = Version(2, 10, 0);
 
 impl NatsBinary {
-    /// The one named, which must work, or the one in PATH, which may be absent.
+    /// Uses the `named` binary, which must work, or else looks in PATH and returns `None` if there is none.
     pub fn find(named: Option<PathBuf>) -> Result<Option<Self>> {
         let must = named.is_some();
-        // Debian puts it where only root's PATH looks.
+        // Debian installs it in a directory that is only on root's PATH.
         let candidates = match named {
             Some(path) => vec![path],
             None => vec!["nats-server".into(), "/usr/sbin/nats-server".into()],
@@ -74,7 +74,7 @@ impl NatsBinary {
     }
 }
 
-/// From "nats-server: v2.10.27"; what follows the third number does not matter.
+/// Parses the version from text such as "nats-server: v2.10.27", ignoring any suffix.
 fn version_in(text: &str) -> Option<Version> {
     let numbers = text.split_whitespace().find_map(|word| word.strip_prefix('v'))?;
     let mut numbers = numbers.splitn(3, '.').map(|part| {
@@ -85,41 +85,41 @@ fn version_in(text: &str) -> Option<Version> {
     Some(Version(numbers.next()??, numbers.next()??, numbers.next()??))
 }
 
-/// Why a figure against nats-server cannot be had here, if so.
+/// Returns the reason why nats-server cannot be measured, if there is one.
 pub fn missing(lab: &Lab, sync_always: bool) -> Option<String> {
     match &lab.nats {
-        None => Some("not measurable here: no nats-server found".to_owned()),
+        None => Some("not measured: nats-server was not found".to_owned()),
         Some(nats) if sync_always && !nats.can_sync_always() => Some(format!(
-            "not measurable here: nats-server {} is too old, `sync_interval: always` came with {SYNC_ALWAYS_SINCE}",
+            "not measured: nats-server {} is too old; `sync_interval: always` requires {SYNC_ALWAYS_SINCE}",
             nats.version
         )),
         Some(_) => None,
     }
 }
 
-/// A running nats-server with an empty store, or several that are a cluster.
+/// A running nats-server or cluster that started with an empty store.
 pub struct NatsServer {
     nodes: Vec<NatsNode>,
-    /// The cluster that holds its streams, if there are others.
+    /// The cluster in which streams are placed, if there are several clusters.
     region: Option<&'static str>,
-    /// Where clients connect first.
+    /// Index of the node that clients connect to.
     preferred: usize,
 }
 
-/// A node's place in a cluster.
+/// A node's cluster configuration.
 pub struct ClusterMember<'a> {
     pub cluster: &'a str,
-    /// Ports at which the nodes listen for each other.
+    /// Route ports of all nodes.
     pub peers: &'a [u16],
     pub own: usize,
-    /// More lines of its configuration.
+    /// Additional configuration lines.
     pub more: String,
 }
 
 pub struct NatsNode {
     process: Process,
     url: String,
-    // After the process, so that it is dead when its directory goes.
+    // Declared after `process`, so that the process is killed before its directory is deleted.
     dir: TempDir,
 }
 
@@ -178,9 +178,9 @@ impl NatsNode {
     }
 }
 
-/// How long a new cluster may take until it makes a stream …
+/// Time allowed for a new cluster to create its first stream.
 const FORM_TIME_MAX: Duration = Duration::from_secs(60);
-/// … and one attempt at that.
+/// Timeout of each attempt to create that stream.
 const FORM_STEP_MAX: Duration = Duration::from_secs(2);
 
 impl NatsServer {
@@ -188,7 +188,7 @@ impl NatsServer {
         if let Some(why) = missing(lab, sync_always) {
             bail!(why);
         }
-        let binary = lab.nats.as_ref().context("a nats-server")?;
+        let binary = lab.nats.as_ref().context("nats-server was not found")?;
         let peers = match nodes {
             1 => Vec::new(),
             _ => free_ports(nodes)?,
@@ -205,7 +205,7 @@ impl NatsServer {
         Self::of(launched.collect::<Result<_>>()?, None).await
     }
 
-    /// Waits until these serve. `region`: the cluster that they are, if there are others.
+    /// Waits until the nodes are ready. `region` names their cluster if there are several.
     pub async fn of(nodes: Vec<NatsNode>, region: Option<&'static str>) -> Result<Self> {
         let mut server = Self {
             nodes,
@@ -222,7 +222,7 @@ impl NatsServer {
         self.nodes.len()
     }
 
-    /// Processor time that all nodes have used.
+    /// Returns the total CPU time of all nodes.
     pub fn cpu(&self) -> Result<Duration> {
         self.nodes.iter().map(|node| node.process.cpu()).sum()
     }
@@ -247,20 +247,20 @@ impl NatsServer {
             .build(self.client().await?))
     }
 
-    /// One file stream over `subjects.>`: as many replicas as nodes, no limits, no de-duplication by id asked of it (no
-    /// message has one). Clients connect to its leader from then on.
+    /// Creates a file stream for `subjects.>` with a replica on every node and no limits. Messages have no ids, so
+    /// nothing is deduplicated. Later clients connect to the stream's leader.
     async fn stream(&mut self, subjects: &str) -> Result<stream::Stream> {
         self.stream_as(self.config(STREAM, subjects)).await
     }
 
     async fn stream_as(&mut self, config: stream::Config) -> Result<stream::Stream> {
-        // A cluster without a leader yet does not answer at all.
+        // A cluster without a leader does not respond at all.
         let context = self.context_within(FORM_STEP_MAX, 16).await?;
         let begin = Instant::now();
         let stream = loop {
             match context.create_stream(config.clone()).await {
                 Ok(stream) => break stream,
-                // A new cluster refuses for a while.
+                // A new cluster rejects requests at first.
                 Err(_) if self.nodes.len() > 1 && begin.elapsed() < FORM_TIME_MAX => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -273,7 +273,7 @@ impl NatsServer {
         }
     }
 
-    /// Lets clients connect to the leader of this stream from then on.
+    /// Makes later clients connect to this stream's leader.
     pub async fn connect_to_leader(&mut self, mut stream: stream::Stream) -> Result<stream::Stream> {
         let begin = Instant::now();
         loop {
@@ -284,7 +284,12 @@ impl NatsServer {
             if let Some(leader) = known {
                 let name = info.config.name.clone();
                 self.preferred = leader;
-                return self.context(16).await?.get_stream(name).await.context("the stream");
+                return self
+                    .context(16)
+                    .await?
+                    .get_stream(name)
+                    .await
+                    .context("getting the stream");
             }
             ensure!(begin.elapsed() < FORM_TIME_MAX, "the stream has no leader");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -302,9 +307,9 @@ impl NatsServer {
         }
     }
 
-    /// Creates so many streams, one after the other: how long each took.
+    /// Creates `count` streams sequentially and returns the latency of each.
     pub async fn create_streams(&mut self, count: usize) -> Result<Vec<Duration>> {
-        // The cluster is warm when it has made one.
+        // Warm the cluster up with one stream.
         self.stream("warm").await?;
         let context = self.context(16).await?;
         let mut times = Vec::with_capacity(count);
@@ -317,12 +322,12 @@ impl NatsServer {
         Ok(times)
     }
 
-    /// Publishes numbers from..to in order over one connection.
+    /// Creates the stream and publishes `messages` messages in order over one connection.
     pub async fn fill(&mut self, payloads: &Payloads, messages: u64) -> Result<()> {
         self.fill_subjects(payloads, messages, 1).await
     }
 
-    /// The same over so many subjects.
+    /// Like [`fill`](Self::fill), spread over `subjects` subjects.
     pub async fn fill_subjects(&mut self, payloads: &Payloads, messages: u64, subjects: usize) -> Result<()> {
         let subjects = Subjects::new("s", subjects);
         let mut stream = self.stream("s").await?;
@@ -344,7 +349,7 @@ impl NatsServer {
         Ok(())
     }
 
-    /// Reads everything by an ordered consumer, checking it. Messages a second.
+    /// Reads and verifies the whole stream with an ordered consumer, and returns the messages per second.
     pub async fn read(&self, payloads: &Payloads, messages: u64, pull: bool) -> Result<f64> {
         let client = self.client().await?;
         let inbox = client.new_inbox();
@@ -360,14 +365,14 @@ impl NatsServer {
         if pull {
             let config = consumer::pull::OrderedConfig::default();
             let mut all = stream.create_consumer(config).await?.messages().await?;
-            while !check(&all.next().await.context("the end too early")??.message)? {}
+            while !check(&all.next().await.context("the consumer ended early")??.message)? {}
         } else {
             let config = consumer::push::OrderedConfig {
                 deliver_subject: inbox,
                 ..Default::default()
             };
             let mut all = stream.create_consumer(config).await?.messages().await?;
-            while !check(&all.next().await.context("the end too early")??.message)? {}
+            while !check(&all.next().await.context("the consumer ended early")??.message)? {}
         }
         Ok(messages as f64 / begin.elapsed().as_secs_f64())
     }
@@ -379,15 +384,16 @@ fn url_in(ports_file: &Path) -> Option<String> {
     Some(ports.get("nats")?.get(0)?.as_str()?.to_owned())
 }
 
-/// The oldest ack.
+/// Waits for the oldest outstanding ack.
 async fn take_ack(acks: &mut VecDeque<jetstream::context::PublishAckFuture>) -> Result<()> {
     if let Some(ack) = acks.pop_front() {
-        ack.await.context("a publish ack")?;
+        ack.await.context("waiting for a publish ack")?;
     }
     Ok(())
 }
 
-/// The contestant, with its default of syncing every two minutes, or with a sync before each ack.
+/// nats-server as a system under test, either with its default fsync every two minutes or with an fsync before each
+/// ack.
 pub struct Nats {
     sync_always: bool,
     window: OnceCell<usize>,
@@ -449,7 +455,7 @@ impl Nats {
         Ok(Turn { rate, details })
     }
 
-    /// Messages sent one after the other, each when the last was acknowledged: all times in microseconds.
+    /// Publishes sequentially, waiting for each ack, and returns the latencies in microseconds.
     pub async fn one_at_a_time(&self, lab: &Lab, load: &PublishLoad) -> Result<Histogram<u64>> {
         let mut server = NatsServer::start(lab, self.sync_always, load.replicas as usize).await?;
         let mut stream = server.stream("s").await?;
@@ -508,7 +514,7 @@ impl Publishes for Nats {
     }
 }
 
-/// One publisher: a full window in flight until the meter stops it, then every ack.
+/// Keeps a full window in flight until the meter stops, then waits for all acks.
 async fn publish(
     context: jetstream::Context,
     publisher: usize,

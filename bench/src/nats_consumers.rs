@@ -1,4 +1,4 @@
-//! Consumers and buckets of nats-server, driven by its official Rust client.
+//! Consumer and key-value workloads for nats-server.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,8 +11,9 @@ use tokio::task::JoinSet;
 
 use crate::nats::{NatsServer, STREAM};
 
-/// Several clients of one durable consumer, until every message is acknowledged.
 impl NatsServer {
+    /// Consumes and acknowledges every message with several clients of one durable consumer. Returns the messages per
+    /// second.
     pub async fn consume(&self, name: &str, clients: usize, messages: u64) -> Result<f64> {
         let stream = self.context(16).await?.get_stream(STREAM).await?;
         let config = consumer::pull::Config {
@@ -53,7 +54,7 @@ impl NatsServer {
         Ok(messages as f64 / begin.elapsed().as_secs_f64())
     }
 
-    /// Reads the messages of one subject, so many, from the beginning. Messages a second.
+    /// Reads `messages` messages of one subject from the beginning, and returns the messages per second.
     pub async fn read_subject(&self, subject: &str, messages: u64) -> Result<f64> {
         let stream = self.context(16).await?.get_stream(STREAM).await?;
         let config = consumer::pull::OrderedConfig {
@@ -63,15 +64,19 @@ impl NatsServer {
         let begin = Instant::now();
         let mut all = stream.create_consumer(config).await?.messages().await?;
         for _ in 0..messages {
-            let message = all.next().await.context("the end too early")??;
-            ensure!(message.subject.as_str() == subject, "a message of {}", message.subject);
+            let message = all.next().await.context("the consumer ended early")??;
+            ensure!(
+                message.subject.as_str() == subject,
+                "unexpected subject {}",
+                message.subject
+            );
         }
         Ok(messages as f64 / begin.elapsed().as_secs_f64())
     }
 
-    /// Creates a bucket of as many replicas as nodes that keeps one value of each key. Clients connect to its leader from then on.
+    /// Creates a bucket with a replica on every node and one value per key. Later clients connect to its leader.
     pub async fn create_bucket(&mut self, name: &str) -> Result<()> {
-        // Waits until the cluster serves.
+        // This waits until the cluster is ready.
         self.create_streams(0).await?;
         let config = kv::Config {
             bucket: name.to_owned(),
@@ -85,7 +90,7 @@ impl NatsServer {
         Ok(())
     }
 
-    /// A bucket over a connection of its own.
+    /// Opens a bucket on a new connection.
     pub async fn bucket(&self, name: &str) -> Result<kv::Store> {
         Ok(self.context(1_000).await?.get_key_value(name).await?)
     }

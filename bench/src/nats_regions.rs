@@ -1,4 +1,4 @@
-//! Two clusters of nats-servers, joined by gateways over the same line.
+//! Two nats-server clusters whose gateways use the same delayed link as Mainstem's.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const FORM_TIME_MAX: Duration = Duration::from_secs(90);
 pub struct NatsRegions;
 
 impl NatsRegions {
-    /// A stream is filled in one region and then mirrored in the other: messages a second.
+    /// Fills a stream in one region, mirrors it in the other, and returns the mirrored messages per second.
     pub async fn mirror(lab: &Lab, message_bytes: usize, messages: u64) -> Result<f64> {
         let (gate, mut servers) = start(lab).await?;
         let [eu, us] = &mut servers;
@@ -38,7 +38,7 @@ impl NatsRegions {
         while copy.info().await?.state.messages < messages {
             ensure!(
                 begin.elapsed() < 2 * FORM_TIME_MAX,
-                "nats-server's mirror does not get everything"
+                "nats-server's mirror did not catch up"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -56,7 +56,7 @@ pub fn placement(cluster: &str) -> stream::Placement {
 
 async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
     let gate = Gate::new(true);
-    let binary = lab.nats.as_ref().context("a nats-server")?;
+    let binary = lab.nats.as_ref().context("nats-server was not found")?;
     let (routes, gateways) = (free_ports(2 * NODES)?, free_ports(2 * NODES)?);
     let mut advertised = Vec::new();
     for port in &gateways {
@@ -94,6 +94,6 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
     for (nodes, name) in clusters.into_iter().zip(NAMES) {
         servers.push(NatsServer::of(nodes, Some(name)).await?);
     }
-    let servers = servers.try_into().ok().context("two regions")?;
+    let servers = servers.try_into().ok().context("expected two regions")?;
     Ok((gate, servers))
 }

@@ -1,4 +1,4 @@
-//! One node of Mainstem: the real server as a process, on a directory of its own.
+//! A Mainstem server process with its own data directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +14,7 @@ use crate::process::{Ended, Process};
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A server process, or the place of one between two lives.
+/// A node, which keeps its directory and flags across restarts.
 pub struct Node {
     process: Option<Process>,
     ports: Option<Ports>,
@@ -22,7 +22,7 @@ pub struct Node {
     flags: Vec<String>,
     /// The preload library and the milliseconds it adds to each sync.
     slow_sync: Option<(PathBuf, u64)>,
-    // After the process, so that it is dead when its directory goes.
+    // Declared after `process`, so that the process is killed before its directory is deleted.
     dir: TempDir,
 }
 
@@ -32,7 +32,7 @@ struct Ports {
 }
 
 impl Node {
-    /// A node on an empty directory, not started yet. `flags` come last.
+    /// Prepares a node on an empty directory without starting it. `flags` are appended to the command line.
     pub fn new(lab: &Lab, flags: Vec<String>, sync_ms: Option<u64>) -> Result<Self> {
         ensure!(
             lab.mainstem.exists(),
@@ -60,16 +60,16 @@ impl Node {
         self.dir.path().join("ports.json")
     }
 
-    /// Starts the process and does not wait for it.
+    /// Starts the process without waiting for it to be ready.
     pub fn launch(&mut self) -> Result<()> {
-        // What a killed server left is not to be taken for the new one's.
+        // Remove the ports file of a killed predecessor.
         match std::fs::remove_file(self.ports_file()) {
             Ok(()) => {}
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
             Err(e) => return Err(e.into()),
         }
         let mut command = Command::new(&self.binary);
-        // Nothing from around us is to change its defaults.
+        // Keep the caller's environment from overriding the defaults.
         for (name, _) in std::env::vars_os() {
             if name.to_string_lossy().starts_with("MAINSTEM_") {
                 command.env_remove(name);
@@ -96,30 +96,30 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until it serves.
+    /// Waits until the node is ready.
     pub async fn ready(&mut self) -> Result<()> {
         let file = self.ports_file();
-        let process = self.process.as_mut().context("a node that was not started")?;
+        let process = self.process.as_mut().context("the node was not started")?;
         let ports = process
             .ready(START_TIME_MAX, || ports_in(&file))
             .await
-            .context("the server")?;
+            .context("starting the server")?;
         self.ports = Some(ports);
         Ok(())
     }
 
-    /// Of one that was started.
+    /// Returns the process. Panics if the node was never started.
     pub fn process(&self) -> &Process {
-        self.process.as_ref().expect("a node that was started")
+        self.process.as_ref().expect("the node was started")
     }
 
-    /// kill -9.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) -> Result<()> {
-        self.process.as_mut().context("a node that was not started")?.kill()
+        self.process.as_mut().context("the node was not started")?.kill()
     }
 
     pub async fn terminate(&mut self) -> Result<Ended> {
-        let process = self.process.as_mut().context("a node that was not started")?;
+        let process = self.process.as_mut().context("the node was not started")?;
         process.terminate(STOP_TIME_MAX).await
     }
 
@@ -127,12 +127,12 @@ impl Node {
         self.dir.path().join("data")
     }
 
-    /// Where clients reach it, if it was ever ready.
+    /// Returns the client address, once the node has been ready.
     pub fn client_address(&self) -> Option<&str> {
         self.ports.as_ref().map(|ports| ports.client.as_str())
     }
 
-    /// A metric's sum over all its labels, if the server tells its metrics.
+    /// Returns a metric summed over all its labels, or `None` if the server does not export it.
     pub async fn metric(&self, name: &str) -> Option<f64> {
         let address = self.ports.as_ref()?.prometheus.as_ref()?;
         let mut connection = tokio::net::TcpStream::connect(address).await.ok()?;

@@ -1,14 +1,14 @@
-//! Random payloads that cost nothing to make: slices at scattered places of one random pool.
+//! Cheap random payloads, sliced at scattered offsets from one random pool.
 //!
-//! No compressor finds anything in them: two slices overlap at most by chance, and then at another alignment. A
-//! payload follows from its number alone, so a reader can check what it gets without anything being kept.
+//! The payloads are incompressible, because slices overlap only by chance and at different alignments. A payload is a
+//! function of its number, so a reader can verify it without storing anything.
 
 use bytes::Bytes;
 use rand::{RngCore, SeedableRng, rngs::SmallRng};
 
 const POOL_BYTES: usize = 16 << 20;
 
-/// Payload number → bytes.
+/// Maps numbers to payloads.
 #[derive(Clone)]
 pub struct Payloads {
     pool: Bytes,
@@ -17,7 +17,7 @@ pub struct Payloads {
 }
 
 impl Payloads {
-    /// `size`: bytes of each payload. Payloads of different `salt`s differ, their pool is the same.
+    /// Creates payloads of `size` bytes. Different salts give different payloads from the same pool.
     pub fn new(size: usize, salt: u64) -> Self {
         assert!(size < POOL_BYTES, "payload of {size} bytes");
         let mut pool = vec![0; POOL_BYTES];
@@ -39,7 +39,7 @@ impl Payloads {
     }
 }
 
-/// Subjects `PREFIX.0` … in a scattered order, or always the first where there is one only.
+/// Maps numbers to the subjects `PREFIX.0`, `PREFIX.1` and so on, in scattered order.
 #[derive(Clone)]
 pub struct Subjects(Vec<String>);
 
@@ -53,7 +53,7 @@ impl Subjects {
     }
 }
 
-/// splitmix64's finisher.
+/// The SplitMix64 finalizer.
 fn mix(number: u64) -> u64 {
     let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

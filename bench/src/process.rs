@@ -1,4 +1,4 @@
-//! The servers as processes: started, watched through /proc, killed with us, reaped with their account of IO.
+//! Server child processes: starting, monitoring through /proc, and reaping with their I/O statistics.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -10,24 +10,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail};
 use rand::Rng;
 
-/// A child. Dropped: killed and reaped.
+/// A child process, which is killed and reaped on drop.
 pub struct Process {
     pid: libc::pid_t,
     reaped: bool,
     output: PathBuf,
 }
 
-/// What a child that ended has used, with all its threads.
+/// The exit status and resource usage of a child process.
 #[derive(Debug, Clone, Copy)]
 pub struct Ended {
     pub status: ExitStatus,
-    /// Bytes that it made dirty in files, as the kernel counts for `write_bytes` in /proc/PID/io.
+    /// Bytes dirtied in files, as counted by `write_bytes` in /proc/PID/io.
     pub written_bytes: u64,
 }
 
 impl Process {
-    /// Starts `command` with its output in a file in `dir`. Call it on a thread that lives as long as the child may:
-    /// the kernel kills the child when that thread ends.
+    /// Starts `command` with its output redirected to a file in `dir`. The kernel kills the child when the calling
+    /// thread exits, so call this on a long-lived thread.
     pub fn start(mut command: Command, dir: &Path) -> Result<Self> {
         let name = Path::new(command.get_program())
             .file_name()
@@ -44,7 +44,7 @@ impl Process {
         let child = command
             .spawn()
             .with_context(|| format!("starting {:?}", command.get_program()))?;
-        let pid = libc::pid_t::try_from(child.id()).context("a pid")?;
+        let pid = libc::pid_t::try_from(child.id()).context("invalid pid")?;
         Ok(Self {
             pid,
             reaped: false,
@@ -56,7 +56,7 @@ impl Process {
         self.pid
     }
 
-    /// Waits until `ready` says something; fails when the child ends or `limit` passes first.
+    /// Polls `ready` until it returns a value. Fails if the child exits or `limit` elapses first.
     pub async fn ready<T>(&mut self, limit: Duration, mut ready: impl FnMut() -> Option<T>) -> Result<T> {
         let begin = Instant::now();
         loop {
@@ -65,7 +65,7 @@ impl Process {
             }
             if let Some(ended) = self.try_reap()? {
                 bail!(
-                    "ended with {} before it was ready:\n{}",
+                    "exited with {} before it was ready:\n{}",
                     ended.status,
                     self.output_tail()
                 );
@@ -77,7 +77,7 @@ impl Process {
         }
     }
 
-    /// SIGTERM, then waits for the end.
+    /// Sends SIGTERM and waits for the child to exit.
     pub async fn terminate(&mut self, limit: Duration) -> Result<Ended> {
         self.signal(libc::SIGTERM);
         let begin = Instant::now();
@@ -86,41 +86,41 @@ impl Process {
                 return Ok(ended);
             }
             if begin.elapsed() > limit {
-                bail!("did not end within {limit:?} of SIGTERM:\n{}", self.output_tail());
+                bail!("did not exit within {limit:?} of SIGTERM:\n{}", self.output_tail());
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    /// SIGKILL, and the end.
+    /// Sends SIGKILL and waits for the child to exit.
     pub fn kill(&mut self) -> Result<()> {
         self.signal(libc::SIGKILL);
         self.wait(0).map(drop)
     }
 
-    /// Stops it where it is, with its connections open, or lets it go on.
+    /// Pauses the child with SIGSTOP, which leaves its connections open, or resumes it.
     pub fn pause(&self, paused: bool) {
         self.signal(if paused { libc::SIGSTOP } else { libc::SIGCONT });
     }
 
-    /// Resident memory now, in bytes.
+    /// Returns the resident memory in bytes.
     pub fn resident_bytes(&self) -> Result<u64> {
         let status = self.proc_file("status")?;
         let kib = field(&status, "VmRSS:")?;
         Ok(kib * 1024)
     }
 
-    /// Bytes made dirty in files so far.
+    /// Returns the bytes dirtied in files so far.
     pub fn written_bytes(&self) -> Result<u64> {
         field(&self.proc_file("io")?, "write_bytes:")
     }
 
-    /// Processor time used so far, of all threads.
+    /// Returns the CPU time of all threads so far.
     pub fn cpu(&self) -> Result<Duration> {
         cpu_of(&self.proc_file("stat")?)
     }
 
-    /// The last lines that it printed.
+    /// Returns the last lines of the child's output.
     pub fn output_tail(&self) -> String {
         let text = fs::read_to_string(&self.output).unwrap_or_default();
         let lines: Vec<_> = text.lines().collect();
@@ -148,7 +148,7 @@ impl Process {
 
     fn wait(&mut self, options: libc::c_int) -> Result<Option<Ended>> {
         if self.reaped {
-            bail!("the process has ended already");
+            bail!("the process has already exited");
         }
         let mut status = 0;
         // SAFETY: wait4 fills both out-parameters, which live on this stack; rusage is plain data.
@@ -180,7 +180,7 @@ impl Drop for Process {
     }
 }
 
-/// The child gets SIGKILL when we die, however we die.
+/// Makes the kernel kill the child when this process exits for any reason.
 fn die_with_parent(command: &mut Command) {
     // SAFETY: prctl is async-signal-safe and touches nothing of ours between fork and exec.
     #[allow(unsafe_code)]
@@ -194,8 +194,8 @@ fn die_with_parent(command: &mut Command) {
     }
 }
 
-/// Ports of the loopback interface that are free now, for servers that must know each other's before they start, or keep
-/// theirs over a restart. Below those that the system gives to connections: none of these can sit on one meanwhile.
+/// Returns free loopback ports, for servers that need fixed addresses. The ports lie below the ephemeral range, so that
+/// no outbound connection takes one in the meantime.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
     let given_from: u16 = range
@@ -204,7 +204,7 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
         .and_then(|first| first.parse().ok())
         .context("ip_local_port_range")?;
     let candidates = 10_000..given_from.max(20_000);
-    // Held until all are found, so that none is taken twice.
+    // Keep the listeners open until all ports are found, so that none is picked twice.
     let mut held = Vec::new();
     for _ in 0..10_000 {
         if held.len() == count {
@@ -216,18 +216,18 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let ports = held.iter().map(|listener| Ok(listener.local_addr()?.port()));
     let ports: Vec<u16> = ports.collect::<Result<_>>()?;
     if ports.len() < count {
-        bail!("no {count} free ports in {candidates:?}");
+        bail!("could not find {count} free ports in {candidates:?}");
     }
     Ok(ports)
 }
 
-/// Bytes that this process made dirty in files so far.
+/// Returns the bytes that this process has dirtied in files so far.
 pub fn own_written_bytes() -> Result<u64> {
     field(&fs::read_to_string("/proc/self/io")?, "write_bytes:")
 }
 
-/// Starts write-back of everything in the file system of `path` and waits for it, so that one contestant's dirty
-/// pages are not written in the next one's time.
+/// Syncs the file system that contains `path`, so that one system's dirty pages are not written back during the next
+/// system's run.
 pub fn settle_disk(path: &Path) -> Result<()> {
     use std::os::fd::AsRawFd;
     let dir = File::open(path)?;
@@ -240,7 +240,7 @@ pub fn settle_disk(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Bytes of disk held by everything under `path`.
+/// Returns the disk space used by everything under `path`.
 pub fn disk_held_bytes(path: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut held = 0;
@@ -248,7 +248,7 @@ pub fn disk_held_bytes(path: &Path) -> Result<u64> {
     while let Some(dir) = todo.pop() {
         let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
-            // Files come and go while a server runs.
+            // A running server may delete files concurrently.
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(e) => return Err(e).with_context(|| dir.display().to_string()),
         };
@@ -274,7 +274,7 @@ fn field(text: &str, name: &str) -> Result<u64> {
 }
 
 fn cpu_of(stat: &str) -> Result<Duration> {
-    // The command's name may hold anything; the fields begin after its closing parenthesis.
+    // The command name may contain any character, so parse from its closing parenthesis.
     let fields: Vec<_> = stat
         .rsplit_once(')')
         .context("/proc stat")?

@@ -1,4 +1,4 @@
-//! Two clusters of three nodes each on this machine, with a line between them on which a round trip takes 40 ms.
+//! Two three-node clusters on this machine, connected by a link with a 40 ms round trip.
 
 use std::time::Duration;
 
@@ -17,22 +17,22 @@ use crate::process::free_ports;
 use crate::report::Rows;
 
 pub const NODES: usize = 3;
-/// Of the messages in most figures.
+/// Message size in most benchmarks.
 pub const MESSAGE_BYTES: usize = 128;
 const ONE_WAY: Duration = Duration::from_millis(20);
 const ROUND_TRIP: Duration = Duration::from_millis(40);
-/// How often a round trip is measured.
+/// Number of round trips that are measured.
 const ROUND_TRIPS: usize = 51;
 const PIECE: usize = 64 << 10;
-/// Pieces on their way in one direction of a connection: more than a fast line holds.
+/// Maximum number of chunks in flight per direction of a connection. Enough not to limit throughput.
 const PIECES: usize = 1_024;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
-/// Whether bytes pass. Connections over a closed line end, and none is made.
+/// Whether the link is up. While it is down, existing connections are closed and new ones fail.
 pub type Gate = watch::Sender<bool>;
 
-/// The far end of the line for one listener: what connects here reaches `target`, late. Returns the address.
+/// Starts a proxy that forwards connections to `target` with added latency, and returns its address.
 pub async fn line(target: String, gate: &Gate) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
@@ -59,7 +59,7 @@ pub async fn line(target: String, gate: &Gate) -> Result<String> {
     Ok(address)
 }
 
-/// One direction of a connection.
+/// Forwards one direction of a connection with added latency.
 async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
     let (pieces, mut due) = mpsc::channel::<(Instant, Bytes)>(PIECES);
     let take = async move {
@@ -82,7 +82,8 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
     tokio::join!(take, give);
 }
 
-/// The median round trip of one byte over such a line: a little more than it should be, as timers count in milliseconds.
+/// Measures the median round trip of one byte through the proxy. It slightly exceeds the nominal value, because timers
+/// have millisecond resolution.
 pub async fn measured_round_trip(gate: &Gate) -> Result<Duration> {
     let echo = TcpListener::bind("127.0.0.1:0").await?;
     let mut near = TcpStream::connect(line(echo.local_addr()?.to_string(), gate).await?).await?;
@@ -107,7 +108,7 @@ pub async fn measured_round_trip(gate: &Gate) -> Result<Duration> {
     Ok(times[ROUND_TRIPS / 2])
 }
 
-/// The rows of a figure that was measured in such regions.
+/// Returns a row builder with the conditions of a two-region benchmark.
 pub fn rows_of(lab: &Lab, name: &str, rounds: usize) -> Rows {
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("regions", format!("2 of {NODES} nodes each, on one machine"));
@@ -166,7 +167,7 @@ impl Regions {
         Ok(regions)
     }
 
-    /// Creates the stream in eu.
+    /// Creates the stream in `eu`.
     pub async fn create(&self) -> Result<()> {
         let spec = StreamSpec {
             name: STREAM.to_owned(),
@@ -176,7 +177,7 @@ impl Regions {
         self.eu.create_as(spec).await
     }
 
-    /// Mirrors it in us.
+    /// Creates a mirror of the stream in `us`.
     pub async fn mirror(&self) -> Result<()> {
         let request = CreateMirrorRequest {
             name: STREAM.to_owned(),
@@ -187,7 +188,7 @@ impl Regions {
         Ok(())
     }
 
-    /// Waits until the mirror has so many messages.
+    /// Waits until the mirror has `messages` messages.
     pub async fn mirrored(&self, messages: u64) -> Result<()> {
         let client = &self.us.client().await?;
         until("the mirror has everything", || async move {
@@ -222,11 +223,14 @@ async fn region(lab: &Lab, name: &str, gate: &Gate) -> Result<(Server, Vec<Strin
     Ok((server.with_context(|| format!("cluster {name}"))?, advertised))
 }
 
-/// Asks again and again.
+/// Polls `condition` until it holds.
 pub async fn until<F: Future<Output = Result<bool>>>(what: &str, mut holds: impl FnMut() -> F) -> Result<()> {
     let begin = Instant::now();
     while !holds().await? {
-        ensure!(begin.elapsed() < TIMEOUT, "waited {TIMEOUT:?} in vain: {what}");
+        ensure!(
+            begin.elapsed() < TIMEOUT,
+            "timed out after {TIMEOUT:?} waiting until {what}"
+        );
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What was measured: rows for a table and for `bench-report.json`.
+//! Benchmark results, as a table and as `bench-report.json`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,38 +6,38 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// One figure against one other.
+/// One measured value, optionally compared with a baseline.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Row {
     pub name: String,
-    /// The figure that printed it.
+    /// The benchmark that produced the row.
     pub figure: String,
-    /// Absent: not measured; `note` says why.
+    /// `None` if the value was not measured, in which case `note` gives the reason.
     pub value: Option<f64>,
     pub unit: String,
-    /// What it is compared with, if anything.
+    /// Name of the baseline, if any.
     pub against: Option<String>,
     pub against_value: Option<f64>,
-    /// value / against_value.
+    /// `value` divided by `against_value`.
     pub ratio: Option<f64>,
-    /// Such as "ratio >= 3". Absent: reported, without a bar.
+    /// The target, such as "ratio >= 3". `None` if the row is informational.
     pub bar: Option<String>,
     pub stretch: Option<String>,
-    /// Absent without a bar or without a value.
+    /// Whether the target was met. `None` if there is no target or no value.
     pub met: Option<bool>,
-    /// Prints this figure again.
+    /// The command that reruns the benchmark.
     pub command: String,
-    /// Every round's value, and the other's.
+    /// The value of each round. `against_rounds` holds the baseline's.
     pub rounds: Vec<f64>,
     pub against_rounds: Vec<f64>,
-    /// Message size, batch, window, replicas, sync, subjects, ids, indexes, versions …
+    /// Test conditions, such as the message size, the replica count and versions.
     pub conditions: BTreeMap<String, String>,
     pub note: Option<String>,
-    /// Start of the run, seconds since the Unix epoch.
+    /// Start time in seconds since the Unix epoch.
     pub run: u64,
 }
 
-/// What must hold.
+/// A performance target.
 #[derive(Debug, Clone, Copy)]
 pub enum Bar {
     RatioAtLeast(f64),
@@ -71,7 +71,7 @@ impl std::fmt::Display for Bar {
     }
 }
 
-/// Builds rows that share a figure and its conditions.
+/// Builds the rows of one benchmark, which share its conditions.
 pub struct Rows {
     figure: String,
     run: u64,
@@ -79,7 +79,7 @@ pub struct Rows {
     rows: Vec<Row>,
 }
 
-/// Whom a value is compared with.
+/// The measurements that a value is compared with.
 pub struct Against<'a> {
     pub name: &'a str,
     pub rounds: &'a [f64],
@@ -95,19 +95,20 @@ impl Rows {
         }
     }
 
-    /// A condition for all rows, those pushed before too.
+    /// Adds a condition to all rows, including those pushed earlier.
     pub fn condition(&mut self, name: &str, value: impl ToString) {
         self.conditions.insert(name.to_owned(), value.to_string());
     }
 
-    /// The last row gets this note.
+    /// Sets the note of the last row.
     pub fn note(&mut self, note: impl Into<String>) {
         if let Some(row) = self.rows.last_mut() {
             row.note = Some(note.into());
         }
     }
 
-    /// `name` is the figure's, with a suffix where it has several rows. Rounds empty: not measured.
+    /// Adds a row. `name` is the benchmark's name, with a suffix if it has several rows. Empty `rounds` mean that the
+    /// value was not measured.
     pub fn push(
         &mut self,
         name: &str,
@@ -149,7 +150,7 @@ impl Rows {
     }
 }
 
-/// The middle value; of an even number, the mean of the two in the middle.
+/// Returns the median, or `None` if there are no values.
 pub fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -161,7 +162,7 @@ pub fn median(values: &[f64]) -> Option<f64> {
     }
 }
 
-/// Writes the rows; those of figures that this run did not measure are kept from the last report.
+/// Writes the report. Rows of benchmarks that are not in `fresh` are kept from the previous report.
 pub fn write(path: &Path, fresh: &[Row]) -> Result<()> {
     let mut all: Vec<Row> = match std::fs::read(path) {
         Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_default(),
@@ -173,19 +174,11 @@ pub fn write(path: &Path, fresh: &[Row]) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }
 
-/// The rows as a table.
+/// Formats the rows as a table.
 pub fn table(rows: &[Row]) -> String {
     let mut lines = vec![
         [
-            "name",
-            "value",
-            "unit",
-            "against",
-            "its value",
-            "ratio",
-            "bar",
-            "met",
-            "spread",
+            "name", "value", "unit", "against", "baseline", "ratio", "target", "met", "spread",
         ]
         .map(str::to_owned)
         .to_vec(),
@@ -229,7 +222,7 @@ pub fn table(rows: &[Row]) -> String {
     text
 }
 
-/// Lowest and highest round.
+/// Formats the range from the lowest to the highest round.
 fn spread(rounds: &[f64]) -> String {
     let low = rounds.iter().copied().min_by(f64::total_cmp);
     let high = rounds.iter().copied().max_by(f64::total_cmp);
@@ -239,7 +232,7 @@ fn spread(rounds: &[f64]) -> String {
     }
 }
 
-/// Three or four digits that matter; thousands apart.
+/// Formats a number with three or four significant digits, or with thousands separators if it is larger.
 pub fn number(value: f64) -> String {
     if value.abs() < 10.0 {
         return format!("{value:.2}");

@@ -1,4 +1,4 @@
-//! Two servers that hold the same and take turns at the same work.
+//! Alternates the same workload between two running servers that hold the same data.
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
@@ -7,10 +7,11 @@ use crate::contest::settle;
 use crate::lab::Lab;
 use crate::report::number;
 
-/// One turn, given its round: the rate that it reached.
+/// Performs one run, given its round number, and returns the rate.
 pub type Measure<'a> = Box<dyn FnMut(usize) -> BoxFuture<'a, Result<f64>> + Send + 'a>;
 
-/// The rates of Mainstem and of nats-server, round by round, each round beginning with the other one. `None`: it does not take part.
+/// Returns the rates of Mainstem and of nats-server in each round, alternating which runs first. A system that is
+/// `None` is skipped.
 pub async fn take_turns<'a>(
     lab: &Lab,
     unit: &str,

@@ -1,4 +1,4 @@
-//! Several clients of one consumer, each message acknowledged by itself.
+//! Consumer throughput with several clients and an ack for each message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ const MESSAGE_BYTES: usize = 128;
 const NODES: usize = 3;
 pub const CLIENTS: usize = 4;
 
-/// Both servers hold the same messages; each round has a new consumer, and ends when every message is acknowledged.
+/// Both servers hold the same messages. Each round uses a new consumer and ends when every message is acknowledged.
 pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let messages: u64 = if lab.quick { 20_000 } else { 400_000 };
     let nats_missing = missing(lab, false);
@@ -47,7 +47,7 @@ pub async fn with_acks(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
     rows.condition("messages", messages);
     rows.condition("replicas", NODES);
-    rows.condition("clients", format!("{CLIENTS}, each with a connection of its own"));
+    rows.condition("clients", format!("{CLIENTS}, each with its own connection"));
     let against = Some(Against {
         name: "nats-default",
         rounds: &its,

@@ -1,4 +1,4 @@
-//! How long it takes until a new replicated stream takes messages.
+//! Latency of creating a replicated stream.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::report::{Against, Bar, Row, Rows, median, number};
 
 const NODES: usize = 3;
 
-/// Milliseconds from the call to its answer; the stream then takes a message at once.
+/// Creates a stream and returns the latency in milliseconds. Also checks that the stream accepts a message immediately.
 async fn create(client: &Client, name: String, dedicated: bool) -> Result<f64> {
     let spec = StreamSpec {
         name: name.clone(),
@@ -30,7 +30,8 @@ async fn create(client: &Client, name: String, dedicated: bool) -> Result<f64> {
     Ok(took)
 }
 
-/// Three rows: streams in groups that are there; the first stream of a cluster; streams with groups of their own.
+/// Reports three cases: streams in existing pool groups, the first stream of a cluster, and streams with dedicated
+/// groups.
 pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (pooled, dedicated) = if lab.quick { (20, 3) } else { (200, 20) };
     let nats_missing = missing(lab, false);
@@ -51,7 +52,7 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         }
         own.extend(median(&times));
         eprintln!(
-            "  round {}: {} ms, the first one {} ms, with a group of its own {} ms",
+            "  round {}: {} ms, first stream {} ms, dedicated group {} ms",
             round + 1,
             number(warm[round]),
             number(first[round]),
@@ -69,7 +70,7 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("replicas", NODES);
     rows.condition(
         "streams",
-        format!("{pooled} and {dedicated} in each round, one after the other"),
+        format!("{pooled} pooled and {dedicated} dedicated per round, created sequentially"),
     );
     let against = Some(Against {
         name: "nats-default",
@@ -77,10 +78,10 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     });
     let (bar, stretch) = (Some(Bar::ValueBelow(50.0)), Some(Bar::ValueBelow(10.0)));
     rows.push(name, "ms", &warm, against, bar, stretch);
-    rows.note("in a group of the pool, which is there: the median of each round's streams");
+    rows.note("in an existing pool group; median of each round's streams");
     rows.push(&format!("{name}/first"), "ms", &first, None, bar, stretch);
     rows.note("the first stream of a new cluster");
     rows.push(&format!("{name}/dedicated"), "ms", &own, None, bar, stretch);
-    rows.note("with a new group of its own: the median of each round's streams");
+    rows.note("in a new dedicated group; median of each round's streams");
     Ok(rows.done())
 }

@@ -1,4 +1,4 @@
-//! From publishing to delivery by a consumer, at a steady rate.
+//! Latency from publish to consumer delivery, at a steady rate.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::report::{Bar, Row, Rows};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
-/// One message each: a thousand a second.
+/// Interval between messages.
 const TICK: Duration = Duration::from_millis(1);
 
 pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
@@ -31,7 +31,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let begun = Instant::now();
     let (warmup, all) = (lab.warmup, lab.warmup + lab.measure * 3);
     let (acks, mut unanswered) = mpsc::channel(100_000);
-    // On a thread of its own: the runtime's timers are up to 2 ms late, which would count as latency.
+    // Use a dedicated thread, because the runtime's timers fire up to 2 ms late, which would count as latency.
     let runtime = tokio::runtime::Handle::current();
     let publishing = tokio::task::spawn_blocking(move || {
         let payloads = Payloads::new(MESSAGE_BYTES - 8, 0);
@@ -61,13 +61,13 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut times = Histogram::<u64>::new(3)?;
     let mut delivered = 0;
     let count = |message: &mainstem::client::Delivered| {
-        let due = message.payload.get(..8).context("a short payload")?;
+        let due = message.payload.get(..8).context("the payload is too short")?;
         anyhow::Ok(Duration::from_micros(u64::from_le_bytes(due.try_into()?)))
     };
     while begun.elapsed() < all {
         let next = tokio::time::timeout(Duration::from_millis(100), consumer.next());
         let Ok(next) = next.await else { continue };
-        let message = next?.context("the end of a consumer that goes on")?;
+        let message = next?.context("the consumer ended early")?;
         let due = count(&message)?;
         message.ack();
         delivered += 1;
@@ -77,7 +77,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     }
     let sent = publishing.await??;
     while delivered < sent {
-        consumer.next().await?.context("the end too early")?.ack();
+        consumer.next().await?.context("the consumer ended early")?.ack();
         delivered += 1;
     }
     consumer.close().await?;
@@ -105,6 +105,6 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     );
     let acknowledged = [acknowledged.await??];
     rows.push(&format!("{name}/ack-p50"), "ms", &acknowledged, None, None, None);
-    rows.note("until the publisher has its ack: no message is delivered sooner");
+    rows.note("time until the publisher's ack, a lower bound for delivery");
     Ok(rows.done())
 }

@@ -1,4 +1,4 @@
-//! What the disk pays: bytes written, and bytes held after trims.
+//! Disk costs: write amplification, and disk usage after trims.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::report::{Against, Bar, Row, Rows, number};
 const MESSAGE_BYTES: usize = 1_024;
 const PUBLISHERS: u64 = 2;
 
-/// Bytes that the server makes dirty in files per byte of payload, to its orderly end.
+/// Measures the bytes that the server writes per payload byte, up to its graceful shutdown.
 pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let ingest: u64 = if lab.quick { 256 << 20 } else { 4 << 30 };
     let messages = ingest / MESSAGE_BYTES as u64;
@@ -30,11 +30,11 @@ pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         wait_until_quiet(&server).await?;
         let seen = server.process().written_bytes()?;
         let ended = server.terminate().await?;
-        ensure!(ended.status.success(), "the server ended with {}", ended.status);
-        // The kernel's account at the end holds what the last flush wrote; it cannot be less than what was seen.
+        ensure!(ended.status.success(), "the server exited with {}", ended.status);
+        // The count at exit includes the final flush, so it cannot be lower than the earlier reading.
         ensure!(
             ended.written_bytes >= seen,
-            "{} bytes in the end, {seen} before",
+            "{} bytes written at exit, but {seen} before",
             ended.written_bytes
         );
         factors.push(ended.written_bytes as f64 / ingest as f64);
@@ -52,7 +52,7 @@ pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("shards", 1);
     rows.condition(
         "counted",
-        "write_bytes of the kernel's account of the process, from its start to its orderly end",
+        "the kernel's write_bytes for the process, from startup to graceful shutdown",
     );
     rows.push(
         name,
@@ -65,14 +65,14 @@ pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// Until the server has written nothing for 6 s: longer than it waits before it flushes by time.
+/// Waits until the server has written nothing for 6 s, which exceeds its periodic flush interval.
 async fn wait_until_quiet(server: &Server) -> Result<()> {
     const QUIET: Duration = Duration::from_secs(6);
     let (begin, mut since, mut last) = (Instant::now(), Instant::now(), server.process().written_bytes()?);
     while since.elapsed() < QUIET && begin.elapsed() < 20 * QUIET {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let now = server.process().written_bytes()?;
-        // A node that idles still notes a few things now and then.
+        // Ignore the small writes of an idle node.
         if now > last + (1 << 20) {
             (since, last) = (Instant::now(), now);
         }
@@ -80,7 +80,7 @@ async fn wait_until_quiet(server: &Server) -> Result<()> {
     Ok(())
 }
 
-/// A stream of the trim figure: what is published to it and what may stay, in units.
+/// A stream of the trim benchmark, with the units published to it and its retention.
 struct Kept {
     stream: &'static str,
     published: u64,
@@ -89,19 +89,19 @@ struct Kept {
 
 enum Retention {
     All,
-    /// These many bytes.
+    /// A byte limit of this many units.
     Bytes(u64),
-    /// These many units' worth of messages.
+    /// A message limit equivalent to this many units.
     Messages(u64),
     Age(Duration),
-    /// Purged by hand down to these many units' worth of messages.
+    /// Purged manually down to this many units.
     Purged(u64),
 }
 
 const AGE: Duration = Duration::from_secs(5);
 const TRIM_TIME: Duration = Duration::from_secs(60);
 
-/// In units of 128 MiB: 36 published, about 12 stay.
+/// In units of 128 MiB, 36 are published and about 12 are retained.
 const MIX: [Kept; 5] = [
     Kept {
         stream: "all",
@@ -130,7 +130,7 @@ const MIX: [Kept; 5] = [
     },
 ];
 
-/// Bytes held on disk 60 s after the last trim, per live byte.
+/// Measures the disk usage per live byte, 60 s after the last trim.
 pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let unit: u64 = if lab.quick { 8 << 20 } else { 128 << 20 };
     let unit_messages = unit / MESSAGE_BYTES as u64;
@@ -153,7 +153,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         };
         server.create(kept.stream, 1, limits).await?;
     }
-    // Side by side, so that every file on disk holds some of each.
+    // Fill the streams concurrently, so that every file on disk holds data of each.
     let most = MIX.iter().map(|k| k.published).max().context("no stream")?;
     for slice in 0..most {
         let filling = MIX
@@ -176,7 +176,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     while server.stored("age").await?.messages > 0 {
         ensure!(
             begin.elapsed() < TRIM_TIME,
-            "messages of {AGE:?} age are not gone after {:?}",
+            "messages with a max age of {AGE:?} have not expired after {:?}",
             begin.elapsed()
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -218,7 +218,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     );
     rows.condition(
         "retention",
-        "five streams side by side: no limit, max_bytes, max_messages, max_age 5 s, purged by hand",
+        "five concurrent streams: no limit, max_bytes, max_messages, max_age 5 s, manual purge",
     );
     rows.condition(
         "held",

@@ -1,4 +1,4 @@
-//! Many consumers of one stream: what they cost while nothing happens, and how soon they go on after their leader's death.
+//! Idle cost and failover time of many consumers on one stream.
 
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,9 @@ use crate::mainstem::{STREAM, Server};
 use crate::report::{Bar, Row, Rows};
 
 const NODES: usize = 3;
-/// Consumers that are made at a time.
+/// Number of consumers that are created concurrently.
 const MAKERS: usize = 32;
-/// Consumers that are tried after the kill.
+/// Number of consumers that are checked after the kill.
 const TRIED: usize = 20;
 
 fn consumer(n: usize) -> String {
@@ -83,14 +83,14 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("consumers", consumers);
     rows.condition("made_in", format!("{:.1} s, {MAKERS} at a time", making.as_secs_f64()));
     rows.push(name, "cores", &[cores], None, Some(Bar::ValueBelow(0.1)), None);
-    rows.note("processor time of all three nodes per second");
+    rows.note("CPU time of all three nodes per second");
     let row = format!("{name}/memory");
     rows.push(&row, "MiB", &[more], None, Some(Bar::ValueBelow(300.0)), None);
-    rows.note("more resident memory than before, of the node where it is most");
+    rows.note("largest increase in resident memory on any node");
     let row = format!("{name}/failover");
     rows.push(&row, "s", &[failover], None, Some(Bar::ValueBelow(2.0)), None);
     rows.note(format!(
-        "from kill -9 of the leader until {TRIED} of them have a message"
+        "from kill -9 of the leader until {TRIED} sampled consumers have delivered a message"
     ));
     Ok(rows.done())
 }

@@ -1,4 +1,4 @@
-//! How long a shard does without a leader: when its leader's process is killed, and when it hands over.
+//! Unavailability of a shard when its leader is killed or transfers leadership.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::report::{Bar, Row, Rows, number};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
-/// Longer than anything that is measured here.
+/// Longer than any expected measurement.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The last ack of the publishing loop.
@@ -26,7 +26,7 @@ struct Acked {
     at: Instant,
 }
 
-/// One message after the other, each when the last was acknowledged, all the time.
+/// A task that publishes continuously, waiting for each ack.
 struct Loop {
     acked: watch::Receiver<Acked>,
     stop: CancellationToken,
@@ -54,12 +54,12 @@ impl Loop {
         let later = self.acked.wait_for(|acked| acked.term > term);
         match tokio::time::timeout(TIMEOUT, later).await {
             Ok(Ok(acked)) => Ok(*acked),
-            // The loop has ended: it knows why.
+            // The task has exited, and `end` returns its error.
             Ok(Err(_)) => {
                 self.stop.cancel();
                 anyhow::bail!("the publishing loop has ended")
             }
-            Err(_) => anyhow::bail!("no ack of a later leader within {TIMEOUT:?}"),
+            Err(_) => anyhow::bail!("no ack from a new leader within {TIMEOUT:?}"),
         }
     }
 
@@ -67,7 +67,7 @@ impl Loop {
         *self.acked.borrow()
     }
 
-    /// How many messages were acknowledged.
+    /// Stops the loop and returns the number of acknowledged messages.
     async fn end(self) -> Result<u64> {
         self.stop.cancel();
         self.task.await?
@@ -108,10 +108,7 @@ fn rows_of(lab: &Lab, name: &str, times: usize) -> Rows {
     rows.condition("replicas", NODES);
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
     rows.condition("shards", 1);
-    rows.condition(
-        "publishers",
-        "1, one message at a time, from one client that knows all nodes",
-    );
+    rows.condition("publishers", "1, sequential, from a client that knows all nodes");
     rows.condition(
         "counted",
         "until the first ack of a later term; all messages stored once, in order, and every publish succeeds",
@@ -119,7 +116,7 @@ fn rows_of(lab: &Lab, name: &str, times: usize) -> Rows {
     rows
 }
 
-/// The leader's process is killed with SIGKILL while messages are published, again and again.
+/// Repeatedly kills the leader with SIGKILL during publishing.
 pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let kills = if lab.quick { 3 } else { 50 };
     let (mut server, client) = cluster(lab).await?;
@@ -152,7 +149,7 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = rows_of(lab, name, kills);
     rows.condition(
         "killed",
-        "the process of the shard's leader, with SIGKILL; then started again, until all is well",
+        "the shard leader's process, with SIGKILL; then restarted until the cluster is healthy",
     );
     rows.push(
         name,
@@ -175,7 +172,7 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// The leader is told to hand over while messages are published, again and again.
+/// Repeatedly transfers leadership during publishing.
 pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let times = if lab.quick { 5 } else { 50 };
     let (server, client) = cluster(lab).await?;
@@ -192,7 +189,7 @@ pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         answered_ms.push(millis(begin.elapsed()));
         let acked = publishing.after(before.term).await?;
         acked_ms.push(millis(acked.at - begin));
-        // The new one is to know that the others follow before it hands over itself.
+        // Let the new leader get responses from its followers before the next transfer.
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     let acknowledged = publishing.end().await?;
@@ -211,8 +208,8 @@ pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Bar::ValueBelow(100.0)),
         Some(Bar::ValueBelow(30.0)),
     );
-    rows.note("from the call to the next leader's first ack, the median");
+    rows.note("median time from the request to the new leader's first ack");
     rows.push(&format!("{name}/answer"), "ms", &answered_ms, None, None, None);
-    rows.note("until the call was answered");
+    rows.note("time until the request returned");
     Ok(rows.done())
 }

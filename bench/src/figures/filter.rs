@@ -1,4 +1,4 @@
-//! Reading one subject of many.
+//! Read throughput with a filter that matches one of many subjects.
 
 use std::time::Instant;
 
@@ -14,11 +14,10 @@ use crate::turns::{Measure, take_turns};
 
 const MESSAGE_BYTES: usize = 128;
 const SUBJECTS: usize = 1_000;
-/// The subject that is read, among [`SUBJECTS`].
+/// The subject that is read.
 const WANTED: &str = "s.7";
 
-/// Messages of one subject in a thousand, read from the beginning; against nats-server, and against the rate at which everything is
-/// read.
+/// Reads one subject out of a thousand from the beginning. Compares with nats-server and with an unfiltered read.
 pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let messages: u64 = if lab.quick { 100_000 } else { 5_000_000 };
     let subjects = Subjects::new("s", SUBJECTS);
@@ -63,14 +62,14 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     if let Some(why) = nats_missing {
         rows.note(why);
     }
-    // How many times sooner its messages are there than if everything were read to find them.
+    // The rate at which the filtered read covers the whole stream, for comparison with an unfiltered read.
     let sooner: Vec<f64> = own
         .iter()
         .map(|rate| messages as f64 / wanted.max(1) as f64 * rate)
         .collect();
     let all = against("reading everything", &all[..]);
     rows.push(&format!("{name}/skipping"), "msg/s", &sooner, all, None, None);
-    rows.note("messages passed, whether read or skipped");
+    rows.note("messages covered, whether read or skipped");
     Ok(rows.done())
 }
 
@@ -81,7 +80,7 @@ async fn read(server: &Server, wanted: u64) -> Result<f64> {
     let mut reader = reader.stop_at_tail().open().await?;
     let mut found = 0;
     while let Some(message) = reader.next().await? {
-        ensure!(message.subject == WANTED, "a message of {}", message.subject);
+        ensure!(message.subject == WANTED, "unexpected subject {}", message.subject);
         found += 1;
     }
     let elapsed = begin.elapsed();

@@ -1,4 +1,4 @@
-//! Keys and values on three replicas: many clients that each wait for the answer.
+//! Key-value throughput on three replicas, with many concurrent synchronous callers.
 
 use std::sync::Arc;
 
@@ -21,17 +21,17 @@ const BUCKET: &str = "b";
 const VALUE_BYTES: usize = 128;
 const KEYS: u64 = 10_000;
 const CONNECTIONS: usize = 4;
-/// Calls under way on each connection.
+/// Concurrent calls per connection.
 const CALLS: usize = 16;
 
-/// One call, of a connection and with a number.
+/// Makes one call, given the connection index and an operation number.
 type Call = Arc<dyn Fn(usize, u64) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 fn key(number: u64) -> String {
     format!("k.{}", number % KEYS)
 }
 
-/// Calls a second.
+/// Returns the calls per second.
 async fn rate(lab: &Lab, call: Call) -> Result<f64> {
     let workers = CONNECTIONS * CALLS;
     let meter = Meter::new(workers);
@@ -39,7 +39,7 @@ async fn rate(lab: &Lab, call: Call) -> Result<f64> {
     for worker in 0..workers {
         let (call, meter) = (call.clone(), meter.clone());
         tasks.spawn(async move {
-            // Each has keys of its own, in a different order.
+            // Each worker starts at a different key.
             let mut number = worker as u64 * KEYS / workers as u64;
             while !meter.stopped() {
                 call(worker % CONNECTIONS, number).await?;
@@ -70,7 +70,7 @@ async fn own_calls(server: &Server, puts: bool) -> Result<Call> {
                 return Ok(());
             }
             let found = bucket.get(&key(number)).await?.and_then(|entry| entry.value);
-            ensure!(found == Some(value), "another value of {}", key(number));
+            ensure!(found == Some(value), "wrong value for {}", key(number));
             Ok(())
         })
     }))
@@ -90,13 +90,13 @@ async fn its_calls(nats: &NatsServer, puts: bool) -> Result<Call> {
                 return Ok(());
             }
             let found: Option<Bytes> = store.get(key(number)).await?;
-            ensure!(found == Some(value), "another value of {}", key(number));
+            ensure!(found == Some(value), "wrong value for {}", key(number));
             Ok(())
         })
     }))
 }
 
-/// Sets every key once, so that each has a value to be read.
+/// Puts every key once, so that each has a value to read.
 async fn fill(call: Call) -> Result<()> {
     let mut tasks = JoinSet::new();
     for worker in 0..CONNECTIONS * CALLS {

@@ -1,5 +1,4 @@
-//! Many replicated streams: what they cost while nothing happens, how fast all of them are led again, and whether many
-//! that publish at once are as fast as one.
+//! Many replicated streams: idle cost, failover time, and publish throughput compared with a single stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +18,13 @@ use crate::payload::Payloads;
 use crate::report::{Against, Bar, Row, Rows, number};
 
 const NODES: usize = 3;
-/// Streams that are made at a time.
+/// Number of streams that are created concurrently.
 const MAKERS: usize = 32;
-/// After the streams are made, until what that left to do is done: flushes by time, purges.
+/// Time for the flushes and purges that follow stream creation to finish.
 const SETTLE: Duration = Duration::from_secs(20);
 const MESSAGE_BYTES: usize = 128;
 const YIELD_EVERY: u64 = 64;
-/// There are as many publishers as streams: each has little memory, so that all of them fit into the client.
+/// Memory per publisher. It is small because there is one publisher per stream, all in this process.
 const PUBLISHER_BYTES: usize = 128 << 10;
 const BATCH_BYTES: usize = 32 << 10;
 
@@ -33,7 +32,7 @@ fn stream(n: usize) -> String {
     format!("s{n}")
 }
 
-/// So many streams of three replicas. How long making them took.
+/// Creates `streams` streams with three replicas and returns the time taken.
 pub(super) async fn make(client: &Client, streams: usize) -> Result<Duration> {
     let begin = Instant::now();
     let next = Arc::new(AtomicUsize::new(0));
@@ -67,14 +66,14 @@ pub(super) async fn make(client: &Client, streams: usize) -> Result<Duration> {
     Ok(begin.elapsed())
 }
 
-/// One stream of each group that holds any.
+/// Returns one stream from each group that has any.
 async fn one_of_each_group(client: &Client) -> Result<Vec<String>> {
     let report = client.cluster_report(None, Vec::new()).await?;
     let groups: BTreeMap<u64, String> = report.shards.into_iter().map(|s| (s.group_id, s.stream)).collect();
     Ok(groups.into_values().collect())
 }
 
-/// A message to each of these, at once: when the last was acknowledged, all their groups are led.
+/// Publishes one message to each stream concurrently. When this returns, all their groups have a leader.
 async fn publish_to(client: &Client, streams: &[String]) -> Result<()> {
     let all = streams.iter().map(|name| async move {
         let publisher = client.publisher(name).open().await?;
@@ -86,7 +85,7 @@ async fn publish_to(client: &Client, streams: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Processor time and memory of the nodes while nothing happens, and a kill.
+/// Measures the nodes' idle CPU time and memory, then the failover time after a kill.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (streams, looked) = match lab.quick {
         true => (500, Duration::from_secs(5)),
@@ -106,7 +105,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let memory = memory.collect::<Result<Vec<u64>>>()?;
     let most = memory.iter().copied().max().context("no node")? as f64 / f64::from(1 << 20);
 
-    // The first node: it founded the cluster, so it leads most.
+    // Kill the leader of the first group, which is usually the founding node and leads the most groups.
     let victim = server.leader(&groups[0]).await?;
     let begin = Instant::now();
     server.kill(victim)?;
@@ -138,7 +137,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             .join(", "),
     );
     rows.push(name, "cores", &[cores], None, Some(Bar::ValueBelow(0.25)), None);
-    rows.note("processor time of all three nodes per second");
+    rows.note("CPU time of all three nodes per second");
     rows.push(
         &format!("{name}/memory"),
         "MiB",
@@ -147,7 +146,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Bar::ValueBelow(1_024.0)),
         None,
     );
-    rows.note("resident memory of the node that has most");
+    rows.note("highest resident memory of any node");
     let led = format!("{name}/led-again");
     rows.push(
         &led,
@@ -157,11 +156,13 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Bar::ValueBelow(5.0)),
         None,
     );
-    rows.note("from kill -9 of a node that led to an ack from each group; then no shard is without a leader");
+    rows.note(
+        "from kill -9 of a leader's node until every group has acknowledged a publish and every shard has a leader",
+    );
     Ok(rows.done())
 }
 
-/// So many publishers, each to the stream that `stream_of` says. Messages a second.
+/// Runs `publishers` publishers, each on the stream that `stream_of` selects. Returns the messages per second.
 async fn turn(lab: &Lab, server: &Server, publishers: usize, stream_of: impl Fn(usize) -> String) -> Result<f64> {
     settle(lab.scratch()).await?;
     let meter = Meter::new(publishers);
@@ -205,7 +206,7 @@ async fn turn(lab: &Lab, server: &Server, publishers: usize, stream_of: impl Fn(
     Ok(rate)
 }
 
-/// A thousand streams among ten thousand, each with a publisher, against one stream with a thousand publishers.
+/// Compares 1,000 of 10,000 streams with one publisher each against one stream with 1,000 publishers.
 pub async fn publishing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (streams, publishers) = if lab.quick { (200, 100) } else { (10_000, 1_000) };
     let server = Server::cluster(lab, NODES, None).await?;
@@ -231,7 +232,7 @@ pub async fn publishing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("replicas", NODES);
     rows.condition("streams", format!("{publishers} of {streams}, one shard each"));
-    rows.condition("publishers", format!("{publishers}, each with a connection of its own"));
+    rows.condition("publishers", format!("{publishers}, each with its own connection"));
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
     rows.condition("batch", format!("{} KiB at most", BATCH_BYTES >> 10));
     rows.condition(

@@ -1,4 +1,4 @@
-//! Memory while a lot is ingested.
+//! Memory usage during sustained ingestion.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::report::{Against, Bar, Row, Rows, median};
 const MESSAGE_BYTES: usize = 1_024;
 const PUBLISHERS: u64 = 2;
 const SAMPLE_EVERY: Duration = Duration::from_millis(100);
-/// Flat: the last quarter's median is at most so much above the second quarter's.
+/// Memory counts as flat if the last quarter's median is at most this multiple of the second quarter's.
 const FLAT: f64 = 1.1;
 
-/// Resident memory of the server with its defaults; retention keeps the disk from filling.
+/// Samples the resident memory of a server with default settings. A retention limit keeps the disk from filling up.
 pub async fn while_ingesting(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (ingest, keep): (u64, u64) = if lab.quick {
         (256 << 20, 64 << 20)

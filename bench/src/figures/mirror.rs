@@ -1,4 +1,4 @@
-//! A mirror in another region: how fast it follows, and how far it is behind.
+//! Throughput and lag of a mirror in another region.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,11 +18,11 @@ use crate::payload::Payloads;
 use crate::regions::{MESSAGE_BYTES, NODES, Regions, rows_of, until};
 use crate::report::{Against, Bar, Row, number};
 
-/// The steady load: so many messages every 10 ms.
+/// Messages per tick of the steady load.
 const PER_TICK: u64 = 100;
 const TICK: Duration = Duration::from_millis(10);
 
-/// A mirror is created beside a full stream; then it follows a stream that is published to as fast as that can be.
+/// Measures how fast a new mirror catches up with a full stream, and then how fast it follows a stream under full load.
 pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (own_messages, its_messages) = if lab.quick {
         (50_000, 5_000)
@@ -96,7 +96,8 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// How many messages a second the mirror gets while its origin is published to at full speed. `before`: messages there.
+/// Returns the mirror's messages per second while its origin is under full load. `before` is the number of messages
+/// already stored.
 async fn while_publishing(lab: &Lab, regions: &Regions, before: u64) -> Result<f64> {
     let stop = CancellationToken::new();
     let publishers = (0..2).map(|n| {
@@ -130,7 +131,8 @@ async fn while_publishing(lab: &Lab, regions: &Regions, before: u64) -> Result<f
     rate
 }
 
-/// Publishes at a steady rate until it is stopped: how many messages. Each begins with the time at which it was due.
+/// Publishes at a steady rate until stopped, and returns the number of messages. Each payload starts with its scheduled
+/// send time and its number.
 async fn steady(client: Client, began: Instant, sent: Arc<AtomicU64>, stop: CancellationToken) -> Result<u64> {
     let publisher = client.publisher(STREAM).open().await?;
     let payloads = Payloads::new(MESSAGE_BYTES - 16, 0);
@@ -155,13 +157,14 @@ async fn steady(client: Client, began: Instant, sent: Arc<AtomicU64>, stop: Canc
 
 fn numbers(payload: &[u8]) -> Result<(u64, u64)> {
     let number = |at: usize| {
-        let bytes = payload.get(at..at + 8).context("a short payload")?;
+        let bytes = payload.get(at..at + 8).context("the payload is too short")?;
         anyhow::Ok(u64::from_le_bytes(bytes.try_into()?))
     };
     Ok((number(0)?, number(8)?))
 }
 
-/// From publishing in one region to reading it from the mirror in the other, at 10,000 messages a second.
+/// Measures the time from publishing in one region to reading from the mirror in the other, at 10,000 messages per
+/// second.
 pub async fn lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let regions = Regions::start(lab).await?;
     regions.create().await?;
@@ -173,7 +176,7 @@ pub async fn lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut times = Histogram::<u64>::new(3)?;
     let until = lab.warmup + lab.measure * 3;
     while began.elapsed() < until {
-        let message = reader.next().await?.context("the end of a stream that goes on")?;
+        let message = reader.next().await?.context("the reader ended early")?;
         let due = Duration::from_micros(numbers(&message.payload)?.0);
         if began.elapsed() > lab.warmup {
             times.record(u64::try_from(began.elapsed().saturating_sub(due).as_micros())?)?;
@@ -190,8 +193,8 @@ pub async fn lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// The line is cut for a minute while messages are published. How long the mirror then takes to catch up with those that go on
-/// coming.
+/// Cuts the link for a minute under load, and measures how long the mirror takes to catch up while publishing
+/// continues.
 pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let cut = Duration::from_secs(if lab.quick { 5 } else { 60 });
     let regions = Regions::start(lab).await?;
@@ -210,7 +213,7 @@ pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     until("the mirror catches up", || async move {
         let stream = client.get_stream(STREAM).await?;
         let has = stream.shards.iter().map(|shard| shard.messages).sum::<u64>();
-        // A fifth of a second's.
+        // Allow a lag of 200 ms worth of messages.
         Ok(has + 20 * PER_TICK > sent.load(Ordering::Relaxed))
     })
     .await?;
@@ -223,7 +226,7 @@ pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     while let Some(message) = reader.next().await? {
         ensure!(
             numbers(&message.payload)?.1 == next,
-            "message {next} is lost or doubled"
+            "message {next} is missing or duplicated"
         );
         next += 1;
     }
@@ -231,7 +234,7 @@ pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = rows_of(lab, name, 1);
     rows.condition("cut", format!("{} s", cut.as_secs()));
     rows.condition("load", "10,000 messages a second, also after the cut");
-    rows.condition("missing", format!("{missing} messages when the line was back"));
+    rows.condition("missing", format!("{missing} messages when the link was restored"));
     let bar = Bar::ValueBelow(20.0);
     rows.push(name, "s", &[millis(took) / 1e3], None, Some(bar), None);
     Ok(rows.done())

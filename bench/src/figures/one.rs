@@ -1,4 +1,4 @@
-//! One message at a time: how long an ack takes when nothing else is on its way.
+//! Ack latency with one message in flight.
 
 use anyhow::Result;
 
@@ -8,7 +8,7 @@ use crate::mainstem::Mainstem;
 use crate::nats::{Nats, missing};
 use crate::report::{Against, Bar, Row, Rows, number};
 
-/// Two rows: the median, with a bar (at most so many times nats-server's), and the 99th percentile, reported.
+/// Reports the median, whose target is relative to nats-server, and the 99th percentile, which has no target.
 pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -> Result<Vec<Row>> {
     let load = PublishLoad {
         replicas,
@@ -16,7 +16,7 @@ pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -
     };
     let nats = Nats::new(true);
     let nats_missing = missing(lab, true);
-    // [own, its]; of each the medians and the 99th percentiles, in milliseconds.
+    // Latencies in milliseconds, indexed as [Mainstem, nats-server].
     let mut p50: [Vec<f64>; 2] = Default::default();
     let mut p99: [Vec<f64>; 2] = Default::default();
     for round in 0..lab.rounds {

@@ -1,4 +1,4 @@
-//! Asynchronous publishing: how many messages a second are acknowledged.
+//! Throughput of asynchronous publishing.
 
 use anyhow::Result;
 
@@ -53,7 +53,7 @@ pub async fn replicated_kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     against_rivals(lab, name, &load, &rivals).await
 }
 
-/// Random messages of 128 bytes, of which the last of each subject is kept.
+/// Random messages of 128 bytes, retaining only the last one per subject.
 pub async fn keeping_one(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = PublishLoad {
         max_per_subject: 1,
@@ -67,12 +67,12 @@ fn replicated(load: PublishLoad) -> PublishLoad {
     PublishLoad { replicas: 3, ..load }
 }
 
-/// Whom Mainstem is compared with, and what the comparison must show.
+/// A system that Mainstem is compared with, and the target for that comparison.
 struct Rival {
     contestant: Box<dyn Publishes>,
     bar: Option<Bar>,
     stretch: Option<Bar>,
-    /// Why it cannot take part, if so.
+    /// The reason why the system cannot be measured, if there is one.
     missing: Option<String>,
 }
 
@@ -96,7 +96,7 @@ impl Rival {
     }
 }
 
-/// One row for each rival.
+/// Runs the load and returns one row per comparison.
 async fn against_rivals(lab: &Lab, name: &str, load: &PublishLoad, rivals: &[Rival]) -> Result<Vec<Row>> {
     let mut contestants: Vec<&dyn Publishes> = vec![&Mainstem];
     contestants.extend(rivals.iter().filter(|r| r.missing.is_none()).map(|r| &*r.contestant));

@@ -1,4 +1,4 @@
-//! Reading everything from the beginning.
+//! Throughput of reading a stream from the beginning.
 
 use anyhow::Result;
 
@@ -11,8 +11,8 @@ use crate::turns::{Measure, take_turns};
 
 const MESSAGE_BYTES: usize = 128;
 
-/// Both servers hold the same messages while they take turns; nats-server's turn is the better of its two ordered
-/// consumers, pushed and pulled.
+/// Both servers hold the same messages and are read alternately. nats-server uses the faster of its push and pull
+/// ordered consumers.
 pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<Vec<Row>> {
     let messages: u64 = if lab.quick { 100_000 } else { 2_000_000 };
     let payloads = Payloads::new(MESSAGE_BYTES, 0);

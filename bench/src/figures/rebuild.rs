@@ -1,4 +1,4 @@
-//! How long it takes to make a replica from scratch, and what that costs those who publish meanwhile.
+//! Speed of rebuilding a replica from scratch, and the impact on concurrent publishers.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::mainstem::{STREAM, Server};
 use crate::payload::Payloads;
 use crate::report::{Against, Bar, Row, Rows, number};
 
-/// One more than the stream has replicas: the new one comes there.
+/// One more than the replica count, so that there is a node for the new replica.
 const NODES: usize = 4;
 const REPLICAS: u32 = 3;
 const MESSAGE_BYTES: usize = 1_024;
@@ -28,8 +28,8 @@ async fn group(client: &Client) -> Result<GroupReport> {
     report.groups.into_iter().next().context("the stream has no group")
 }
 
-/// Waits until nothing is planned and the stream's replicas stay where they are: a cluster spreads its groups when it is new, and
-/// when a replica was moved.
+/// Waits until the planner is idle and the stream's replicas are stable. A cluster rebalances its groups when it is new
+/// and after a replica has moved.
 async fn spread(client: &Client) -> Result<()> {
     let begin = Instant::now();
     loop {
@@ -40,14 +40,14 @@ async fn spread(client: &Client) -> Result<()> {
         }
         ensure!(
             begin.elapsed() < TIMEOUT,
-            "replicas are still moved after {TIMEOUT:?}: {plan:?}"
+            "replicas are still moving after {TIMEOUT:?}: {plan:?}"
         );
         tokio::time::sleep(LOOK_EVERY).await;
     }
 }
 
-/// Takes a follower's replica from its node and makes a new one on the node that has none. How long that took, until the
-/// new one votes and the old one is gone.
+/// Moves a follower to the node without a replica. Returns the time until the new replica is a voter and the old one is
+/// gone.
 async fn replace(client: &Client) -> Result<Duration> {
     let before = group(client).await?;
     let follower = before.replicas.iter().find(|replica| !replica.leader);
@@ -81,7 +81,7 @@ async fn replace(client: &Client) -> Result<Duration> {
     }
 }
 
-/// Publishers that never stop before they are told.
+/// Starts publishers that run until the meter stops.
 async fn publish(client: &Client, meter: &Meter) -> Result<JoinSet<Result<()>>> {
     let mut tasks = JoinSet::new();
     for n in 0..PUBLISHERS {
@@ -154,7 +154,7 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             done??;
         }
         eprintln!(
-            "  round {}: {} MiB/s; beside publishers {} MiB/s, who got {} of {} msg/s",
+            "  round {}: {} MiB/s idle; {} MiB/s under load, with publishing at {} of {} msg/s",
             round + 1,
             number(idle[round]),
             number(loaded[round]),
@@ -167,13 +167,10 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("replicas", REPLICAS);
     rows.condition("stored", format!("{} MiB", bytes >> 20));
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
-    rows.condition(
-        "publishers",
-        format!("{PUBLISHERS}, as fast as it goes, to the same stream"),
-    );
+    rows.condition("publishers", format!("{PUBLISHERS}, at full speed, to the same stream"));
     rows.condition("raft.snapshot_rate", "the default");
     rows.push(name, "MiB/s", &idle, None, Some(Bar::ValueAtLeast(100.0)), None);
-    rows.note("what the stream held, by the time from the order until the new replica votes and the old one is gone");
+    rows.note("stream size divided by the time from the request until the new replica votes and the old one is gone");
     let against = Some(Against {
         name: "without",
         rounds: &alone,
@@ -187,7 +184,7 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         Some(Bar::RatioAtLeast(0.7)),
         None,
     );
-    rows.note("acknowledged while a replica is made, and just before");
+    rows.note("publish rate during a rebuild, compared with just before it");
     rows.push(&format!("{name}/under-load"), "MiB/s", &loaded, None, None, None);
     Ok(rows.done())
 }

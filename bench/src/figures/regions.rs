@@ -1,5 +1,5 @@
-//! What another region costs, and what it cannot cost: publishing there, publishing here while it is away, and a stream that goes
-//! from one to the other.
+//! Multi-region benchmarks: publishing to a remote region, publishing while the other region is offline, promotion, and
+//! idle cost.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::payload::Payloads;
 use crate::regions::{MESSAGE_BYTES, NODES, Regions, measured_round_trip, rows_of};
 use crate::report::{Against, Bar, Row, number};
 
-/// One message at a time, for so long. The first ones do not count.
+/// Returns a sequential publish load that lasts `time`, including the warm-up.
 fn load_of(lab: &Lab, time: Duration) -> PublishLoad {
     PublishLoad {
         warmup: time / 5,
@@ -26,7 +26,7 @@ fn load_of(lab: &Lab, time: Duration) -> PublishLoad {
     }
 }
 
-/// A client of one region publishes to a stream of the other, through its own.
+/// A client publishes through its local cluster to a stream in the other region.
 pub async fn remote_publish(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let regions = Regions::start(lab).await?;
     regions.create().await?;
@@ -48,13 +48,13 @@ pub async fn remote_publish(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Other {
     Well,
-    /// Its processes are stopped, and its connections stay open.
+    /// The processes are paused, and their connections stay open.
     Stopped,
-    /// It cannot be reached.
+    /// The region is unreachable.
     Cut,
 }
 
-/// Publishing in one region while the other, which mirrors the stream, is well, stopped, or cut off.
+/// Publishes in one region while the other, which mirrors the stream, is healthy, paused or unreachable.
 pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let turns = if lab.quick { 1 } else { 7 };
     let regions = Regions::start(lab).await?;
@@ -62,7 +62,7 @@ pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     regions.mirror().await?;
     let client = regions.eu.client().await?;
     let pause = |paused| regions.us.nodes().iter().for_each(|node| node.process().pause(paused));
-    // [well, stopped, cut]; of each the medians and the 99th percentiles.
+    // Latencies indexed as [healthy, stopped, cut].
     let (mut p50, mut p99) = ([const { Vec::new() }; 3], [const { Vec::new() }; 3]);
     for turn in 0..turns {
         for place in 0..3 {
@@ -76,7 +76,7 @@ pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             let times = times?;
             p50[which].push(times.value_at_quantile(0.5) as f64 / 1e3);
             p99[which].push(times.value_at_quantile(0.99) as f64 / 1e3);
-            // It comes back, and catches up.
+            // Let the mirror reconnect and catch up.
             tokio::time::sleep(lab.warmup).await;
         }
     }
@@ -101,7 +101,7 @@ pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-/// Publishes one message after the other, and tells the longest time without an ack since it was last asked.
+/// Publishes sequentially and records the longest ack latency in `longest`, which the caller resets.
 async fn publish_on(client: Client, longest: watch::Sender<Duration>, stop: CancellationToken) -> Result<u64> {
     let publisher = client.publisher(STREAM).open().await?;
     let payloads = Payloads::new(MESSAGE_BYTES, 0);
@@ -126,7 +126,7 @@ async fn publish_on(client: Client, longest: watch::Sender<Duration>, stop: Canc
     Ok(sent)
 }
 
-/// The stream is handed over to the other region, and back, while a client publishes.
+/// Promotes the stream back and forth between the regions while a client publishes.
 pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let times = if lab.quick { 2 } else { 10 };
     let regions = Regions::start(lab).await?;
@@ -142,7 +142,7 @@ pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         next.client().await?.promote_mirror(STREAM, false).await?;
         tokio::time::sleep(lab.warmup).await;
         let pause = *longest.borrow();
-        eprintln!("  hand-over {}: {} ms without an ack", time + 1, number(millis(pause)));
+        eprintln!("  promotion {}: {} ms without an ack", time + 1, number(millis(pause)));
         pauses.push(millis(pause) / 1e3);
     }
     stop.cancel();
@@ -152,12 +152,16 @@ pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("publisher", "one message at a time, from a client of the first region");
     let (bar, stretch) = (Bar::ValueBelow(1.0), Bar::ValueBelow(0.3));
     rows.push(name, "s", &pauses, None, Some(bar), Some(stretch));
-    let worst = pauses.iter().copied().max_by(f64::total_cmp).context("no hand-over")?;
+    let worst = pauses
+        .iter()
+        .copied()
+        .max_by(f64::total_cmp)
+        .context("no promotion was measured")?;
     rows.push(&format!("{name}/worst"), "s", &[worst], None, Some(bar), None);
     Ok(rows.done())
 }
 
-/// Two linked regions with many streams, while nothing happens.
+/// Measures the CPU time of two linked regions with many idle streams.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (streams, settle, looked) = match lab.quick {
         true => (50, Duration::from_secs(2), Duration::from_secs(3)),

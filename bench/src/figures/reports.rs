@@ -1,4 +1,4 @@
-//! What it costs to ask how a cluster is, by its size.
+//! Latency of health checks and cluster reports as the number of shards grows.
 
 use std::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::report::{Against, Bar, Row, Rows, median};
 const SHARDS_OF_A_STREAM: u32 = 1_000;
 const TIMES: usize = 5;
 
-/// Of health and of a whole report, in milliseconds.
+/// Returns the median latency of a health check and of a full report, in milliseconds.
 async fn ask(server: &Server) -> Result<(f64, f64)> {
     let client = server.client().await?;
     let (mut health, mut report) = (Vec::new(), Vec::new());
@@ -27,7 +27,7 @@ async fn ask(server: &Server) -> Result<(f64, f64)> {
     Ok((median(&health).unwrap_or_default(), median(&report).unwrap_or_default()))
 }
 
-/// A tenth of the shards, then all of them.
+/// Measures with a tenth of the shards, and then with all of them.
 pub async fn by_size(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let streams = if lab.quick { 10 } else { 100 };
     let server = Server::start(lab, None).await?;

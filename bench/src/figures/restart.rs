@@ -1,4 +1,4 @@
-//! From kill -9 to the next ack.
+//! Recovery time after kill -9.
 
 use std::time::Instant;
 
@@ -10,10 +10,10 @@ use crate::mainstem::{STREAM, Server};
 use crate::report::{Bar, Row, Rows, number};
 
 const MESSAGE_BYTES: usize = 1_024;
-/// Published before each further kill, so that there is something to recover.
+/// Data published before each further kill, so that there is something to recover.
 const BETWEEN_BYTES: u64 = 32 << 20;
 
-/// Killed right after the last ack, while the state has not flushed what was published last.
+/// Kills the server right after the last ack, before the state has flushed the latest messages.
 pub async fn with_data(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let stored_bytes: u64 = if lab.quick { 64 << 20 } else { 1 << 30 };
     let mut messages = stored_bytes / MESSAGE_BYTES as u64;
@@ -51,10 +51,10 @@ pub async fn with_data(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("stored", format!("{} MiB", stored_bytes >> 20));
     rows.condition("subjects", 1);
     rows.condition("shards", 1);
-    rows.condition("killed", "with SIGKILL, right after the last of a run of acks");
+    rows.condition("killed", "with SIGKILL, right after the last ack of a burst");
     rows.push(name, "s", &acked, None, Some(Bar::ValueBelow(2.0)), None);
     rows.note("from starting the process to the first ack of a new client");
     rows.push(&format!("{name}/ready"), "s", &ready, None, None, None);
-    rows.note("from starting the process to its ports file, written once it serves");
+    rows.note("from starting the process until it writes its ports file, which means it is ready");
     Ok(rows.done())
 }

@@ -1,4 +1,4 @@
-//! Every node is restarted as the guide says, under full load.
+//! A rolling restart under full load.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,11 +16,11 @@ use crate::report::{Bar, Row, Rows, number};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 1024;
-/// Acknowledgements that may be waited for.
+/// Maximum number of outstanding acks.
 const ON_THEIR_WAY: usize = 100_000;
 
-/// Publishes as fast as it is taken, until it is told to stop. Tells the longest time without an acknowledgement. How many
-/// messages were acknowledged.
+/// Publishes at full speed until stopped, and records the longest gap between acks. Returns the number of acknowledged
+/// messages.
 async fn publish(client: Client, stop: CancellationToken, longest_us: Arc<AtomicU64>) -> Result<u64> {
     let publisher = client.publisher(STREAM).open().await?;
     let (sent, mut waiting) = mpsc::channel(ON_THEIR_WAY);
@@ -51,7 +51,7 @@ async fn publish(client: Client, stop: CancellationToken, longest_us: Arc<Atomic
     Ok(acknowledged)
 }
 
-/// The commands of docs/guides/cluster.md, for each node in turn.
+/// Restarts each node with the commands from `docs/operate/scale-and-upgrade.md`.
 pub async fn restart(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let rounds = if lab.quick { 1 } else { 3 };
     let mut server = Server::with_stream(lab, NODES).await?;
@@ -73,7 +73,7 @@ pub async fn restart(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             server.command(lab, &healthy).await?;
             longest.push(millis(Duration::from_micros(longest_us.load(Ordering::Relaxed))));
             eprintln!(
-                "  {node_name}: no ack for {} ms at most",
+                "  {node_name}: longest gap between acks {} ms",
                 number(longest[longest.len() - 1])
             );
         }
@@ -89,10 +89,7 @@ pub async fn restart(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("restarts", longest.len());
     rows.condition("replicas", NODES);
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
-    rows.condition(
-        "publishers",
-        "1, as fast as it is taken, from one client that knows all nodes",
-    );
+    rows.condition("publishers", "1, at full speed, from a client that knows all nodes");
     rows.condition(
         "counted",
         "all messages stored once, in order, and every publish succeeds",

@@ -1,4 +1,4 @@
-//! A disk whose sync takes 5 ms: whether shards share it.
+//! Checks that shards share fsyncs, on a disk whose fsync takes 5 ms.
 
 use anyhow::Result;
 
@@ -9,12 +9,12 @@ use crate::report::{Against, Bar, Row, Rows, number};
 
 const SYNC_MS: u64 = 5;
 const SHARDS: [u32; 3] = [1, 100, 1_000];
-/// The same in all: enough that each of 1,000 shards has some.
+/// Subjects in every run. Enough to give each of 1,000 shards some.
 const SUBJECTS: usize = 10_000;
-/// "Does not fall" allows for noise.
+/// Minimum throughput ratio, which allows for measurement noise.
 const NOISE: f64 = 0.95;
 
-/// One row for each number of shards, against one shard.
+/// Returns one row per shard count, each compared with a single shard.
 pub async fn sharing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rates: [Vec<f64>; SHARDS.len()] = Default::default();
     let mut rows = Rows::new(name, lab.run, lab.conditions());
