@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs the package as users do, checks it, and tests it against a server. Arguments go to pytest.
+# Builds and installs the wheel, runs the linters, and tests it against a server. Arguments are passed to pytest.
 #
-# MAINSTEM_PROGRAM is the server's program; default: the one that `make build` has built, or `mainstem`.
+# MAINSTEM_PROGRAM is the server binary. The default is the output of `make build`, or else `mainstem` on the PATH.
 set -euo pipefail
 cd "$(dirname "$0")"
 

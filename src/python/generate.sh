@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Generates the protobuf modules of the package from proto/; with --check: only says whether they are current.
+# Generates the package's protobuf modules from proto/. With --check, only verifies that they are up to date.
 #
-# Old releases of protoc are used on purpose: protobuf runtimes load code that is older than themselves, not newer.
+# An old protoc is used on purpose: a protobuf runtime can load code from older generators, but not from newer ones.
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -17,13 +17,13 @@ fi
 if ! "$venv/bin/python" -c 'import grpc_tools' 2>/dev/null; then
   "$python" -m venv "$venv"
   "$venv/bin/pip" install --quiet --disable-pip-version-check --only-binary :all: "${tools[@]}" || {
-    echo "there is no ${tools[0]} for $("$python" --version): set PYTHON to a Python from 3.8 to 3.12" >&2
+    echo "${tools[0]} is not available for $("$python" --version): set PYTHON to a Python from 3.8 to 3.12" >&2
     exit 1
   }
 fi
 
 generated=$(mktemp -d)
-# All public files and their service stubs: this package owns `mainstem.v1`, so it hides any that a program generates.
+# Generate all public files and their stubs, because this package shadows any `mainstem.v1` that a program generates.
 "$venv/bin/python" -m grpc_tools.protoc -I ../../proto --python_out="$generated" --pyi_out="$generated" \
   --grpc_python_out="$generated" ../../proto/mainstem/v1/*.proto
 "$venv/bin/python" -m grpc_tools.protoc -I proto --python_out="$generated" --pyi_out="$generated" \

@@ -1,6 +1,6 @@
-"""The Python client of Mainstem: publish, read, consume, and administer streams.
+"""The Python client for Mainstem: publish, read, consume and administer streams.
 
-`Client` waits for its results; `mainstem.aio.Client` has the same methods for asyncio.
+`Client` is blocking. `mainstem.aio.Client` has the same methods for asyncio.
 """
 
 from mainstem import aio

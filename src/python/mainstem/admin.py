@@ -1,4 +1,4 @@
-"""Settings of streams and consumers, and what the cluster tells of them."""
+"""Settings and status types of streams and consumers."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ PartitionBy = Literal["subject", "key"] | Iterable[int]
 
 @dataclass(frozen=True)
 class Source:
-    """Another stream whose messages are added to a stream, each once."""
+    """Another stream whose messages are copied into a stream, each exactly once."""
 
     stream: str
     filter: str = ""
-    """Only messages whose subject matches. Default: all."""
+    """Copies only messages whose subject matches. Default: all messages."""
     subject: str = ""
-    """The subject that they get: `*` and `>` stand for what those of the filter have matched. Default: their own."""
+    """The subject of the copies, where `*` and `>` stand for the filter's matches. Default: unchanged."""
     cluster: str = ""
-    """The linked cluster that has it. Default: this one."""
+    """The linked cluster that has the source stream. Default: this cluster."""
 
 
 @dataclass(frozen=True)
@@ -42,69 +42,69 @@ class SubjectInfo:
 
 
 class StreamSettings(TypedDict, total=False):
-    """Settings that can be changed. None: no limit."""
+    """Stream settings that can be changed after creation. None removes a limit."""
 
     description: str
     subjects: str | Iterable[str]
-    """Filters of the subjects that belong to the stream. Default: its name and `NAME.>`."""
+    """The subject filters of the stream. Default: its name and `NAME.>`."""
     max_age: Span | None
     max_bytes: int | None
-    """Of each shard."""
+    """The size limit of each shard."""
     max_messages: int | None
-    """Of each shard."""
+    """The message limit of each shard."""
     max_message_bytes: int | None
     discard: Literal["old", "new", "new-per-subject"]
-    """What happens when a limit is reached: the oldest messages make room, or new ones are refused.
+    """The policy at a limit: "old" deletes the oldest messages, and "new" rejects new ones.
 
-    With "new-per-subject" also those whose subject has `max_per_subject` messages.
+    "new-per-subject" also rejects a message whose subject already has `max_per_subject` messages.
     """
     sealed: Literal[True]
-    """No message is added or removed any more, for good. Only for a stream that exists."""
+    """Makes the stream permanently immutable. Only valid in an update."""
     deny_delete: Literal[True]
-    """Single messages cannot be removed any more, for good."""
+    """Permanently forbids deleting single messages."""
     deny_purge: Literal[True]
-    """Purges are refused, for good."""
+    """Permanently forbids purges."""
     duplicate_window: Span
-    """How long message ids are remembered."""
+    """How long message IDs are remembered for deduplication."""
     duplicate_ids_max: int
     replicas: int
     metadata: Mapping[str, str]
     zones: Iterable[str]
-    """Only nodes in these zones hold its replicas."""
+    """Places replicas only on nodes in these zones."""
     tags: Mapping[str, str]
-    """Only nodes with these tags hold its replicas."""
+    """Places replicas only on nodes with these tags."""
     sources: Iterable[Source]
     allow_rollup: bool
-    """Messages may replace earlier ones: `rollup` of a message."""
+    """Allows messages with `rollup`, which replace earlier messages."""
     allow_schedules: bool
-    """Messages may wait for their time."""
+    """Allows scheduled messages."""
     allow_ttl: bool
-    """Messages may have a time to live."""
+    """Allows messages with a `ttl`."""
     delete_marker_ttl: Span | None
-    """When the last message of a subject goes for its time to live or its age, a marker takes its place for so long."""
+    """The TTL of the delete marker that is stored when the last message on a subject expires."""
 
 
 class NewStreamSettings(StreamSettings, total=False):
-    """The others are fixed when a stream is created."""
+    """All stream settings, including those that are fixed at creation."""
 
     shards: int
     partition_by: PartitionBy
-    """What decides the shard of a message: its subject, its key, or tokens of its subject such as `[2]`."""
+    """The part of a message that selects its shard: "subject", "key", or subject token positions such as `[2]`."""
     dedicated: bool
     retention: Literal["limits", "interest", "work-queue"]
-    """When messages go, besides the limits: when every consumer is done with them, or one has acknowledged them."""
+    """"interest" also deletes a message once every consumer has acknowledged it, and "work-queue" once one has."""
     max_per_subject: int
-    """Only so many messages of each subject are kept."""
+    """Keeps only the newest N messages of each subject."""
     counters: bool
-    """Messages add to the number kept under their subject: see `Client.increment`."""
+    """Makes each subject a counter. See `Client.increment`."""
     transform: tuple[str, str]
-    """A filter, and the subject under which messages that match are stored, e.g. `("hits.*", "hits.by-page.*")`."""
+    """A filter and the subject under which matching messages are stored, e.g. `("hits.*", "hits.by-page.*")`."""
     first_sequence: int
-    """Of the first message of each shard. Default: 1."""
+    """The sequence of each shard's first message. Default: 1."""
 
 
 _LIMITS = {"max_bytes", "max_messages", "max_message_bytes"}
-_PLAIN = {
+_PLAIN_STREAM_SETTINGS = {
     "allow_rollup",
     "allow_schedules",
     "allow_ttl",
@@ -133,7 +133,7 @@ _DISCARD = {
 
 
 @contextlib.contextmanager
-def _naming(setting: str, value: object) -> Iterator[None]:
+def _errors_for(setting: str, value: object) -> Iterator[None]:
     """Adds the name of the setting to protobuf's errors."""
     try:
         yield
@@ -147,17 +147,17 @@ def _naming(setting: str, value: object) -> Iterator[None]:
 
 
 def stream_spec(namespace: str, name: str, settings: Mapping[str, Any]) -> tuple[types.StreamSpec, list[str]]:
-    """A spec with these settings, and the paths of its fields that they name."""
+    """Returns a spec with these settings, and the field paths that they set."""
     spec, paths = types.StreamSpec(namespace=namespace, name=name), []
     for setting, value in settings.items():
         path = setting
-        if setting in _PLAIN:
-            with _naming(setting, value):
+        if setting in _PLAIN_STREAM_SETTINGS:
+            with _errors_for(setting, value):
                 setattr(spec, setting, value)
         elif setting in _LIMITS:
             path = f"limits.{setting}"
             if value is not None:
-                with _naming(setting, value):
+                with _errors_for(setting, value):
                     setattr(spec.limits, setting, value)
         elif setting == "subjects":
             spec.subjects[:] = filters_of(value)
@@ -224,11 +224,11 @@ def _partitioning(by: PartitionBy) -> types.Partitioning:
 
 @dataclass(frozen=True)
 class ShardInfo:
-    """One shard of a stream: the unit of order."""
+    """One shard of a stream: the unit of ordering."""
 
     index: int
     first_sequence: int
-    """Of the first message that is stored. Equals `next_sequence` when the shard is empty."""
+    """The first retained sequence. Equals `next_sequence` when the shard is empty."""
     next_sequence: int
     messages: int
     bytes: int
@@ -248,7 +248,7 @@ class StreamLimits:
 
 @dataclass(frozen=True)
 class StreamInfo:
-    """A stream as the cluster knows it."""
+    """A stream's settings and current state."""
 
     name: str
     id: str
@@ -261,7 +261,7 @@ class StreamInfo:
     removed: bool
     shards: tuple[ShardInfo, ...]
     proto: types.Stream = field(repr=False)
-    """Everything that the server tells."""
+    """The full response from the server."""
 
     @property
     def messages(self) -> int:
@@ -323,48 +323,48 @@ class StreamInfo:
 
 
 class ConsumerSettings(TypedDict, total=False):
-    """Settings that can be changed."""
+    """Consumer settings that can be changed after creation."""
 
     description: str
     ack_wait: Span
-    """A message that is not acknowledged for so long comes again. Default: 30 seconds."""
+    """A message that is not acknowledged within this time is redelivered. Default: 30 seconds."""
     backoff: Iterable[Span]
     """The ack wait and the default `nak` delay of each attempt. The last value applies to all further attempts."""
     max_deliver: int | None
     """A message becomes a dead letter after this many failed deliveries. Default: no limit."""
     max_ack_pending: int
-    """With so many messages of a shard unacknowledged, no new ones come."""
+    """Delivery from a shard pauses while this many of its messages are unacknowledged."""
     bytes_per_second: int
-    """A rate limit for all its clients together; each shard has an equal part. 0: no limit."""
+    """The rate limit across all clients. Each shard gets an equal share. 0: no limit."""
     replay: Literal["instant", "original"]
-    """As fast as the clients take the messages, or with the pauses that were between them when they were stored."""
+    """"instant" delivers as fast as possible, and "original" at the intervals at which the messages were stored."""
     inactive: Span | None
-    """The consumer is removed when nobody has used it for so long. None: it stays."""
+    """Deletes the consumer after it has been unused for this long. None: never."""
     paused_until: datetime | None
     """Nothing is delivered before this time."""
     metadata: Mapping[str, str]
 
 
 class NewConsumerSettings(ConsumerSettings, total=False):
-    """The others are fixed when a consumer is created."""
+    """All consumer settings, including those that are fixed at creation."""
 
     start: StartAt
-    """Where it begins. Default: at the beginning."""
+    """The start position. Default: the beginning of the stream."""
     filters: str | Iterable[str]
-    """Subject filters, any of which may match. Default: all messages."""
+    """A message is delivered if it matches any filter. Default: all messages."""
     ack: Literal["explicit", "all", "none"]
-    """Each message is acknowledged; an ack is for all messages before it, too; or none is expected."""
+    """"explicit" requires an ack for each message, "all" makes acks cumulative, and "none" requires no acks."""
     exclusive: bool
-    """One session gets all messages, in order. Otherwise the sessions share them."""
+    """One session receives all messages in order. By default, the sessions share them."""
     keyed: bool
-    """The sessions share the messages, those of one subject or key with one session at a time, in order."""
+    """The sessions share the messages, but each subject or key goes to one session at a time, in order."""
     headers_only: bool
     last_per_subject: bool
-    """It begins with the last message of each subject, and goes on with new ones. Without `start`."""
+    """Starts with the last message on each subject and continues with new ones. Cannot be combined with `start`."""
 
 
 ACK_WAIT_US = 30_000_000
-_PLAIN_OF_CONSUMER = {
+_PLAIN_CONSUMER_SETTINGS = {
     "bytes_per_second",
     "description",
     "headers_only",
@@ -380,12 +380,12 @@ _ACK = {"explicit": consumer.ACK_POLICY_EXPLICIT, "all": consumer.ACK_POLICY_ALL
 def consumer_spec(
     namespace: str, stream: str, name: str, settings: Mapping[str, Any]
 ) -> tuple[consumer.ConsumerSpec, list[str]]:
-    """A spec with these settings, and the paths of its fields that they name."""
+    """Returns a spec with these settings, and the field paths that they set."""
     spec, paths = consumer.ConsumerSpec(namespace=namespace, stream=stream, name=name), []
     for setting, value in settings.items():
         path = setting
-        if setting in _PLAIN_OF_CONSUMER:
-            with _naming(setting, value):
+        if setting in _PLAIN_CONSUMER_SETTINGS:
+            with _errors_for(setting, value):
                 setattr(spec, setting, 0 if value is None and setting == "max_deliver" else value)
         elif setting == "start":
             spec.start.CopyFrom(Start.of(value).at)
@@ -418,7 +418,7 @@ def consumer_spec(
 
 @dataclass(frozen=True)
 class ConsumerInfo:
-    """A consumer as the cluster knows it."""
+    """A consumer's settings and progress."""
 
     name: str
     stream: str
@@ -430,12 +430,12 @@ class ConsumerInfo:
     max_deliver: int | None
     """None: no limit."""
     pending: int
-    """Messages delivered, and not acknowledged."""
+    """Messages that are delivered but unacknowledged."""
     behind: int
     """Undelivered messages of the stream, ignoring the filters. See `backlog`."""
     dead_letters: int
     proto: consumer.Consumer = field(repr=False)
-    """Everything that the server tells."""
+    """The full response from the server."""
 
     @property
     def backlog(self) -> int | None:
@@ -473,13 +473,13 @@ class ConsumerInfo:
 
 @dataclass(frozen=True)
 class ServerInfo:
-    """What a server says of itself."""
+    """A server's version, identity and limits."""
 
     version: str
     cluster: str
     node: str
     alarms: tuple[str, ...]
-    """Empty: healthy."""
+    """The active alarms. Empty if the node is healthy."""
     servers: tuple[str, ...]
     """Addresses of the cluster's nodes."""
     limits: Mapping[str, int]

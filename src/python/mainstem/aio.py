@@ -1,4 +1,4 @@
-"""The asyncio client. `mainstem.Client` has the same methods, and waits for their results."""
+"""The asyncio client. `mainstem.Client` is a blocking version with the same methods."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ __all__ = [
 
 
 class Client(Live):
-    """Publishes, reads, and administers streams. Connects when it is first used, and again whenever it has to.
+    """An asyncio client for one cluster. It connects on first use and reconnects automatically.
 
     ```
     async with Client("127.0.0.1:7411") as client:
@@ -76,7 +76,7 @@ class Client(Live):
     """
 
     def __init__(self, servers: str | Iterable[str] = DEFAULT_SERVER, **settings: Unpack[ClientSettings]) -> None:
-        """`servers`: HOST:PORT of any nodes of the cluster. `ClientSettings` tells the settings."""
+        """`servers` is the HOST:PORT of one or more nodes. See `ClientSettings` for the settings."""
         config = Config.of(servers, **settings)
         self._connection = Connection(config)
         self._namespace = config.namespace
@@ -94,14 +94,14 @@ class Client(Live):
         await self.close()
 
     async def close(self, *, timeout: Span = CLOSE_SECONDS) -> None:
-        """Ends the connections, and before them the publishers and consumers that are still open.
+        """Closes any open publishers and consumers, and then the connections.
 
-        If those cannot finish within the `timeout`, a warning is logged. Close them before to get an error.
+        If they cannot finish within `timeout`, a warning is logged. Close them first to get an exception instead.
         """
         await self._connection.close(span_us(timeout, "timeout") / 1e6)
 
     async def info(self) -> ServerInfo:
-        """What the server says of itself."""
+        """Returns the server's version, identity and limits."""
         info = await self._connection.call(rpc.SERVER_INFO, admin.GetServerInfoRequest())
         return ServerInfo(
             version=info.version,
@@ -134,12 +134,12 @@ class Client(Live):
     ) -> Ack:
         """Publishes a message, and returns when a quorum has fsynced it. Concurrent calls share requests.
 
-        Without a `stream`, the stream that has the subject stores it. With an `id`, the call is retried while its
-        outcome is unknown. `timeout` bounds the whole call, including retries.
+        Without `stream`, the subject selects the stream. With an `id`, the call is retried after an unknown outcome.
+        `timeout` bounds the whole call, including retries.
 
-        The message is stored only if `expect_last_sequence` is the last sequence of its shard, and
-        `expect_last_subject_sequence` that of its subject (0: none). `expect_subject` applies the latter to another
-        subject or to a pattern such as `order.17.*`.
+        The `expect_` arguments make the publish conditional. `expect_last_sequence` must equal the last sequence of the
+        shard, and `expect_last_subject_sequence` that of the subject (0 if it has no message). `expect_subject` applies
+        the latter check to another subject, or to a filter such as `order.17.*`.
         """
         check_schedule(schedule, "publish")
         message = Message(
@@ -156,11 +156,11 @@ class Client(Live):
         expect: Mapping[str, int] | None = None,
         expect_last_sequence: int | None = None,
     ) -> list[Ack]:
-        """Stores all of these messages (1-1,000), one behind the other, or none.
+        """Stores 1 to 1,000 messages at consecutive sequences, or stores none of them.
 
-        They may have different subjects, but all must go to one shard: on a stream of one shard they do. `expect` has
-        subjects, and for each the sequence of its last message (0: there is none). Messages without an id get one, so
-        that the call is repeated while its outcome is unknown.
+        The subjects may differ, but all messages must map to the same shard. `expect` maps subjects to the required
+        sequence of their last message (0 if there must be none). Messages without an ID are assigned one, so that the
+        call can be retried after an unknown outcome.
         """
         batch = uuid.uuid4().hex
         request = publish_pb2.PublishRequest(stream=stream, atomic=True)
@@ -176,20 +176,20 @@ class Client(Live):
         return acks_of(await call_publish(self._connection, request, newer="an atomic publish"))
 
     async def increment(self, stream: str, subject: str, by: int = 1) -> int:
-        """Adds to the counter of a subject, once, and returns its new total.
+        """Adds `by` to the counter of a subject, exactly once, and returns the new total.
 
-        The stream was created with `counters`. If the call had to be repeated, what others have added meanwhile is in
-        the total.
+        The stream must have been created with `counters`. After a retry, the total includes any increments that other
+        clients made between the attempts.
         """
         message = Message(subject, id=uuid.uuid4().hex, headers={"Mainstem-Increment": str(by)})
         request = publish_pb2.PublishRequest(stream=stream, messages=[message.to_proto()])
         return (await call_publish(self._connection, request, newer="a counter")).acks[0].total
 
     async def publish_many(self, stream: str, messages: Messages) -> list[Ack]:
-        """Publishes messages in batches, each stored once, and returns their acks in the same order.
+        """Publishes messages in batches, without duplicates, and returns their acks in the same order.
 
-        All are sent, also if some are refused. Then the first error is raised; its `outcomes` has the ack or the
-        error of each message. If the cluster is away for too long, no more are taken from `messages`.
+        If some messages are rejected, the others are still sent. The first error is then raised, and its `outcomes`
+        holds the ack or error of each message. If the cluster stays unavailable, iteration of `messages` stops early.
         """
         async with self.publisher(stream) as publisher:
             return await publisher.publish_many(messages)
@@ -205,11 +205,11 @@ class Client(Live):
         producer_id: int | None = None,
         producer_epoch: int | None = None,
     ) -> Publisher:
-        """Publishes a steady flow to one stream.
+        """Returns a batching, pipelined publisher for one stream.
 
-        `memory_bytes`: how much may wait for acks; then `send` and `publish` wait. `retry_for`: how long a message is
-        sent again without success before the publisher gives up. With `producer_id` it goes on in place of an earlier
-        one; a higher `producer_epoch` makes sure that the earlier one stores nothing more.
+        `memory_bytes` limits the unacknowledged messages. At the limit, `send` and `publish` wait. `retry_for` is the
+        number of seconds without progress after which the publisher fails. Pass `producer_id` to take over from an
+        earlier publisher, and a higher `producer_epoch` to fence it.
         """
         return Publisher(
             self._connection,
@@ -234,10 +234,10 @@ class Client(Live):
         shards: Iterable[int] = (),
         retry_for: float = 60.0,
     ) -> Reader:
-        """Iterates over the messages of a stream: from its beginning, if there is no other `start`, to its end.
+        """Returns a reader that iterates over a stream from `start` (default: the beginning) to its current end.
 
-        With `follow` it waits for new messages instead of ending. `filters`: only subjects that match one of them,
-        such as `orders.*.eu` or `orders.>`.
+        With `follow`, it waits for new messages instead of ending. `filters` selects subjects, such as `orders.*.eu` or
+        `orders.>`.
         """
         return Reader(
             self._connection,
@@ -250,13 +250,13 @@ class Client(Live):
         )
 
     async def get(self, stream: str, sequence: int, *, shard: int = 0) -> StoredMessage:
-        """The message with this sequence. Raises `MessageNotFound` if it is not stored."""
+        """Returns the message with this sequence. Raises `MessageNotFound` if it is not stored."""
         return await self._get(
             stream, read_pb2.GetRequest(sequence=read_pb2.GetBySequence(shard=shard, sequence=sequence))
         )
 
     async def get_last(self, stream: str, subject: str) -> StoredMessage | None:
-        """The last message with this subject or pattern, or None. All matches of a pattern must be in one shard."""
+        """Returns the last message on this subject or filter, or None. All matches must map to the same shard."""
         request = read_pb2.GetRequest(last_by_subject=read_pb2.GetLastBySubject(subject=subject))
         try:
             return await self._get(stream, request)
@@ -264,26 +264,26 @@ class Client(Live):
             return None
 
     async def get_last_of(self, stream: str, subjects: Iterable[str]) -> dict[str, StoredMessage]:
-        """The last message of each of these subjects or patterns. Those without a message are omitted."""
+        """Returns the last message on each of these subjects or filters. Those without a message are omitted."""
         found: dict[str, StoredMessage] = {}
         left = list(subjects)
         while left:
             by = [read_pb2.GetBy(last_by_subject=read_pb2.GetLastBySubject(subject=subject)) for subject in left[:1000]]
             request = read_pb2.GetManyRequest(namespace=self._namespace, stream=stream, messages=by)
-            answer = await self._connection.call(rpc.GET_MANY, request, stream=stream)
-            if answer.HasField("leader"):
-                self._connection.follow(stream, answer.leader)
-            for subject, result in zip(left, answer.results, strict=False):
+            response = await self._connection.call(rpc.GET_MANY, request, stream=stream)
+            if response.HasField("leader"):
+                self._connection.follow(stream, response.leader)
+            for subject, result in zip(left, response.results, strict=False):
                 if result.HasField("message"):
                     found[subject] = StoredMessage.from_proto(result.message)
                 elif result.missing.reason != "NO_MESSAGE":
                     missing = result.missing
                     raise error_of(missing.message, missing.reason, "cannot_work", missing.code)
-            left = left[len(answer.results) :]
+            left = left[len(response.results) :]
         return found
 
     async def get_next(self, stream: str, subject: str, sequence: int = 1, *, shard: int = 0) -> StoredMessage | None:
-        """The first message from this sequence on whose subject matches (`orders.*`); None: there is none yet."""
+        """Returns the first message at or after `sequence` that matches the `subject` filter, or None."""
         by = read_pb2.GetNextBySubject(shard=shard, sequence=sequence, subject=subject)
         try:
             return await self._get(stream, read_pb2.GetRequest(next_by_subject=by))
@@ -291,7 +291,7 @@ class Client(Live):
             return None
 
     async def get_first(self, stream: str, time: datetime, *, shard: int = 0) -> StoredMessage | None:
-        """The first message that was stored at or after this time; None: there is none."""
+        """Returns the first message that was stored at or after `time`, or None."""
         request = read_pb2.GetRequest(first_at_time=read_pb2.GetFirstAtTime(shard=shard, time_us=microseconds_of(time)))
         try:
             return await self._get(stream, request)
@@ -299,7 +299,7 @@ class Client(Live):
             return None
 
     async def subjects(self, stream: str, filters: str | Iterable[str] = ()) -> list[SubjectInfo]:
-        """The subjects that have messages, or those that match one of the filters, with their counts."""
+        """Lists the subjects that have messages, with their counts. `filters` restricts the list."""
         request = read_pb2.ListSubjectsRequest(namespace=self._namespace, stream=stream, filters=filters_of(filters))
         found: list[SubjectInfo] = []
         while True:
@@ -311,18 +311,18 @@ class Client(Live):
 
     async def _get(self, stream: str, request: read_pb2.GetRequest) -> StoredMessage:
         request.namespace, request.stream = self._namespace, stream
-        answer = await self._connection.call(rpc.GET, request, stream=stream)
-        if answer.HasField("leader"):
-            self._connection.follow(stream, answer.leader)
-        return StoredMessage.from_proto(answer.message)
+        response = await self._connection.call(rpc.GET, request, stream=stream)
+        if response.HasField("leader"):
+            self._connection.follow(stream, response.leader)
+        return StoredMessage.from_proto(response.message)
 
     # ---- streams
 
     async def create_stream(self, name: str, **settings: Unpack[NewStreamSettings]) -> StreamInfo:
-        """Creates a stream. Creating the identical one again succeeds."""
+        """Creates a stream. Succeeds if an identical stream exists."""
         spec, _ = stream_spec(self._namespace, name, settings)
         request = admin.CreateStreamRequest(spec=spec, request_id=_request_id())
-        # Retention by limits and a first sequence of 1 are what an older server does anyway.
+        # An older server can ignore retention by limits and a first sequence of 1, which are its defaults.
         newer = ", ".join(
             field.name
             for field, value in spec.ListFields()
@@ -334,7 +334,7 @@ class Client(Live):
     async def update_stream(
         self, name: str, *, expected_revision: int | None = None, **settings: Unpack[StreamSettings]
     ) -> StreamInfo:
-        """Changes these settings of a stream. With `expected_revision`: only if nobody else has changed it since."""
+        """Changes the given settings of a stream. With `expected_revision`, fails unless it has that revision."""
         spec, paths = stream_spec(self._namespace, name, settings)
         request = admin.UpdateStreamRequest(
             spec=spec,
@@ -345,27 +345,24 @@ class Client(Live):
         return StreamInfo.of((await self._connection.call(rpc.UPDATE_STREAM, request)).stream)
 
     async def delete_stream(self, name: str, *, grace: Span | None = None) -> None:
-        """Removes a stream.
-
-        `undelete_stream` brings it back within the `grace` period: an hour, unless told otherwise.
-        """
+        """Deletes a stream. `undelete_stream` can restore it within the `grace` period (default: one hour)."""
         request = admin.DeleteStreamRequest(namespace=self._namespace, name=name, request_id=_request_id())
         if grace is not None:
             request.grace_us = span_us(grace, "grace")
         await self._connection.call(rpc.DELETE_STREAM, request)
 
     async def undelete_stream(self, name: str) -> StreamInfo:
-        """Brings a removed stream back."""
+        """Restores a deleted stream."""
         request = admin.UndeleteStreamRequest(namespace=self._namespace, name=name, request_id=_request_id())
         return StreamInfo.of((await self._connection.call(rpc.UNDELETE_STREAM, request)).stream)
 
     async def stream(self, name: str) -> StreamInfo:
-        """One stream, with the state of its shards."""
+        """Returns a stream and the state of its shards."""
         request = admin.GetStreamRequest(namespace=self._namespace, name=name)
         return StreamInfo.of((await self._connection.call(rpc.GET_STREAM, request)).stream)
 
     async def streams(self, prefix: str = "", *, removed: bool = False) -> list[StreamInfo]:
-        """All streams whose names begin so; with `removed` also those that can be brought back."""
+        """Lists the streams whose name starts with `prefix`. `removed` adds deleted streams that can be restored."""
         request = admin.ListStreamsRequest(
             namespace=self._namespace, page_size=1_000, name_prefix=prefix, include_removed=removed
         )
@@ -403,31 +400,31 @@ class Client(Live):
             shards=shards,
             request_id=_request_id(),
         )
-        # A second purge would remove what came after the first.
+        # Only a purge bounded by a sequence is idempotent.
         repeat = Repeat.SAFE if before_sequence is not None else Repeat.UNSAFE
         return (await self._connection.call(rpc.PURGE_STREAM, request, repeat=repeat)).purged_messages
 
     async def delete_message(self, stream: str, sequence: int, *, shard: int = 0) -> bool:
-        """Removes a single message. False: there is none with this sequence."""
+        """Deletes a single message. Returns False if no message has this sequence."""
         request = admin.PurgeStreamRequest(
             namespace=self._namespace, name=stream, only_sequence=sequence, shards=[shard], request_id=_request_id()
         )
-        answer = await self._connection.call(rpc.PURGE_STREAM, request, newer="removing a single message")
-        return answer.purged_messages > 0
+        response = await self._connection.call(rpc.PURGE_STREAM, request, newer="removing a single message")
+        return response.purged_messages > 0
 
     # ---- buckets
 
     def bucket(self, name: str) -> Bucket:
-        """A key-value bucket, which must exist when it is used."""
+        """Returns a handle to a key-value bucket, without checking that it exists."""
         return Bucket(self, self._connection, name)
 
     async def create_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
-        """Creates a bucket and returns it. Creating an identical one again succeeds."""
+        """Creates a bucket and returns it. Succeeds if an identical bucket exists."""
         await self.create_stream(stream_of(name), **stream_settings(name, settings))
         return self.bucket(name)
 
     async def buckets(self) -> list[str]:
-        """The names of all buckets."""
+        """Lists the names of all buckets."""
         return [stream.name.removeprefix(STREAM_PREFIX) for stream in await self.streams(STREAM_PREFIX)]
 
     async def delete_bucket(self, name: str) -> None:
@@ -449,21 +446,18 @@ class Client(Live):
         client_name: str | None = None,
         batch_acks: bool = False,
     ) -> Consumer[Delivery]:
-        """The messages of a consumer.
+        """Returns a client of an existing consumer.
 
-        `batch_acks`: `ack()` of a fetched message returns at once, as it does in a session. The acks are sent together
-        in the background, and `flush` and `close` wait for them.
+        With `batch_acks`, `ack()` on a fetched message returns immediately, as it does in a session. The acks are
+        batched in the background, and `flush` and `close` wait for them.
 
-        The following apply to sessions, and not to `fetch`:
+        These arguments apply to sessions, but not to `fetch`:
 
-        `prefetch`: how many messages may be buffered in this client or in flight to it.
-
-        `priority`: this client receives messages only while no client with a lower number accepts any.
-
-        `min_behind`, `min_ack_pending`: this client receives messages of a shard only while at least this many are
-        undelivered, or unacknowledged.
-
-        `client_name`: the name that operators see. Default: the program's name and process id.
+        - `prefetch`: the maximum number of messages buffered in this client or in flight to it.
+        - `priority`: this client receives messages only while no client with a lower number accepts any.
+        - `min_behind`, `min_ack_pending`: this client receives messages from a shard only while at least this many are
+          undelivered or unacknowledged, respectively.
+        - `client_name`: the name shown to operators. Default: the program name and process ID.
         """
         program = os.path.basename(sys.argv[0] if sys.argv else "")[:20]
         options = ConsumerOptions(
@@ -480,24 +474,24 @@ class Client(Live):
         return Consumer(self._connection, options, Delivery)
 
     async def create_consumer(self, stream: str, name: str, **settings: Unpack[NewConsumerSettings]) -> ConsumerInfo:
-        """Creates a consumer. Creating the identical one again succeeds."""
+        """Creates a consumer. Succeeds if an identical consumer exists."""
         spec, _ = consumer_spec(self._namespace, stream, name, settings)
         request = wire.CreateConsumerRequest(spec=spec)
         return ConsumerInfo.of((await self._connection.call(rpc.CREATE_CONSUMER, request)).consumer)
 
     async def update_consumer(self, stream: str, name: str, **settings: Unpack[ConsumerSettings]) -> ConsumerInfo:
-        """Changes these settings of a consumer."""
+        """Changes the given settings of a consumer."""
         spec, paths = consumer_spec(self._namespace, stream, name, settings)
         request = wire.UpdateConsumerRequest(spec=spec, paths=paths)
         return ConsumerInfo.of((await self._connection.call(rpc.UPDATE_CONSUMER, request)).consumer)
 
     async def consumer_info(self, stream: str, name: str) -> ConsumerInfo:
-        """One consumer, and how far it is."""
+        """Returns a consumer's settings and progress."""
         request = wire.GetConsumerRequest(namespace=self._namespace, stream=stream, name=name)
         return ConsumerInfo.of((await self._connection.call(rpc.GET_CONSUMER, request)).consumer)
 
     async def consumers(self, stream: str) -> list[ConsumerInfo]:
-        """All consumers of a stream."""
+        """Lists the consumers of a stream."""
         request = wire.ListConsumersRequest(namespace=self._namespace, stream=stream)
         found: list[ConsumerInfo] = []
         while True:
@@ -508,24 +502,24 @@ class Client(Live):
                 return found
 
     async def delete_consumer(self, stream: str, name: str) -> None:
-        """Removes a consumer."""
-        # A call that is repeated must not remove one that was created since.
+        """Deletes a consumer."""
+        # Pin the ID, so that a retry cannot delete a newer consumer with the same name.
         which = wire.GetConsumerRequest(namespace=self._namespace, stream=stream, name=name)
         known = (await self._connection.call(rpc.GET_CONSUMER, which)).consumer
         request = wire.DeleteConsumerRequest(namespace=self._namespace, stream=stream, name=name, id=known.id)
         await self._connection.call(rpc.DELETE_CONSUMER, request)
 
     async def release_consumer(self, stream: str, name: str) -> str | None:
-        """Takes an exclusive consumer from the client that has it, and gives it to the one that has waited longest.
+        """Revokes an exclusive consumer from its active client and assigns it to the client that has waited longest.
 
-        Returns who had it.
+        Returns the name of the previous holder, if any.
         """
         request = wire.ReleaseConsumerRequest(namespace=self._namespace, stream=stream, name=name)
         return (await self._connection.call(rpc.RELEASE_CONSUMER, request, repeat=Repeat.UNSAFE)).holder or None
 
     async def reset_consumer(self, stream: str, name: str, start: StartAt | None = None) -> ConsumerInfo:
-        """Forgets what was delivered and acknowledged, and begins again: where it began, or at `start`."""
-        # A call that is repeated must not skip what was published since.
+        """Discards all delivery state and restarts the consumer at `start` (default: its original start position)."""
+        # Pin the revision, so that a retry cannot skip messages published after the first attempt.
         which = wire.GetConsumerRequest(namespace=self._namespace, stream=stream, name=name)
         known = (await self._connection.call(rpc.GET_CONSUMER, which)).consumer
         request = wire.ResetConsumerRequest(
@@ -538,7 +532,7 @@ class Client(Live):
         return ConsumerInfo.of((await self._connection.call(rpc.RESET_CONSUMER, request)).consumer)
 
     async def dead_letters(self, stream: str, name: str) -> list[DeadLetter]:
-        """Messages that were delivered as often as allowed, or given up with `term`."""
+        """Lists the messages that reached `max_deliver` or were terminated with `term`."""
         request = wire.ListDeadLettersRequest(namespace=self._namespace, stream=stream, name=name)
         found: list[DeadLetter] = []
         while True:
@@ -553,9 +547,9 @@ class Client(Live):
     async def settle_dead_letters(
         self, stream: str, name: str, letters: Iterable[StoredMessage] | None = None, *, drop: bool = False
     ) -> int:
-        """Delivers dead letters again, or forgets them with `drop`.
+        """Redelivers dead letters, or discards them if `drop` is set. Returns the number affected.
 
-        Without `letters`: all. Returns how many there were.
+        Without `letters`, it applies to all dead letters.
         """
         letters = None if letters is None else list(letters)
         if letters == []:

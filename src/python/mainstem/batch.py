@@ -1,4 +1,4 @@
-"""The batch format and the shard of a message, as docs/reference/batch.md defines them."""
+"""The batch format and partitioning, as specified in docs/reference/batch.md."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _KEY, _ID, _EVENT_TIME, _HEADERS = 1, 2, 4, 8
 
 
 def encode_record(message: Message) -> bytes:
-    """A message as a record: what stands between two others in the body of a batch."""
+    """Encodes a message as a record, including its length and CRC."""
     subject = message.subject.encode()
     flags, fields = 0, [bytes((len(subject),)), subject]
     if message.key is not None:
@@ -58,7 +58,7 @@ def encode_record(message: Message) -> bytes:
 
 
 def encode_batch(records: Sequence[bytes], compression: Compression = "none") -> bytes:
-    """A batch of encoded records."""
+    """Builds a batch from encoded records."""
     body = b"".join(records)
     size, codec = len(body), 0
     if compression != "none":
@@ -70,7 +70,7 @@ def encode_batch(records: Sequence[bytes], compression: Compression = "none") ->
 
 
 def decode_batch(batch: bytes, kind: type[M]) -> list[M]:
-    """The messages of a batch. Raises an error with the reason BAD_BATCH if it breaks the format."""
+    """Decodes the messages of a batch. Raises an error with the reason BAD_BATCH if the batch is invalid."""
     try:
         return _decode(batch, kind)
     except (struct.error, IndexError, UnicodeDecodeError) as error:
@@ -82,13 +82,13 @@ def _decode(batch: bytes, kind: type[M]) -> list[M]:
     if magic != b"MB" or version != 1 or codec >= len(_CODECS) or flags:
         raise _damaged("its magic, version, codec or flags are unknown")
     if len(batch) != HEADER_BYTES + stored or size > _BODY_BYTES_MAX:
-        raise _damaged("its length is not the one that it tells")
+        raise _damaged("its length differs from the length in its header")
     body = memoryview(batch)[HEADER_BYTES:]
     if crc32(body, crc32(batch[: _HEAD.size])) != _U32.unpack_from(batch, _HEAD.size)[0]:
         raise _damaged("its checksum does not match")
     content = bytes(body) if codec == 0 else _decompress(_CODECS[codec], bytes(body), size)
     if len(content) != size:
-        raise _damaged("its body has another length than it tells")
+        raise _damaged("its decompressed length differs from the length in its header")
     if not 0 < count <= RECORDS_MAX:
         raise _damaged("the number of records is out of range")
     messages, at = [], 0
@@ -101,7 +101,7 @@ def _decode(batch: bytes, kind: type[M]) -> list[M]:
         messages.append(_decode_record(record, kind))
         at += length
     if at != size:
-        raise _damaged("bytes are left over")
+        raise _damaged("it has trailing bytes")
     return messages
 
 
@@ -193,11 +193,11 @@ _loaded: dict[str, Any] = {}
 
 
 def _codec(compression: Compression) -> Any:
-    """The library for a compression. It is only loaded where it is used."""
+    """Returns a compression codec, importing its library on first use."""
     if compression not in _loaded:
         kinds = {"lz4": _Lz4, "zstd": _Zstd}
         if compression not in kinds:
-            raise invalid(f"there is no compression {compression!r}: use none, lz4 or zstd")
+            raise invalid(f"unknown compression {compression!r}: use none, lz4 or zstd")
         try:
             _loaded[compression] = kinds[compression]()
         except ImportError as error:
@@ -208,18 +208,18 @@ def _codec(compression: Compression) -> Any:
 
 
 def check_compression(compression: Compression) -> None:
-    """Raises an error if batches cannot be compressed like this here."""
+    """Raises an error if this codec is unknown or not installed."""
     if compression != "none":
         _codec(compression)
 
 
 def slot_of(partition: bytes) -> int:
-    """The slot of partition bytes, 0-4095."""
+    """Returns the hash slot (0-4095) of a message's partition bytes."""
     return xxhash.xxh3_64_intdigest(partition) % SLOTS
 
 
 def partition_of(partitioning: types.Partitioning, subject: str, key: bytes | None) -> bytes:
-    """The part of a message that decides its shard."""
+    """Returns the bytes of a message that determine its shard."""
     by = partitioning.WhichOneof("by")
     if by == "key":
         if key is None:
@@ -233,7 +233,7 @@ def partition_of(partitioning: types.Partitioning, subject: str, key: bytes | No
 
 
 def stored_subject(transform: types.SubjectTransform, subject: str) -> str:
-    """The subject under which a stream with this transform stores a message."""
+    """Applies a stream's subject transform."""
     tokens, matched, rest = subject.split("."), [], ""
     wanted = (transform.filter or ">").split(".")
     for place, token in enumerate(wanted):
@@ -253,7 +253,7 @@ def stored_subject(transform: types.SubjectTransform, subject: str) -> str:
 
 
 class ShardMap:
-    """Tells the shard of a message."""
+    """Maps messages to shards."""
 
     def __init__(
         self, partitioning: types.Partitioning, ranges: types.ShardMap, transform: types.SubjectTransform | None = None

@@ -41,34 +41,34 @@ _MESSAGE_FIELDS = frozenset(inspect.signature(Message).parameters)
 
 
 def _publish_many(publish: Callable[[Messages], Coroutine[Any, Any, list[Ack]]], messages: Messages) -> list[Ack]:
-    """Reads a lazy source in the caller's thread: it may wait, also for a blocking client."""
+    """Iterates over a lazy source in the caller's thread, because the source may block or use a blocking client."""
     if isinstance(messages, (Sequence, AsyncIterable)):
         return run(publish(messages))
-    loop, room, taken = running_loop(), threading.Semaphore(0), 0
+    loop, slots, taken = running_loop(), threading.Semaphore(0), 0
     # A message, the end of the source, or its exception.
     outbox: asyncio.Queue[list[Message] | Exception] = asyncio.Queue()
 
     async def queued() -> AsyncIterator[Message]:
-        # Not before the session is open: a call that did not happen leaves the source as it was.
-        room.release(_OUTBOX_MESSAGES)
+        # Start reading only once the session is open, so that a failed open leaves the source untouched.
+        slots.release(_OUTBOX_MESSAGES)
         while isinstance(one := await outbox.get(), list):
             if not one:
                 return
-            room.release()
+            slots.release()
             yield one[0]
         raise one
 
     source = iter(messages)
     future = asyncio.run_coroutine_threadsafe(publish(queued()), loop)
-    future.add_done_callback(lambda _: room.release())
+    future.add_done_callback(lambda _: slots.release())
     try:
         last: list[Message] | Exception = []
         try:
-            while room.acquire() and not future.done() and (one := list(itertools.islice(source, 1))):
+            while slots.acquire() and not future.done() and (one := list(itertools.islice(source, 1))):
                 loop.call_soon_threadsafe(outbox.put_nowait, [_copy(one[0])])
                 taken += 1
-        except Exception as of_source:
-            last = of_source
+        except Exception as source_error:
+            last = source_error
         loop.call_soon_threadsafe(outbox.put_nowait, last)
         error = future.exception()
         if isinstance(error, MainstemError) and error.outcomes:
@@ -79,7 +79,7 @@ def _publish_many(publish: Callable[[Messages], Coroutine[Any, Any, list[Ack]]],
 
 
 def _copy(message: Message) -> Message:
-    """A source may change a message after it has given it. The publisher refuses what is no message."""
+    """Copies a message, because the source may modify it later. Other objects are left for the publisher to reject."""
     if not isinstance(message, Message):
         return message
     return Message.trusted(
@@ -88,7 +88,7 @@ def _copy(message: Message) -> Message:
 
 
 def queueing(make: Callable[P, Message]) -> Callable[Concatenate[Any, P], None]:
-    """A method that gives a message to the publisher without waiting for its ack."""
+    """Builds a method that queues a message without waiting for its ack."""
 
     def send(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> None:
         if kwargs:
@@ -100,7 +100,7 @@ def queueing(make: Callable[P, Message]) -> Callable[Concatenate[Any, P], None]:
 
 
 class Delivery(consumer.Delivered):
-    """A message of a consumer. It is redelivered unless it is acknowledged."""
+    """A message delivered by a consumer. It is redelivered unless it is acknowledged."""
 
     __slots__ = ()
 
@@ -122,10 +122,10 @@ class Delivery(consumer.Delivered):
 
 
 class Publisher(Live):
-    """Publishes to one stream, many messages at a time. Made by `Client.publisher`.
+    """A batching, pipelined publisher for one stream. Created by `Client.publisher`.
 
-    Messages are gathered into batches and sent without waiting for earlier ones; those of one shard are stored in their
-    order. When the connection is lost, what is unanswered is sent again, and stored once.
+    Batches are sent without waiting for earlier acks, and each shard stores its messages in order. After a connection
+    failure, unacknowledged batches are resent and deduplicated by the server.
     """
 
     def __init__(self, publisher: aio.Publisher) -> None:
@@ -135,13 +135,13 @@ class Publisher(Live):
         self._lock = Mutex()
         self._is_started = False
         self._sending: futures.Future[None] | None = None
-        # Why the outbox was dropped. The next `send` raises it, so that a program that never flushes does not go on.
+        # The error that discarded the outbox. The next `send` raises it, in case the program never flushes.
         self._dropped: Exception | None = None
         publisher.before_end = self._sent
 
     @property
     def _aio(self) -> aio.Publisher:
-        """The publisher, once it has everything that was sent before."""
+        """Waits until the outbox has been handed to the asyncio publisher, and returns that publisher."""
         while (sending := self._sending) is not None:
             sending.result()
         return self._publisher
@@ -152,7 +152,7 @@ class Publisher(Live):
             # Python 3.12.0 to 3.12.2 crash if gRPC first starts in `atexit`, where an unclosed publisher is flushed.
             run(self._publisher._connection.start())
             self._is_started = True
-        # One wake-up of the other thread serves many messages.
+        # Queue the message, so that one wake-up of the event loop thread serves many messages.
         with self._lock:
             dropped, self._dropped = self._dropped, None
             if dropped:
@@ -175,7 +175,7 @@ class Publisher(Live):
             except Exception as error:
                 self._publisher.note_failure(error)
                 if not isinstance(error, InvalidArgument):
-                    # It has ended, or cannot be opened.
+                    # The publisher has stopped or cannot be opened.
                     with self._lock:
                         self._outbox.clear()
                         self._dropped = error
@@ -186,7 +186,7 @@ class Publisher(Live):
 
     @property
     def producer_id(self) -> int | None:
-        """Give it to a later publisher that goes on in place of this one. Known once the publisher is open."""
+        """The ID with which a later publisher can take over from this one. Set once the publisher is open."""
         return self._publisher.producer_id
 
     @property
@@ -328,7 +328,7 @@ class Watch(_Sequential[Entry]):
 
 
 class Consumer(Live):
-    """The messages of a consumer. Created by `Client.consumer`.
+    """A client of a consumer, with at-least-once delivery. Created by `Client.consumer`.
 
     Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
     a batch without a session.
@@ -427,7 +427,7 @@ class Bucket(Live):
 
 
 class Client(Live):
-    """Publishes, reads, and administers streams. Connects when it is first used, and again whenever it has to.
+    """A blocking client for one cluster. It connects on first use and reconnects automatically.
 
     ```
     with Client("127.0.0.1:7411") as client:
@@ -436,7 +436,7 @@ class Client(Live):
     """
 
     def __init__(self, servers: str | Iterable[str] = DEFAULT_SERVER, **settings: Unpack[ClientSettings]) -> None:
-        """`servers`: HOST:PORT of any nodes of the cluster. `ClientSettings` tells the settings."""
+        """`servers` is the HOST:PORT of one or more nodes. See `ClientSettings` for the settings."""
         if callback := settings.get("on_state_change"):
             settings["on_state_change"] = functools.partial(CallbackThreads(1).post, callback)
         self._aio = aio.Client(servers, **settings)
@@ -480,7 +480,7 @@ class Client(Live):
     delete_message = blocking(aio.Client.delete_message)
 
     def create_bucket(self, name: str, **settings: Unpack[BucketSettings]) -> Bucket:
-        """Creates a bucket and returns it. Creating an identical one again succeeds."""
+        """Creates a bucket and returns it. Succeeds if an identical bucket exists."""
         return Bucket(run(self._aio.create_bucket(name, **settings)))
 
     bucket = wrapping(aio.Client.bucket, Bucket)

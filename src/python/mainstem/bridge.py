@@ -80,7 +80,7 @@ def _stop() -> None:
 
 
 def run(work: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine on the thread of the clients, and waits for its result."""
+    """Runs a coroutine on the background event loop and waits for its result."""
     future = asyncio.run_coroutine_threadsafe(work, running_loop())
     try:
         return future.result()

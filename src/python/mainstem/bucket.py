@@ -57,7 +57,7 @@ def stream_of(bucket: str) -> str:
 
 
 def stream_settings(bucket: str, settings: BucketSettings) -> NewStreamSettings:
-    """The stream that holds a bucket. Every client must create the same one."""
+    """Returns the settings of the stream that stores a bucket. They must be identical in every client."""
     for setting in settings.keys() - BucketSettings.__annotations__.keys():
         raise TypeError(f"a bucket has no setting {setting!r}")
     history = settings.get("history", 1)
@@ -129,12 +129,12 @@ class Bucket:
         return Entry(key, None if is_marker else message.payload, message.sequence, message.append_time_us)
 
     async def last_entry(self, key: str) -> Entry | None:
-        """The latest revision of a key, even if that is its deletion."""
+        """Returns the latest revision of a key, which may be a deletion."""
         message = await self._client.get_last(self.stream, self._subject(key))
         return None if message is None else self._entry(message)
 
     async def get(self, key: str) -> Entry | None:
-        """The current value of a key, or None."""
+        """Returns the current value of a key, or None."""
         entry = await self.last_entry(key)
         return None if entry is None or entry.value is None else entry
 
@@ -156,13 +156,13 @@ class Bucket:
                 revision = entry.revision if entry else 0
 
     async def update(self, key: str, value: Bytes, revision: int, *, ttl: Span | None = None) -> int:
-        """Like `put`, but only if the key is at this revision. Otherwise `ExpectationFailed` has the `actual` one."""
+        """Like `put`, but raises `ExpectationFailed` (see its `actual`) unless the key is at this revision."""
         if not isinstance(revision, int):
             raise TypeError(f"the revision is an int, not {type(revision).__name__}")
         return await self._write(key, value, revision, ttl=ttl)
 
     async def delete(self, key: str, *, revision: int | None = None) -> None:
-        """Deletes a key. With a `revision`, only if the key is still at it."""
+        """Deletes a key. With `revision`, fails unless the key is at that revision."""
         await self._write(key, b"", revision, operation="DEL")
 
     async def purge(self, key: str) -> None:
@@ -193,18 +193,18 @@ class Bucket:
         return ack.sequence or 1
 
     async def history(self, key: str) -> list[Entry]:
-        """The retained revisions of a key, oldest first, including deletions."""
+        """Returns the retained revisions of a key, oldest first, including deletions."""
         async with Watch(self, self._subject(key), history=True, follow=False) as watch:
             return [entry async for entry in watch]
 
     async def keys(self, keys: str = ">") -> list[str]:
-        """The keys that have a value and match the pattern, sorted."""
+        """Returns the keys that have a value and match the pattern, in sorted order."""
         async with Watch(self, self._filter(keys), follow=False) as watch:
             has_value = {entry.key: entry.value is not None async for entry in watch}
         return sorted(key for key, exists in has_value.items() if exists)
 
     async def compact(self) -> int:
-        """Removes the markers and history of deleted keys, which expire a second later. Returns how many keys."""
+        """Removes the history and markers of deleted keys, and returns their number. The markers expire in a second."""
         markers: dict[str, int] = {}
         async with Watch(self, self._filter(">"), history=True, follow=False) as watch:
             async for entry in watch:
@@ -224,17 +224,17 @@ class Bucket:
         return removed
 
     def watch(self, keys: str = ">", *, from_now: bool = False, history: bool = False) -> Watch:
-        """The current values of the matching keys, and then every change.
+        """Returns a watch that yields the current values of the matching keys, and then every change.
 
-        `from_now` skips the current values: changes count from when the watch connects. `history` starts with every
-        retained revision instead.
+        `from_now` skips the current values and reports changes from the moment the watch connects. `history` starts
+        with every retained revision instead.
         """
         if from_now and history:
             raise invalid("from_now and history exclude each other")
         return Watch(self, self._filter(keys), from_now=from_now, history=history)
 
     def lock(self, name: str, *, lease: Span = 10) -> Lock:
-        """A lock stored under this key. Acquire it with `with` or `acquire`."""
+        """Returns a lock that is stored under this key. Acquire it with `with` or `acquire`."""
         self._subject(name)
         return Lock(self, self._connection, name, lease)
 

@@ -20,7 +20,7 @@ Place = tuple[int, int]
 """Shard and sequence."""
 
 # How long redeliveries of a message are dropped after a late ack.
-_LATE_ACK_SECONDS = 60.0
+_LATE_REDELIVERY_LIMIT = 60.0
 # Fractions of the ack wait. A stale message is returned or extended; a lost one may be with another client. The margin
 # covers the time between the start of the server's ack wait and the message's arrival.
 _STALE, _LOST = 2 / 3, 0.9
@@ -82,7 +82,7 @@ class Buffer(Generic[D]):
         return len(self._waiting)
 
     def add(self, messages: Iterable[D], age: float = 0.0) -> None:
-        """`age` is the part of their ack wait that has passed."""
+        """Appends messages. `age` is the part of their ack wait that has already elapsed."""
         now = time.monotonic()
         with self._lock:
             for message in messages:
@@ -101,7 +101,7 @@ class Buffer(Generic[D]):
                         self.gate.arrived(message, self._expired_before(now))
 
     def take(self, worker: object) -> D | None:
-        """The next message that still belongs to this client and that this task or thread may process."""
+        """Removes and returns the next message that still belongs to this client and that `worker` may process."""
         with self._lock:
             now = time.monotonic()
             for position, message in enumerate(self._waiting):
@@ -123,7 +123,7 @@ class Buffer(Generic[D]):
             self._hold(message)
 
     def hold_again(self, places: list[Place]) -> None:
-        """A cumulative ack has failed. If the application repeats it, it covers these messages again."""
+        """Restores the messages of a failed cumulative ack, so that a repeated ack covers them again."""
         with self._lock:
             self._held = {**dict.fromkeys(places, (0, math.inf)), **self._held}
 
@@ -165,7 +165,7 @@ class Buffer(Generic[D]):
         return self.in_order and stale_at is not None and stale_at <= self._lost_before(time.monotonic())
 
     def extended(self) -> None:
-        """The server has confirmed the extension of what `stale` returned. It counts only if it came in time."""
+        """Applies a confirmed extension to the messages that `stale` returned, unless they have expired since."""
         with self._lock:
             since, found = self._extending or (0.0, [])
             self._extending = None
@@ -201,7 +201,7 @@ class Buffer(Generic[D]):
             return self._remove(lambda message: message.ordering_key in keys)
 
     def abandoned(self) -> list[D]:
-        """Removes the messages behind one that was not settled in time, so that the server redelivers that first."""
+        """Removes the messages that follow an expired one of the same key, so that it is redelivered first."""
         with self._lock:
             keys = self.gate.expire(self._expired_before(time.monotonic())) if self.gate else None
             return self._remove(lambda message: message.ordering_key in keys) if keys else []
@@ -222,7 +222,7 @@ class Buffer(Generic[D]):
             return freed
 
     def ungranted(self, whole: int) -> None:
-        """A new session has no credit yet."""
+        """Resets the credit for a new session."""
         with self._lock:
             self.freed = max(whole - len(self._waiting), 0)
 
@@ -265,7 +265,7 @@ class Buffer(Generic[D]):
             del self._late[first]
         for at, attempt in done.items():
             self._late.pop(at, None)
-            self._late[at] = (attempt, now + _LATE_ACK_SECONDS)
+            self._late[at] = (attempt, now + _LATE_REDELIVERY_LIMIT)
         self._remove(lambda message: message.attempt > done.get(message.at, message.attempt))
 
     def reset(self) -> None:
@@ -278,10 +278,10 @@ class Buffer(Generic[D]):
             self.gate = None
 
     def disconnected(self, unconfirmed: set[Place], *, is_exclusive: bool) -> None:
-        """The session has ended, and the acks of these messages will be sent again.
+        """Handles the end of a session. The acks of the `unconfirmed` messages will be resent.
 
-        Prefetched messages stay with this client until their ack wait is over, except those of an exclusive consumer,
-        which the server redelivers at once.
+        Prefetched messages stay with this client until their ack wait expires, except those of an exclusive consumer,
+        which the server redelivers immediately.
         """
         with self._lock:
             if is_exclusive:

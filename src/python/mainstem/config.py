@@ -33,14 +33,14 @@ class ConnectionState(str, Enum):
     """The client has not been used yet."""
     CONNECTED = "connected"
     DISCONNECTED = "disconnected"
-    """The client reconnects for the next call, or at once if it has an `on_state_change` callback."""
+    """The client reconnects on the next call, or immediately if it has an `on_state_change` callback."""
     CLOSED = "closed"
 
     __str__ = str.__str__
 
 
 class ClientSettings(TypedDict, total=False):
-    """How a client reaches its cluster."""
+    """The connection settings of a client."""
 
     namespace: str
     """The namespace of every stream that the client names. Default: `default`."""
@@ -102,9 +102,9 @@ class Config:
             raise TypeError(f"Client() got an unexpected keyword argument {next(iter(unknown))!r}")
         names = _addresses(servers)
         if (tls_cert is None) != (tls_key is None):
-            raise invalid("tls_cert and tls_key belong together")
+            raise invalid("tls_cert and tls_key must be given together")
         if not (isinstance(cluster, str) and all("!" <= letter <= "~" for letter in cluster)):
-            raise invalid(f"{cluster!r} is not the name of a cluster")
+            raise invalid(f"{cluster!r} is not a valid cluster name")
         credentials = None
         if tls or tls_ca is not None or tls_cert is not None or tls_server_name is not None:
             roots = _system_roots() if tls_ca is None else _pem(tls_ca)
@@ -128,14 +128,14 @@ def _addresses(servers: str | Iterable[str]) -> tuple[str, ...]:
         names = tuple(name.strip() for name in (servers.split(",") if isinstance(servers, str) else servers))
     except (TypeError, AttributeError):
         raise invalid(
-            f"{servers!r} is not the address of a server: write 'HOST:PORT', such as {DEFAULT_SERVER!r}"
+            f"{servers!r} is not a valid server address: use 'HOST:PORT', such as {DEFAULT_SERVER!r}"
         ) from None
     for name in names:
         host, colon, port = name.rpartition(":")
         if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65_536) or "/" in name:
-            raise invalid(f"{name!r} is not the address of a server: write HOST:PORT, such as {DEFAULT_SERVER}")
+            raise invalid(f"{name!r} is not a valid server address: use HOST:PORT, such as {DEFAULT_SERVER}")
     if not names:
-        raise invalid("no server is given")
+        raise invalid("no server address is configured")
     return names
 
 

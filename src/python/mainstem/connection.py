@@ -1,7 +1,7 @@
-"""Selects a server, and retries calls where that is safe.
+"""Server selection, node discovery and retries.
 
-A client starts with the addresses that it was given, and learns the cluster's other nodes from the first server that
-responds. Any node accepts any request, so one address is used until it fails.
+A client starts with its configured addresses and discovers the other nodes from the first server that responds. Any
+node accepts any request, so the client uses one address until it fails.
 """
 
 from __future__ import annotations
@@ -32,48 +32,48 @@ __all__ = ["ClientSettings", "Connection", "Repeat", "after_all", "close_all", "
 
 _log = logging.getLogger(__name__)
 
-_LEARN_SECONDS = 60.0
-_SILENT_SECONDS = 2.0
+_DISCOVERY_INTERVAL = 60.0
+_PROBE_TIMEOUT = 2.0
 _ADDRESSES_MAX = 256
-# Reasons that say only that nothing answers there.
-_SILENCE = {"UNREACHABLE", "CONNECTION_LOST", "TIMED_OUT", "STOPPING", "GO_AWAY", "NOT_THIS_CLUSTER"}
-_AGAIN_IF_NOT_DONE = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
-_AGAIN_IF_SAFE = {*_AGAIN_IF_NOT_DONE, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
-_FOLLOW = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
-_FOLLOW |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
+# Reasons that mean that the server is unreachable, unresponsive or shutting down.
+_CONNECTION_FAILURES = {"UNREACHABLE", "CONNECTION_LOST", "TIMED_OUT", "STOPPING", "GO_AWAY", "NOT_THIS_CLUSTER"}
+_RETRY_IF_NO_EFFECT = {StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED}
+_RETRY_IF_IDEMPOTENT = {*_RETRY_IF_NO_EFFECT, StatusCode.UNKNOWN, StatusCode.CANCELLED, StatusCode.INTERNAL}
+_REDIRECTED_METHODS = {method.path for method in (rpc.PUBLISH, rpc.GET, rpc.GET_MANY)}
+_REDIRECTED_METHODS |= {rpc.PUBLISH_SESSION.path, rpc.READ_SESSION.path}
 
 
 class Repeat(Enum):
-    """Whether a call whose outcome is unknown may be sent again."""
+    """Whether a call with an unknown outcome can be retried safely."""
 
     SAFE = auto()
-    """It changes nothing, or the server knows it again."""
+    """The call is read-only, or the server deduplicates it."""
     BY_ID = auto()
-    """A publish whose messages have ids. A refusal does not say that an earlier attempt was not stored."""
+    """A publish whose messages have IDs. Even after a rejection, an earlier attempt may have been stored."""
     UNSAFE = auto()
-    """It might be carried out twice."""
+    """A retry could apply the call twice."""
 
 
 def may_repeat(error: MainstemError, repeat: Repeat = Repeat.SAFE) -> bool:
-    """Whether a call that failed like this can be sent again without asking anybody."""
+    """Returns whether a call that failed with this error should be retried automatically."""
     if error.retry is Retry.DID_NOT_HAPPEN:
-        return error.code in _AGAIN_IF_NOT_DONE and error.reason != "STREAM_FULL"
-    return error.retry is Retry.MAY_HAVE_HAPPENED and repeat is not Repeat.UNSAFE and error.code in _AGAIN_IF_SAFE
+        return error.code in _RETRY_IF_NO_EFFECT and error.reason != "STREAM_FULL"
+    return error.retry is Retry.MAY_HAVE_HAPPENED and repeat is not Repeat.UNSAFE and error.code in _RETRY_IF_IDEMPOTENT
 
 
 class Connection(Live):
-    """Shared by everything that is made from one client."""
+    """Connection state shared by a client and all objects created from it."""
 
-    def __init__(self, config: Config, *, is_led: bool = False) -> None:
-        """`is_led`: it belongs to another connection, which an error has sent to this cluster."""
+    def __init__(self, config: Config, *, is_redirect: bool = False) -> None:
+        """`is_redirect` marks a connection that another one created to follow a redirect to a linked cluster."""
         self.config = config
-        self._is_led = is_led
+        self._is_redirect = is_redirect
         self._addresses = [Address(name, given=True) for name in dict.fromkeys(config.servers)]
         self._current = self._addresses[0]
         self._leaders: dict[str, Address] = {}
         self._linked: dict[str, Connection] = {}
         self._cluster_id = ""
-        self._learned_at = -_LEARN_SECONDS
+        self._discovered_at = -_DISCOVERY_INTERVAL
         self._has_version_2 = False
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -83,11 +83,11 @@ class Connection(Live):
         self._reported = ConnectionState.IDLE
 
     def check_loop(self) -> None:
-        """A client belongs to the event loop in which it is first used."""
+        """Binds the client to the event loop in which it is first used, and rejects use from any other."""
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
-            if not self._is_led:
+            if not self._is_redirect:
                 _connections.add(self)
                 if self.config.on_state_change:
                     self._monitor = keep(loop.create_task(self._watch_state()))
@@ -101,7 +101,7 @@ class Connection(Live):
             )
 
     async def close(self, timeout: float) -> None:
-        """Ends all calls and sessions: first those that the program has left open."""
+        """Closes the objects that the application has left open, and then all connections."""
         if self._closed:
             return
         if self._loop:
@@ -131,7 +131,7 @@ class Connection(Live):
         return ConnectionState.CONNECTED if is_connected else ConnectionState.DISCONNECTED
 
     async def _watch_state(self) -> None:
-        """Stays connected, also while the client is idle, and reports each change."""
+        """Keeps the client connected even while it is idle, and reports each state change."""
         backoff, failures = Backoff(), 0
         while not self._closed:
             address = self._current
@@ -151,7 +151,7 @@ class Connection(Live):
                 await self._report(ConnectionState.DISCONNECTED)
 
     async def _report(self, state: ConnectionState) -> None:
-        if self._is_led or not self.config.on_state_change or self._reported in (state, ConnectionState.CLOSED):
+        if self._is_redirect or not self.config.on_state_change or self._reported in (state, ConnectionState.CLOSED):
             return
         self._reported = state
         try:
@@ -168,28 +168,28 @@ class Connection(Live):
         """The addresses in use."""
         return [address.name for address in self._addresses if address.wanted]
 
-    # ---- which server
+    # ---- server selection
 
     def _choose(self, stream: str) -> Address:
         return self._leaders.get(stream, self._current)
 
     def follow(self, stream: str, leader: types.ShardLeader) -> None:
-        """Sends what is about this stream to its leader, until that fails."""
+        """Routes requests for this stream to its leader until that address fails."""
         address = self._find(leader.address)
         if stream and address and not address.has_failed:
             if len(self._leaders) >= 4_096:
                 self._leaders.clear()
             self._leaders[stream] = address
 
-    def _toward(self, error: MainstemError, path: str) -> Connection | None:
-        """The linked cluster that an error names. Only publishes and reads go there by themselves."""
+    def _redirect_target(self, error: MainstemError, path: str) -> Connection | None:
+        """Returns a connection to the linked cluster that an error names. Only publishes and reads are redirected."""
         cluster = error.metadata.get("cluster")
-        if not cluster or path not in _FOLLOW or self._is_led or self._closed:
+        if not cluster or path not in _REDIRECTED_METHODS or self._is_redirect or self._closed:
             return None
         if cluster not in self._linked:
-            # Repetitions begin here again: the stream may move meanwhile.
+            # Retries start from this connection, because the stream may move again.
             config = replace(self.config, cluster=cluster, learn=False, retry_for=0.0)
-            self._linked[cluster] = Connection(config, is_led=True)
+            self._linked[cluster] = Connection(config, is_redirect=True)
         linked = self._linked[cluster]
         # It calls the same nodes as this connection.
         linked._cluster_id = self._cluster_id
@@ -211,10 +211,10 @@ class Connection(Live):
         return self._addresses[-1]
 
     def move_on(self, address: Address, error: MainstemError) -> None:
-        """The next attempt goes to the node that the error names, or else to another address."""
-        if error.reason in _SILENCE:
+        """Records a failure. The next attempt goes to the node that the error names, or else to another address."""
+        if error.reason in _CONNECTION_FAILURES:
             address.failed_at = time.monotonic()
-            self._learned_at = min(self._learned_at, time.monotonic() - _LEARN_SECONDS + 1)
+            self._discovered_at = min(self._discovered_at, time.monotonic() - _DISCOVERY_INTERVAL + 1)
         self._leaders = {stream: leader for stream, leader in self._leaders.items() if leader is not address}
         if self._current is not address:
             return
@@ -227,7 +227,7 @@ class Connection(Live):
         self._current = next((a for a in others if not a.has_failed), others[0] if others else address)
 
     def take_nodes(self, nodes: Iterable[types.ServerNode]) -> None:
-        """Uses these nodes of the cluster, and the addresses that were given."""
+        """Replaces the discovered addresses with those of these nodes. Configured addresses stay in use."""
         names = {node.client_address for node in nodes if node.client_address}
         if names and self.config.learn:
             for name in names:
@@ -235,28 +235,28 @@ class Connection(Live):
             for address in self._addresses:
                 address.wanted = address.given or address.name in names
 
-    async def _learn(self, address: Address) -> None:
-        if not self.config.learn or time.monotonic() - self._learned_at < _LEARN_SECONDS:
+    async def _discover_nodes(self, address: Address) -> None:
+        if not self.config.learn or time.monotonic() - self._discovered_at < _DISCOVERY_INTERVAL:
             return
-        self._learned_at = time.monotonic()
-        info = await self._look(address)
+        self._discovered_at = time.monotonic()
+        info = await self._probe(address)
         if info and address.given:
             self._cluster_id = info.cluster_id
         if info and info.cluster_id == self._cluster_id:
             self.take_nodes(info.nodes)
 
-    async def _look(self, address: Address) -> admin.GetServerInfoResponse | None:
-        """What the server says of itself; None: it does not answer."""
+    async def _probe(self, address: Address) -> admin.GetServerInfoResponse | None:
+        """Returns the server's info, or None if it does not respond."""
         try:
             return await self._own_info(address)
         except MainstemError:
             return None
 
     async def _own_info(self, address: Address) -> admin.GetServerInfoResponse:
-        return await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS, here=True)
+        return await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT, here=True)
 
     async def _check_forwarding(self, address: Address) -> None:
-        """An older server would carry out a call for a linked cluster in its own."""
+        """Checks that the server can forward calls. An older server would execute them in its own cluster."""
         if not self.config.cluster or time.monotonic() < address.forwards_until:
             return
         try:
@@ -264,21 +264,23 @@ class Connection(Live):
         except MainstemError as error:
             raise error.copy(retry=Retry.DID_NOT_HAPPEN) if may_repeat(error) else error from None
         if "linked-clusters" not in info.features:
-            message = f"node {info.node_name!r} is too old to pass calls on to other clusters"
+            message = f"node {info.node_name!r} is too old to forward calls to other clusters"
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
-        address.forwards_until = time.monotonic() + _LEARN_SECONDS
+        address.forwards_until = time.monotonic() + _DISCOVERY_INTERVAL
 
-    async def _needs_version_2(self, address: Address, what: str) -> None:
-        """An older server would ignore that part of a request: for it, removing one message is a purge of all."""
-        info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _SILENT_SECONDS)
+    async def _require_version_2(self, address: Address, what: str) -> None:
+        """Checks for cluster version 2. An older server would ignore new fields, and could purge all messages."""
+        info = await self._unary(address, rpc.SERVER_INFO, admin.GetServerInfoRequest(), _PROBE_TIMEOUT)
         if "cluster-version-2" not in info.features:
-            message = f"node {info.node_name!r} is too old for {what}, and was not asked: upgrade every node first"
+            message = (
+                f"node {info.node_name!r} is too old for {what}, so the request was not sent: upgrade every node first"
+            )
             raise error_of(message, "UNIMPLEMENTED", Retry.CANNOT_WORK.value, StatusCode.UNIMPLEMENTED)
         self._has_version_2 = info.cluster_version >= 2
 
     async def answers(self, address: Address) -> bool:
-        """Whether the server answers anything."""
-        return await self._look(address) is not None
+        """Returns whether the server responds to a probe."""
+        return await self._probe(address) is not None
 
     # ---- calls
 
@@ -295,7 +297,7 @@ class Connection(Live):
         channel = link.channel
         if why := await link.connect(self.config.timeout):
             raise Unavailable(
-                f"no server answers at {', '.join(self.servers)}: {why}",
+                f"cannot reach a server at {', '.join(self.servers)}: {why}",
                 reason="UNREACHABLE",
                 retry=Retry.DID_NOT_HAPPEN,
                 code=StatusCode.UNAVAILABLE,
@@ -303,7 +305,7 @@ class Connection(Live):
         return channel
 
     def _metadata(self, address: Address, *, here: bool = False) -> tuple[tuple[str, str], ...]:
-        """A server at an address that was learned is only talked to if it belongs to the cluster."""
+        """Returns the request headers. A discovered address gets the cluster ID, so that other clusters reject it."""
         if self.config.cluster and not here:
             return (("mainstem-cluster", self.config.cluster),)
         return (("mainstem-cluster-id", self._cluster_id),) if self._cluster_id and not address.given else ()
@@ -311,7 +313,7 @@ class Connection(Live):
     async def _unary(
         self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float, *, here: bool = False
     ) -> A:
-        """`here`: for the server itself, also if the client's calls are for a linked cluster."""
+        """Makes one attempt. `here` addresses the server itself even if this connection targets a linked cluster."""
         if not here:
             await self._check_forwarding(address)
         channel = await self._ready(address)
@@ -334,13 +336,13 @@ class Connection(Live):
     def _closed_or(self, error: MainstemError) -> MainstemError:
         return closed("client", Retry.MAY_HAVE_HAPPENED) if self._closed else error
 
-    async def _unless_silent(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float) -> A:
-        """A call that is given up early if its server answers nothing else either: another one may."""
+    async def _unary_with_probe(self, address: Address, method: rpc.Unary[Q, A], request: Q, timeout: float) -> A:
+        """Makes one attempt, aborting it early if the server fails a probe so that another server can be tried."""
         call = asyncio.ensure_future(self._unary(address, method, request, timeout))
         try:
-            while not (await asyncio.wait({call}, timeout=_SILENT_SECONDS))[0]:
+            while not (await asyncio.wait({call}, timeout=_PROBE_TIMEOUT))[0]:
                 if not await self.answers(address) and not call.done():
-                    raise lost(f"the server at {address.name} does not answer")
+                    raise lost(f"the server at {address.name} is not responding")
             return call.result()
         finally:
             call.cancel()
@@ -357,21 +359,22 @@ class Connection(Live):
         newer: str = "",
         earlier: tuple[float, float] | None = None,
     ) -> A:
-        """Makes a call, and repeats it where that is safe. Every address is tried at least once.
+        """Makes a call, retrying when that is safe. Every address is tried at least once.
 
-        `wait`: how much longer than usual the answer may take. `again` is called before a repetition of a call that may
-        have happened, with the seconds since the first attempt. `newer`: what in the request came with cluster
-        version 2. `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
+        - `wait`: seconds to add to the timeout.
+        - `again`: called with the seconds since the first attempt, before retrying an unknown outcome.
+        - `newer`: describes the part of the request that requires cluster version 2.
+        - `earlier`: the monotonic and wall-clock time of an earlier request that may have had the same effect.
         """
-        begun, wall = earlier or (time.monotonic(), time.time())
+        started, wall = earlier or (time.monotonic(), time.time())
         backoff, tried, may_have = Backoff(), 0, earlier is not None
         first: MainstemError | None = None
 
         def repeated(_: float = 0.0) -> None:
-            """Also for the attempts in a linked cluster: the age counts from the first one here."""
+            """Reports the time since the first attempt, including for retries in a linked cluster."""
             if again:
-                # One clock stands still while the machine sleeps, the other may be set.
-                again(max(time.monotonic() - begun, time.time() - wall))
+                # The monotonic clock stops during system suspend, and the wall clock can be set back.
+                again(max(time.monotonic() - started, time.time() - wall))
 
         while True:
             if may_have:
@@ -379,62 +382,62 @@ class Connection(Live):
             address = self._choose(stream)
             tried += 1
             is_last = tried >= len(self.servers)
-            attempt = self._unary if repeat is Repeat.UNSAFE or is_last else self._unless_silent
+            attempt = self._unary if repeat is Repeat.UNSAFE or is_last else self._unary_with_probe
             try:
-                # Publishes are many: nobody is asked any more once the version was seen in force.
+                # Publishes are frequent, so skip the check once version 2 is known to be active.
                 if newer and not (self._has_version_2 and method.path == rpc.PUBLISH.path):
-                    await self._needs_version_2(address, newer)
+                    await self._require_version_2(address, newer)
                 try:
                     answer = await attempt(address, method, request, self.config.timeout + wait)
                 except MainstemError as error:
-                    linked = self._toward(error, method.path)
+                    linked = self._redirect_target(error, method.path)
                     if not linked:
                         raise
                     there = linked.call(method, request, repeat=repeat, stream=stream, again=repeated, newer=newer)
-                    answer = await _followed(there)
+                    answer = await _await_redirected(there)
             except MainstemError as error:
                 self.move_on(address, error)
                 if not may_repeat(error, repeat):
                     raise after_all(error, repeat, may_have) from None
                 may_have = may_have or error.retry is Retry.MAY_HAVE_HAPPENED
-                # What one server has answered explains more than the silence of the next.
-                if first is None or first.reason in _SILENCE:
+                # An error from a server is more informative than a later connection failure.
+                if first is None or first.reason in _CONNECTION_FAILURES:
                     first = error
                 if is_last:
                     pause = backoff.next()
-                    if time.monotonic() - begun + pause >= self.config.retry_for:
+                    if time.monotonic() - started + pause >= self.config.retry_for:
                         raise after_all(first, repeat, may_have) from None
                     await asyncio.sleep(pause)
             else:
                 address.failed_at = -AVOID_SECONDS
-                await self._learn(address)
+                await self._discover_nodes(address)
                 return answer
 
     async def open(
         self, method: rpc.Streaming[Q, A], first: Callable[[], Q], stream: str, retry_for: float
     ) -> tuple[Session[Q, A], A]:
-        """Opens a session, with retries where they can help. Returns it with its first frame, `opened`."""
-        begun, backoff, tried = time.monotonic(), Backoff(), 0
+        """Opens a session, retrying after retryable errors. Returns the session and its first frame, `opened`."""
+        started, backoff, tried = time.monotonic(), Backoff(), 0
         while True:
             tried += 1
             try:
                 return await self._open_once(method, first(), stream)
             except MainstemError as error:
-                if linked := self._toward(error, method.path):
+                if linked := self._redirect_target(error, method.path):
                     return await linked.open(method, first, stream, retry_for)
                 if not may_repeat(error):
                     raise
                 if tried < len(self.servers) or error.reason == "CONNECTION_FULL":
                     continue
                 pause = backoff.next()
-                if time.monotonic() - begun + pause >= retry_for:
+                if time.monotonic() - started + pause >= retry_for:
                     raise
                 await asyncio.sleep(pause)
 
     async def _open_once(self, method: rpc.Streaming[Q, A], first: Q, stream: str) -> tuple[Session[Q, A], A]:
         address = self._choose(stream)
         self._check_usable()
-        # Counted at once, so that sessions that open concurrently do not all choose the same connection.
+        # Register the session now, so that sessions that open concurrently do not all choose the same connection.
         link = address.session_link(self.config)
         session: Session[Q, A] = Session(self, address, link)
         try:
@@ -445,25 +448,25 @@ class Connection(Live):
                 self.move_on(address, error)
                 raise
             await session.start(channel, method, first, self._metadata(address))
-            answer = await within(session.receive(_SILENT_SECONDS), self.config.timeout)
+            answer = await within(session.receive(_PROBE_TIMEOUT), self.config.timeout)
         except BaseException as error:
             if isinstance(error, asyncio.TimeoutError) and not isinstance(error, MainstemError):
-                raise session.failed(lost("the server did not open the session")) from None
+                raise session.failed(lost("timed out while opening the session")) from None
             session.cancel()
             raise
         kind = None if answer is None else answer.WhichOneof("frame")
         if answer is None or kind == "go_away":
             raise session.failed(
-                lost("the server ended the session before it began") if answer is None else away(answer)
+                lost("the server closed the session before opening it") if answer is None else away(answer)
             )
         if kind != "opened":
             session.cancel()
-            raise MainstemError("the session did not begin with `opened`", reason="BAD_ANSWER")
+            raise MainstemError("the first frame of the session was not `opened`", reason="BAD_ANSWER")
         address.failed_at = -AVOID_SECONDS
         session.name = f"{method.path.rpartition('/')[2]} of {stream}"
         _log.info("%s is connected to %s", session.name, address.name)
         try:
-            await self._learn(address)
+            await self._discover_nodes(address)
         except BaseException:
             session.cancel()
             raise
@@ -481,23 +484,23 @@ async def close_all(timeout: float) -> None:
 
 
 def after_all(error: MainstemError, repeat: Repeat, may_have: bool) -> MainstemError:
-    """The error of a call of which an earlier attempt may have happened, whatever the last one says."""
+    """Returns the error to raise after the last attempt. `may_have`: an earlier attempt may have taken effect."""
     denies = error.retry is Retry.DID_NOT_HAPPEN or (repeat is Repeat.BY_ID and error.retry is Retry.CANNOT_WORK)
     return error.copy(retry=Retry.MAY_HAVE_HAPPENED) if may_have and denies else error
 
 
-async def _followed(call: Coroutine[Any, Any, A]) -> A:
-    """A call to the linked cluster that an error has named."""
+async def _await_redirected(call: Coroutine[Any, Any, A]) -> A:
+    """Awaits a call that was redirected to a linked cluster."""
     try:
         answer = await call
     except MainstemError as error:
         if error.reason != "STREAM_IS_MIRROR":
             raise
-        # It has moved on already.
+        # The stream has moved again, so make the error retryable.
         moved = error.copy(retry=Retry.DID_NOT_HAPPEN if error.retry is Retry.CANNOT_WORK else None)
         moved.code = StatusCode.UNAVAILABLE
         raise moved from None
-    # A leader there is not a node to call.
+    # The leader belongs to the linked cluster, so this client must not connect to it.
     untyped: Any = answer
     untyped.ClearField("leader")
     return answer

@@ -53,7 +53,7 @@ async def ack(message: Delivered, *, confirm: bool = False) -> None:
 
 
 async def nak(message: Delivered, delay: Span | None = None) -> None:
-    """Requests redelivery after `delay`. Default: the consumer's back-off for this attempt, or at once without one."""
+    """Requests redelivery after `delay`. Default: the consumer's back-off for this attempt, or no delay."""
     delay_us = message.retry_delay_us if delay is None else span_us(delay, "delay")
     await message._tie.feed.answer([message], wire.ACK_KIND_RETURN, delay_us=delay_us)
 
@@ -84,7 +84,7 @@ class DeadLetter(Delivered):
 
 
 class Delivery(Delivered):
-    """A message of a consumer. It is redelivered unless it is acknowledged."""
+    """A message delivered by a consumer. It is redelivered unless it is acknowledged."""
 
     __slots__ = ()
 
@@ -95,7 +95,7 @@ class Delivery(Delivered):
 
 
 class Consumer(Live, Generic[D]):
-    """The messages of a consumer. Created by `Client.consumer`.
+    """A client of a consumer, with at-least-once delivery. Created by `Client.consumer`.
 
     Iteration, `next` and `subscribe` keep a session open, on which messages arrive as they are stored. `fetch` requests
     a batch without a session.
@@ -163,7 +163,7 @@ class Consumer(Live, Generic[D]):
         return None if message is None else self._given(message)
 
     def take(self) -> D | None:
-        """A prefetched message, without waiting. Can be called from any thread."""
+        """Returns a prefetched message or None, without waiting. Can be called from any thread."""
         message = self._feed.take(threading.get_ident())
         return None if message is None else self._given(message)
 
@@ -217,8 +217,8 @@ class Consumer(Live, Generic[D]):
     async def close(self, *, timeout: Span = CLOSE_SECONDS) -> None:
         """Waits until a quorum has stored every ack, and ends the session.
 
-        The session's unacknowledged messages go to other clients at once. Raises an error if acks are not confirmed
-        within the `timeout`: their messages may be redelivered.
+        The session's unacknowledged messages are redelivered to other clients immediately. Raises an error if acks are
+        not confirmed within `timeout`, in which case their messages may be redelivered.
         """
         await self._feed.close(span_us(timeout, "timeout") / 1e6)
 

@@ -57,7 +57,7 @@ class Dispatcher(Feed[D]):
     # ---- taking messages
 
     def take(self, worker: object) -> D | None:
-        """A prefetched message. Can be called from any thread."""
+        """Returns a prefetched message or None. Can be called from any thread."""
         if self.is_stopped:
             return None
         message = self.buffer.take(worker)
@@ -110,7 +110,7 @@ class Dispatcher(Feed[D]):
             raise invalid(f"fetch returns 1-1000 messages at a time, not {count}")
         if self.is_stopped:
             return []
-        # A task of its own, which `stop` and `close` cancel.
+        # Use a separate task, so that `stop` and `close` can cancel it.
         task = asyncio.create_task(self._fetch(count, time.monotonic() + wait))
         self._fetches.add(task)
         try:

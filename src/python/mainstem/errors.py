@@ -1,4 +1,4 @@
-"""The errors of the client. Each says what went wrong (`reason`) and whether to try again (`retry`)."""
+"""The client's exceptions. Each has a stable `reason` and a `retry` class."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ _TIMED_OUT = "TIMED_OUT"
 
 
 class Retry(str, Enum):
-    """Whether a failed operation happened, and so whether to try again."""
+    """Whether a failed operation may have taken effect, and whether a retry can succeed."""
 
     DID_NOT_HAPPEN = "did_not_happen"
-    """Nothing was changed: try again."""
+    """The operation had no effect and is safe to retry."""
     MAY_HAVE_HAPPENED = "may_have_happened"
-    """The outcome is unknown: try again only with the same message id, or if repeating does no harm."""
+    """The outcome is unknown. Retry only with the same message ID, or if the operation is idempotent."""
     CANNOT_WORK = "cannot_work"
-    """The request has to change first."""
+    """The request cannot succeed unless it is changed."""
 
     __str__ = str.__str__
 
 
 class MainstemError(Exception):
-    """A failed operation. Every error that this package raises on purpose is one."""
+    """A failed operation. This is the base class of the package's exceptions."""
 
     def __init__(
         self,
@@ -44,10 +44,10 @@ class MainstemError(Exception):
         super().__init__(message)
         self.message = message
         self.reason = reason
-        """A stable word; docs/reference/errors.md lists those of the server."""
+        """A stable, machine-readable reason. The server's reasons are listed in docs/reference/errors.md."""
         self.retry = retry
         self.metadata: Mapping[str, str] = dict(metadata or {})
-        """What the server adds, such as `leader` and `actual`."""
+        """Details from the server, such as `leader` and `actual`."""
         self.code = code
         """The gRPC status code, if a server or a connection is the cause."""
         self.outcomes: Sequence[object] = ()
@@ -60,7 +60,7 @@ class MainstemError(Exception):
         return _restore, (type(self), self.message, self.__dict__)
 
     def copy(self, *, retry: Retry | None = None, message: str | None = None) -> MainstemError:
-        """The same error with another retry class or text."""
+        """Returns a copy, optionally with another retry class or message."""
         same = _restore(type(self), message or self.message, self.__dict__)
         same.message = message or self.message
         same.retry = retry or self.retry
@@ -75,31 +75,31 @@ def _restore(kind: type[MainstemError], message: str, state: dict[str, object]) 
 
 
 class InvalidArgument(MainstemError, ValueError):
-    """A value makes no sense: the client or the server refused it."""
+    """The client or the server rejected an invalid value."""
 
 
 class NotFound(MainstemError):
-    """There is no such thing."""
+    """The resource does not exist."""
 
 
 class StreamNotFound(NotFound):
-    """There is no such stream, or none that takes the subject."""
+    """The stream does not exist, or no stream matches the subject."""
 
 
 class MessageNotFound(NotFound):
-    """The message was never there, or is no longer stored."""
+    """The message never existed or is no longer stored."""
 
 
 class ConsumerNotFound(NotFound):
-    """There is no such consumer."""
+    """The consumer does not exist."""
 
 
 class AlreadyExists(MainstemError):
-    """Something else has the name, or the subjects."""
+    """The name or the subjects are already in use."""
 
 
 class ExpectationFailed(MainstemError):
-    """The condition of a publish did not hold; `actual` is the sequence that was found."""
+    """A precondition of a publish failed. `actual` is the actual sequence."""
 
     @property
     def actual(self) -> int | None:
@@ -108,7 +108,7 @@ class ExpectationFailed(MainstemError):
 
 
 class StreamFull(MainstemError):
-    """The stream has reached a limit and discards new messages."""
+    """The stream has reached a limit and its discard policy rejects new messages."""
 
 
 class ProducerFenced(MainstemError):
@@ -116,11 +116,11 @@ class ProducerFenced(MainstemError):
 
 
 class LockLost(MainstemError):
-    """The lease of a lock ended before the lock was released, so another client may have held it meanwhile."""
+    """The lease expired before the lock was released, so another client may have held the lock."""
 
 
 class Truncated(MainstemError):
-    """Messages were removed before they were read. Reading can go on behind them."""
+    """Messages were deleted before they were read. Reading can continue after the gap."""
 
     shard: int
     first: int
@@ -128,15 +128,15 @@ class Truncated(MainstemError):
 
 
 class Unavailable(MainstemError):
-    """No server answers, or none can serve the request now."""
+    """No server is reachable, or none can serve the request at the moment."""
 
 
 class TimedOut(MainstemError, TimeoutError):
-    """There was no answer in time."""
+    """The operation timed out."""
 
 
 class Unsupported(MainstemError):
-    """The server does not know the request: it may be older than the client."""
+    """The server does not support the request. It may be older than the client."""
 
 
 class Closed(MainstemError):
@@ -164,8 +164,8 @@ _BY_CODE: dict[StatusCode, type[MainstemError]] = {
     StatusCode.DEADLINE_EXCEEDED: TimedOut,
     StatusCode.UNIMPLEMENTED: Unsupported,
 }
-# An answer that Mainstem did not give says with these codes that the request itself is refused.
-_REFUSALS = {
+# Codes that mean a permanent rejection when the status did not come from Mainstem.
+_PERMANENT_CODES = {
     StatusCode.INVALID_ARGUMENT,
     StatusCode.NOT_FOUND,
     StatusCode.ALREADY_EXISTS,
@@ -183,7 +183,7 @@ _CODES = {code.value[0]: code for code in StatusCode}
 def error_of(
     message: str, reason: str, retry: str, code: StatusCode | int, metadata: Mapping[str, str] | None = None
 ) -> MainstemError:
-    """An error of the class that its reason or code has."""
+    """Creates an exception of the class that corresponds to the reason or code."""
     if isinstance(code, int):
         code = _CODES.get(code, StatusCode.UNKNOWN)
     kind = _BY_REASON.get(reason) or _BY_CODE.get(code, MainstemError)
@@ -195,7 +195,7 @@ def error_of(
 
 
 def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
-    """The error that a failed call stands for."""
+    """Converts a gRPC error."""
     code, message = error.code(), error.details() or "the call failed"
     for key, value in error.trailing_metadata() or ():
         if key == _DETAILS and isinstance(value, bytes):
@@ -207,26 +207,26 @@ def error_of_rpc(error: grpc.aio.AioRpcError) -> MainstemError:
                         return error_of(message, info.reason, metadata.get("retry", ""), code, metadata)
     if code is StatusCode.UNAVAILABLE and message.startswith(_NEVER_SENT):
         return error_of(message, "UNREACHABLE", Retry.DID_NOT_HAPPEN, code)
-    retry = Retry.CANNOT_WORK if code in _REFUSALS else Retry.MAY_HAVE_HAPPENED
+    retry = Retry.CANNOT_WORK if code in _PERMANENT_CODES else Retry.MAY_HAVE_HAPPENED
     reason = {StatusCode.UNAVAILABLE: _CONNECTION_LOST, StatusCode.DEADLINE_EXCEEDED: _TIMED_OUT}.get(code, code.name)
     return error_of(message, reason, retry, code)
 
 
 def invalid(message: str, reason: str = "BAD_ARGUMENT") -> InvalidArgument:
-    """A value that the client refuses by itself."""
+    """Creates the error for a value that the client rejects locally."""
     return InvalidArgument(message, reason=reason)
 
 
 def lost(message: str, retry: Retry = Retry.MAY_HAVE_HAPPENED) -> Unavailable:
-    """A connection that ended."""
+    """Creates the error for a lost connection."""
     return Unavailable(message, reason=_CONNECTION_LOST, retry=retry, code=StatusCode.UNAVAILABLE)
 
 
 def timed_out(message: str) -> TimedOut:
-    """An answer that did not come."""
+    """Creates the error for a timeout."""
     return TimedOut(message, reason=_TIMED_OUT, retry=Retry.MAY_HAVE_HAPPENED, code=StatusCode.DEADLINE_EXCEEDED)
 
 
 def closed(what: str, retry: Retry = Retry.CANNOT_WORK) -> Closed:
-    """Something that is used after its end."""
+    """Creates the error for using a closed object."""
     return Closed(f"the {what} is closed", reason="CLOSED", retry=retry)

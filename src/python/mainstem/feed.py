@@ -103,7 +103,7 @@ class Feed(Generic[D]):
             if isinstance(error, NotFound):
                 self.buffer.clear()
             if not self._waiting and not self.is_closed:
-                _log.warning("%s has no session any more: %s", self._label, error)
+                _log.warning("%s has lost its session: %s", self._label, error)
             # The copy has no traceback, which would keep gRPC objects alive.
             return error.copy()
         except asyncio.CancelledError:
@@ -130,7 +130,7 @@ class Feed(Generic[D]):
                 self._receive(session, response)
             if self._finishing:
                 return True
-            session.failed(self._leaving[0] if self._leaving else lost("the server ended the session"))
+            session.failed(self._leaving[0] if self._leaving else lost("the server closed the session"))
         except MainstemError as error:
             if not may_repeat(error):
                 raise
@@ -163,7 +163,7 @@ class Feed(Generic[D]):
         if self._consumer_id not in (0, consumer.id):
             session.cancel()
             raise ConsumerNotFound(
-                f"consumer {options.name!r} was removed, and another one has its name now", reason="CONSUMER_NOT_FOUND"
+                f"consumer {options.name!r} was deleted and recreated under the same name", reason="CONSUMER_NOT_FOUND"
             )
         self._consumer_id = consumer.id
         if self._reset_revision is not None and consumer.reset_revision > self._reset_revision:

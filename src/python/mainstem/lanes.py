@@ -1,7 +1,8 @@
-"""The batches of a publisher, by shard.
+"""The in-flight batches of a publisher, by shard.
 
-docs/reference/producers.md has the rules. A batch whose number may be in use on the server is *bound*: it keeps its
-number and its bytes until it is answered. All others can be divided and get new numbers.
+The rules are in docs/reference/producers.md. A batch's `number` is its producer sequence. A batch whose number may
+already be in use on the server is *bound*: it keeps its number and bytes until it gets a response. All other batches
+can be split and renumbered.
 """
 
 from __future__ import annotations
@@ -47,18 +48,19 @@ class Lane:
 
     def __init__(self) -> None:
         self.flight: list[Batch] = []
-        """They have numbers, and no final answer."""
+        """Batches that have numbers but no final response."""
         self.queue: deque[Batch] = deque()
-        """They have no numbers yet. The last one takes more messages."""
+        """Batches that have no numbers yet. The last one accepts more messages."""
         self.last_number = 0
         self.settled_number = 0
         self.unanswered = 0
         self.blocked = False
-        """Something was refused: nothing is sent before everything is answered."""
+        """A batch was rejected, so nothing is sent until all sent batches have responses."""
         self.has_moved = False
-        """The session is in another cluster than the last one."""
+        """The session is in a different cluster than the previous session."""
         self.former = range(0)
-        """What a cluster that was left may know as the last number, if the numbers went back in the next one."""
+        """The last numbers that the previous cluster may report, if the numbers were rewound after a region failover.
+        """
         self.resume_at = 0.0
         self.strikes = 0
         self.progress_at = 0.0
@@ -69,7 +71,7 @@ class Lane:
 
     @property
     def must_ask(self) -> bool:
-        """No batch may be sent before the shard has said which number it knows."""
+        """Whether the shard must report its last number before any batch is sent."""
         return self.has_moved and bool(self.former)
 
     @property
@@ -77,20 +79,20 @@ class Lane:
         return any(batch.bound for batch in self.flight)
 
     def next(self, now: float) -> Batch | None:
-        """The batch to send now. While the shard refuses, one at a time."""
+        """Returns the batch to send now, if any. After a rejection, batches are sent one at a time."""
         if self.blocked or self.resume_at > now or (self.strikes and self.unanswered):
             return None
         for batch in self.flight:
             if not batch.sent:
                 return batch
         if self.is_bound:
-            # A new batch could not be divided either.
+            # A new batch could not be split either.
             return None
-        # A batch that is not full waits until the shard has answered the ones before it.
+        # A partial batch waits until the earlier batches have responses.
         return self.queue[0] if self.queue and (len(self.queue) > 1 or not self.flight) else None
 
     def unnumber(self) -> None:
-        """Takes back the numbers of all batches in flight. None of them may be stored."""
+        """Removes the numbers of all in-flight batches. None of them may have been stored."""
         if self.flight:
             self.last_number = self.flight[0].number - 1
             for batch in reversed(self.flight):
@@ -100,13 +102,13 @@ class Lane:
 
 
 def resume(lane: Lane, applied: int) -> None:
-    """Goes on from the last number that the server remembers of a shard."""
+    """Reconciles a lane with `applied`, the last number that the server has applied in its shard."""
     before = lane.flight[0].number - 1 if lane.flight else lane.last_number
     has_moved, lane.has_moved = lane.has_moved, False
     is_former = has_moved and before < applied and applied in lane.former
     if applied > lane.last_number and not is_former:
-        raise MainstemError("another publisher uses the same producer id and epoch", reason="PRODUCER_IN_USE")
-    # A cluster that was promoted by force may lack the last batches. If it knows this producer, it has none after them.
+        raise MainstemError("another publisher is using the same producer ID and epoch", reason="PRODUCER_IN_USE")
+    # A force-promoted cluster may be missing the last batches. If it knows the producer, it has no later ones.
     lacks_the_rest = has_moved and 0 < applied < before
     if has_moved and applied < before:
         lane.former = range(before, lane.last_number + 1)
@@ -119,7 +121,7 @@ def resume(lane: Lane, applied: int) -> None:
 
 def forgotten() -> MainstemError:
     return MainstemError(
-        "the server has forgotten this publisher while messages were unanswered: they may be stored or not",
+        "the server expired this producer while batches were in flight, so it is unknown whether they were stored",
         reason="PRODUCER_FORGOTTEN",
         retry=Retry.MAY_HAVE_HAPPENED,
         code=StatusCode.ABORTED,

@@ -153,7 +153,7 @@ class Lock(Live):
         return not self.is_held
 
     async def release(self) -> None:
-        """Lets the next client acquire the lock at once. Raises `LockLost` if the lock was no longer held."""
+        """Releases the lock, so that another client can acquire it immediately. Raises `LockLost` if it was lost."""
         renewing, self._renewing = self._renewing, None
         if renewing is None:
             return

@@ -1,4 +1,4 @@
-"""Messages, acks, positions, and how their times and spans are written."""
+"""Messages, acks and start positions, and conversions of times and durations."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 Bytes = bytes | bytearray | memoryview | str
-"""Payloads, keys and values of headers. Text is sent as UTF-8."""
+"""A payload, key or header value. Text is encoded as UTF-8."""
 Headers = Mapping[str, Bytes] | Iterable[tuple[str, Bytes]]
 """Headers of a message to publish. Pairs can repeat a name."""
 Span = timedelta | float | int
-"""A length of time; numbers are seconds."""
+"""A duration. Numbers are seconds."""
 Rollup = Literal["subject", "all"]
-"""Which earlier messages a message replaces: those of its subject, or all of the stream."""
+"""The earlier messages that a rollup replaces: those on its subject, or all in the stream."""
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ _NOT_IN_SUBJECTS = re.compile(r"[\s\x00-\x1f\x7f-\x9f*>]")
 
 
 def time_of(microseconds: int) -> datetime:
-    """Microseconds since the Unix epoch as a time in UTC."""
+    """Converts microseconds since the Unix epoch to a UTC datetime."""
     return _EPOCH + timedelta(microseconds=microseconds)
 
 
@@ -45,22 +45,22 @@ def microseconds_of(time: datetime) -> int:
     if time.tzinfo is None:
         raise invalid("the time has no time zone: write datetime.now(timezone.utc) or add tzinfo")
     if time < _EPOCH:
-        raise invalid("times begin in 1970")
+        raise invalid("the time must not be before 1970")
     return (time - _EPOCH) // _MICROSECOND
 
 
 def span_us(span: Span, what: str) -> int:
-    """A length of time in microseconds."""
+    """Converts a duration to microseconds. `what` names the argument in error messages."""
     if not isinstance(span, (timedelta, float, int)) or isinstance(span, bool):
         raise TypeError(f"{what} is a number of seconds or a timedelta, not {type(span).__name__}")
     seconds = span.total_seconds() if isinstance(span, timedelta) else span
     if not 0 <= seconds <= _U64_MAX / 1e6:
-        raise invalid(f"{what} must not be negative or endless, and is {span}")
+        raise invalid(f"{what} must not be negative or infinite, and is {span}")
     return round(seconds * 1_000_000)
 
 
 def seconds_of(span: Span | None, what: str) -> float | None:
-    """An optional length of time in seconds."""
+    """Converts an optional duration to seconds."""
     return None if span is None else span_us(span, what) / 1e6
 
 
@@ -131,7 +131,7 @@ def _utf8(text: str, what: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise invalid(f"the {what} cannot be written as UTF-8: {error}", "BAD_MESSAGE") from error
+        raise invalid(f"the {what} cannot be encoded as UTF-8: {error}", "BAD_MESSAGE") from error
 
 
 def _name(text: str, what: str) -> str:
@@ -149,14 +149,14 @@ def _subject(text: str) -> str:
     if bad:
         why = f"{bad.group()!r} at position {bad.start()}: wildcards, spaces and control characters are not allowed"
     elif text[0] == "." or text[-1] == "." or ".." in text:
-        why = "an empty token: there must be something before, between and after its dots"
+        why = "an empty token: tokens separated by dots must not be empty"
     else:
         return text
     raise invalid(f"the subject {text!r} has {why}", "BAD_MESSAGE")
 
 
 class Schedule(TypedDict, total=False):
-    """When consumers receive a message, if not at once. The stream needs `allow_schedules`."""
+    """The delivery time of a scheduled message. The stream needs `allow_schedules`."""
 
     delay: Span | None
     """After this delay."""
@@ -203,9 +203,9 @@ class Message:
     subject: str
     payload: bytes
     key: bytes | None
-    """Decides the shard, on a stream that is partitioned by key."""
+    """The partition key, which selects the shard on a stream that is partitioned by key."""
     id: str | None
-    """For de-duplication: a message whose id the stream remembers is not stored again."""
+    """The deduplication ID. A message with the same ID is not stored again within the deduplication window."""
     headers: HeaderList
     event_time_us: int | None
 
@@ -222,10 +222,10 @@ class Message:
         rollup: Rollup | None = None,
         **schedule: Unpack[Schedule],
     ) -> None:
-        """With a `ttl`, the stream removes the message after this time; it must allow that (`allow_ttl`).
+        """`ttl` makes the message expire, and requires `allow_ttl` on the stream.
 
-        With a `rollup`, it replaces all earlier messages: those of its "subject", or "all" of a stream that has one
-        shard (`allow_rollup`).
+        `rollup` replaces the earlier messages on the "subject", or "all" earlier messages of a single-shard stream. It
+        requires `allow_rollup`.
         """
         self.subject = _subject(subject)
         self.payload = _bytes(payload, "payload")
@@ -257,7 +257,7 @@ class Message:
         headers: tuple[tuple[str, bytes], ...] = (),
         event_time_us: int | None = None,
     ) -> Self:
-        """A message of fields that were checked before."""
+        """Creates a message from fields that have already been validated."""
         message = cls.__new__(cls)
         message.subject = subject
         message.payload = payload
@@ -269,11 +269,11 @@ class Message:
 
     @property
     def event_time(self) -> datetime | None:
-        """The publisher's own time for the message."""
+        """The application-defined timestamp."""
         return None if self.event_time_us is None else time_of(self.event_time_us)
 
     def header(self, name: str) -> bytes | None:
-        """The first header of this name."""
+        """Returns the value of the first header with this name."""
         return next((value for found, value in self.headers if found == name), None)
 
     def __eq__(self, other: object) -> bool:
@@ -302,19 +302,19 @@ class Message:
 
 
 class StoredMessage(Message):
-    """A message as it is stored."""
+    """A stored message and its position."""
 
     __slots__ = ("append_time_us", "sequence", "shard")
 
     shard: int
     """Index of the shard in the stream, from 0."""
     sequence: int
-    """Its place in the shard, from 1."""
+    """The position in the shard, starting at 1."""
     append_time_us: int
 
     @property
     def append_time(self) -> datetime:
-        """When it was stored."""
+        """When the message was stored."""
         return time_of(self.append_time_us)
 
     def _fields(self) -> tuple[str, ...]:
@@ -342,14 +342,14 @@ class StoredMessage(Message):
 
 @dataclass(frozen=True)
 class Ack:
-    """The message is on the disks of a quorum."""
+    """Confirms that a quorum has fsynced a message."""
 
     stream_id: str
     shard: int
     sequence: int | None
-    """Its place in the shard. None: the server no longer tells where the first one of a duplicate is."""
+    """The position in the shard. None if the server no longer knows it, as for some duplicates."""
     duplicate: bool
-    """A message with this id had been stored before: this one was not."""
+    """Whether the message was skipped because its ID had already been stored."""
     append_time_us: int
 
     @property
@@ -364,7 +364,7 @@ _AHEAD = struct.Struct("<IQ")
 
 @dataclass(frozen=True)
 class Start:
-    """Where reading begins, in each shard. Made by its class methods, such as `Start.last(10)`."""
+    """The position at which reading starts in each shard. Create it with a class method, such as `Start.last(10)`."""
 
     at: read_pb2.StartPosition
     ahead: tuple[tuple[int, int], ...] = ()
@@ -372,7 +372,7 @@ class Start:
 
     @classmethod
     def of(cls, start: StartAt) -> Start:
-        """A start that is written as a sequence or a word, too."""
+        """Converts a sequence, "beginning" or "new" to a `Start`."""
         if isinstance(start, Start):
             return start
         if isinstance(start, int) and not isinstance(start, bool):
@@ -387,34 +387,34 @@ class Start:
 
     @classmethod
     def beginning(cls) -> Start:
-        """At the first message that is stored."""
+        """Starts at the first retained message."""
         return cls(read_pb2.StartPosition(beginning=read_pb2.Beginning()))
 
     @classmethod
     def new(cls) -> Start:
-        """Only messages that come from now on."""
+        """Starts with the next message that is published."""
         return cls(read_pb2.StartPosition(new=read_pb2.New()))
 
     @classmethod
     def sequence(cls, sequence: int) -> Start:
-        """At this sequence of each shard."""
-        return cls(read_pb2.StartPosition(sequence=_whole(sequence, "sequence")))
+        """Starts at this sequence in each shard."""
+        return cls(read_pb2.StartPosition(sequence=_unsigned(sequence, "sequence")))
 
     @classmethod
     def time(cls, time: datetime) -> Start:
-        """At the first message that was stored at or after this time."""
+        """Starts at the first message that was stored at or after this time."""
         return cls(read_pb2.StartPosition(time_us=microseconds_of(time)))
 
     @classmethod
     def last(cls, count: int) -> Start:
-        """At the last so many messages of each shard, filters aside."""
-        return cls(read_pb2.StartPosition(last=_whole(count, "count")))
+        """Starts with the last `count` messages of each shard, counted before filters."""
+        return cls(read_pb2.StartPosition(last=_unsigned(count, "count")))
 
     @classmethod
     def cursor(cls, cursor: bytes) -> Start:
-        """Where a reader of the same stream was: its `cursor`."""
+        """Resumes at the `cursor` of an earlier reader of the same stream."""
         if not isinstance(cursor, bytes) or not cursor:
-            raise invalid("a cursor is what `reader.cursor` has returned: bytes, and not empty")
+            raise invalid("a cursor must be the non-empty bytes returned by `reader.cursor`")
         if not cursor.startswith(_AHEAD_MAGIC):
             return cls(read_pb2.StartPosition(cursor=cursor))
         try:
@@ -427,11 +427,11 @@ class Start:
 
 
 StartAt = Start | int | Literal["beginning", "new"]
-"""Where to begin. A number is a sequence."""
+"""A start position. An integer is a sequence."""
 
 
 def cursor_ahead(cursor: bytes, ahead: Mapping[int, int]) -> bytes:
-    """The server's cursor, which is behind a batch or before it, and the shards in which the reader is further."""
+    """Combines the server's cursor, which points at a batch boundary, with the reader's positions beyond it."""
     if not ahead:
         return cursor
     return b"".join(
@@ -439,7 +439,7 @@ def cursor_ahead(cursor: bytes, ahead: Mapping[int, int]) -> bytes:
     )
 
 
-def _whole(value: int, what: str) -> int:
+def _unsigned(value: int, what: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"the {what} is a whole number, not {type(value).__name__}")
     if not 0 <= value <= _U64_MAX:

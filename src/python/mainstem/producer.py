@@ -30,18 +30,18 @@ _RETRY_CLASSES = {
     publish_pb2.RETRY_CLASS_DID_NOT_HAPPEN: Retry.DID_NOT_HAPPEN,
     publish_pb2.RETRY_CLASS_CANNOT_WORK: Retry.CANNOT_WORK,
 }
-# A server that has forgotten the producer would store a first batch again; until then it certainly remembers it.
-_KNOWN_SECONDS = 240.0
-# How long after a session was opened an earlier attempt may still arrive.
-_LATE_OPEN_SECONDS = 30.0
-# A node that has not reached the shard's leader for so long may be cut off: another one is tried.
-_ASTRAY_SECONDS = 3.0
-_ASTRAY = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
+# How long a first batch can be resent safely. A server that has expired the producer would store it again.
+_FIRST_BATCH_RETRY_LIMIT = 240.0
+# How long after a session opens a failed earlier open request may still reach the server.
+_LATE_OPEN_LIMIT = 30.0
+# A node that has not reached the shard's leader for this long may be partitioned, so another node is tried.
+_NO_LEADER_TIMEOUT = 3.0
+_NO_LEADER_REASONS = {"NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"}
 _ID_CAP_WARNING_INTERVAL = 60.0
-# These refusals speak of the present state, not of an earlier attempt.
-_OF_NOW = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"}
-# Some messages of a batch may have caused these.
-_OF_SOME = {
+# Errors that describe the current state, and so do not reveal whether an earlier attempt was stored.
+_CURRENT_STATE_ERRORS = {"PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"}
+# Errors that individual messages in a batch can cause.
+_PER_MESSAGE_ERRORS = {
     "BAD_MESSAGE",
     "BATCH_LARGER_THAN_STREAM",
     "COUNTER_FULL",
@@ -71,10 +71,10 @@ class Producer(Live):
     ) -> None:
         check_compression(compression)
         if producer_epoch is not None and producer_id is None:
-            raise invalid("a producer_epoch needs the producer_id that it belongs to")
+            raise invalid("producer_epoch requires producer_id")
         self.stream = stream
         self.producer_id = producer_id
-        """Give it to a later publisher that goes on in place of this one. Known once the publisher is open."""
+        """The ID with which a later publisher can take over from this one. Set once the publisher is open."""
         self.producer_epoch = producer_epoch
         self._connection = connection
         self._compression: Compression = compression
@@ -85,18 +85,18 @@ class Producer(Live):
         self._spec = types.StreamSpec()
         self._map = ShardMap(types.Partitioning(), types.ShardMap(ranges=[types.SlotRange(last=4095)]))
         self._lanes: list[Lane] = []
-        self._turn = 0
+        self._next_lane = 0
         self._window = publish_pb2.PublishWindow()
-        self._unanswered = self._unanswered_bytes = 0
-        self._work, self._room, self._answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._in_flight = self._in_flight_bytes = 0
+        self._work, self._memory_freed, self._completed = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._leaving: MainstemError | None = None
-        # Until then, an attempt to open the first session that has failed may still arrive, and replace the session.
-        self._late_opens = 0.0
+        # Until this time, a failed attempt to open the first session may still arrive and replace the session.
+        self._late_open_deadline = 0.0
         self._failure: Exception | None = None
-        # How many failures there were, and the last one.
+        # The number of failures, and the last one.
         self._failures = 0
         self._last_failure: Exception | None = None
-        # Since the last flush, something that `send` took was stored, or may have been.
+        # Whether a message from `send` may have been stored since the last flush.
         self._has_effect = False
         self._end: MainstemError | None = None
         self._closing = False
@@ -104,7 +104,7 @@ class Producer(Live):
         self._task: asyncio.Task[None] | None = None
         self._opening = asyncio.Lock()
         self.before_end: Callable[[], Awaitable[None]] | None = None
-        """Waits until everything that the program has sent is here."""
+        """Waits until the blocking wrapper has handed over all of its queued messages."""
         self._has_sent = False
         self._id_cap_warning_at = 0.0
         self._cluster = connection.config.cluster
@@ -115,7 +115,7 @@ class Producer(Live):
         raise NotImplementedError
 
     def note_failure(self, error: Exception) -> None:
-        """A message that nobody waits for has failed. The next `flush` raises the first such error."""
+        """Records the failure of a message that has no waiter. The next `flush` raises the first such error."""
         self._failure = self._failure or error
         self._failures += 1
         self._last_failure = error
@@ -144,14 +144,14 @@ class Producer(Live):
                 )
             )
 
-        session, answer = await self._connection.open(rpc.PUBLISH_SESSION, first, self.stream, retry_for)
+        session, response = await self._connection.open(rpc.PUBLISH_SESSION, first, self.stream, retry_for)
         for lane in self._lanes:
             lane.has_moved = lane.has_moved or session.cluster != self._cluster
         self._cluster = session.cluster
         if attempts > 1 and not again and self.producer_id is not None:
-            self._late_opens = time.monotonic() + _LATE_OPEN_SECONDS
+            self._late_open_deadline = time.monotonic() + _LATE_OPEN_LIMIT
         try:
-            self._opened(answer.opened, again)
+            self._opened(response.opened, again)
         except MainstemError:
             session.cancel()
             raise
@@ -161,12 +161,12 @@ class Producer(Live):
         identity = (opened.stream_id, opened.epoch)
         if again and identity != self._identity:
             raise MainstemError(
-                f"the stream {self.stream} is not the one that was published to: it was removed and created again",
+                f"the stream {self.stream} was deleted and recreated while publishing",
                 reason="STREAM_REPLACED",
             )
         self._identity, self._spec, self._window = identity, opened.spec, opened.window
         self.producer_id, self.producer_epoch = opened.producer_id, opened.producer_epoch
-        self._take_map(opened.map)
+        self._apply_map(opened.map)
         self._leaving = None
         last = opened.last_producer_sequence
         if again:
@@ -174,7 +174,7 @@ class Producer(Live):
                 if shard not in opened.unanswered_shards:
                     resume(lane, last.get(shard, 0))
             if any(lane.must_ask for lane in self._lanes):
-                raise lost("a shard has not said which batches it knows")
+                raise lost("a shard has not reported its last producer sequence")
             return
         for shard, lane in enumerate(self._lanes):
             lane.last_number = last.get(shard, 0)
@@ -189,12 +189,12 @@ class Producer(Live):
         if opened.spec.duplicate_ids_max:
             self._batch_ids = opened.spec.duplicate_ids_max
 
-    def _take_map(self, ranges: types.ShardMap) -> None:
+    def _apply_map(self, ranges: types.ShardMap) -> None:
         transform = self._spec.transform if self._spec.HasField("transform") else None
         new = ShardMap(self._spec.partitioning, ranges, transform)
         if self._lanes and not self._is_idle and new.table != self._map.table:
             raise MainstemError(
-                "the stream's shards have changed while messages were on their way: open a new publisher",
+                "the stream's shard map changed while messages were in flight: open a new publisher",
                 reason="MAP_CHANGED",
                 retry=Retry.DID_NOT_HAPPEN,
             )
@@ -202,7 +202,7 @@ class Producer(Live):
         self._lanes += [Lane() for _ in range(new.shards - len(self._lanes))]
 
     async def _run(self, session: _PublishSession | None) -> None:
-        """Keeps a session open until the publisher is closed, or an error comes that no retry can cure."""
+        """Keeps a session open until the publisher is closed or a permanent error occurs."""
         try:
             while True:
                 try:
@@ -214,9 +214,9 @@ class Producer(Live):
                     if self._end or (self._closing and self._is_idle):
                         return
                     if not _has_moved(error) and (error.retry is Retry.CANNOT_WORK or not may_repeat(error)):
-                        self._give_up(error)
+                        self._fail_all(error)
                         return
-                    if self._is_overdue(error):
+                    if self._fail_if_stalled(error):
                         return
                 finally:
                     if session:
@@ -230,28 +230,28 @@ class Producer(Live):
                     await self._work.wait()
         except asyncio.CancelledError:
             if not self._closing and not self._is_idle:
-                # `asyncio.run` cancels what is left at its end, and waits for it.
+                # `asyncio.run` cancels the remaining tasks when it ends, and waits for them.
                 self._disconnected()
                 self._task = keep(asyncio.create_task(self._run(None)))
                 await self.end(EXIT_SECONDS)
-            self._give_up(closed("publisher", Retry.MAY_HAVE_HAPPENED))
+            self._fail_all(closed("publisher", Retry.MAY_HAVE_HAPPENED))
             raise
         except Exception as error:
-            self._give_up(MainstemError(f"the publisher has failed: {error!r}", reason="CLIENT_FAILED"))
+            self._fail_all(MainstemError(f"the publisher has failed: {error!r}", reason="CLIENT_FAILED"))
             raise
         finally:
-            self._answered.set()
+            self._completed.set()
 
     async def _serve(self, session: _PublishSession) -> None:
         writer = asyncio.create_task(self._write(session))
         try:
             while True:
-                answer = await session.receive(4.0, lambda: self._unanswered > 0)
-                if answer is None:
+                response = await session.receive(4.0, lambda: self._in_flight > 0)
+                if response is None:
                     if self._closing and self._is_idle:
                         return
-                    raise session.failed(lost("the server ended the session"))
-                self._take(answer)
+                    raise session.failed(lost("the server closed the session"))
+                self._handle_frame(response)
                 self._work.set()
         except MainstemError as error:
             raise self._leaving or error from None
@@ -260,34 +260,34 @@ class Producer(Live):
 
     async def _write(self, session: _PublishSession) -> None:
         while not session.is_over:
-            looked_at = time.monotonic()
+            checked_at = time.monotonic()
             self._work.clear()
             while not session.is_over and not self._leaving and (frame := self._next_frame()):
                 await session.send(publish_pb2.PublishSessionRequest(batch=frame))
-            if self._leaving and not self._unanswered:
+            if self._leaving and not self._in_flight:
                 session.failed(self._leaving)
                 return
             if self._closing and self._is_idle:
                 await session.send(publish_pb2.PublishSessionRequest(done=publish_pb2.PublishDone()))
                 await session.finish()
                 return
-            # Also those that have ended since the lanes were looked at: nothing else would wake this task.
+            # Include backoffs that expired after the lanes were checked, or nothing would wake this task.
             now = time.monotonic()
-            pauses = [max(lane.resume_at - now, 0.0) for lane in self._lanes if lane.resume_at > looked_at]
+            pauses = [max(lane.resume_at - now, 0.0) for lane in self._lanes if lane.resume_at > checked_at]
             await wait_for_event(self._work, min(pauses, default=None))
 
     def _next_frame(self) -> publish_pb2.PublishBatch | None:
-        """The next batch, if the window has room for it. An empty window takes any one batch."""
+        """Returns the next batch if it fits in the window. An empty window accepts a batch of any size."""
         now = time.monotonic()
         for step in range(len(self._lanes)):
-            shard = (self._turn + step) % len(self._lanes)
+            shard = (self._next_lane + step) % len(self._lanes)
             lane = self._lanes[shard]
             batch = lane.next(now)
             if batch is None:
                 continue
             size = len(batch.encoded) or HEADER_BYTES + batch.size
-            if self._unanswered and (
-                self._unanswered >= self._window.batches or self._unanswered_bytes + size > self._window.bytes
+            if self._in_flight and (
+                self._in_flight >= self._window.batches or self._in_flight_bytes + size > self._window.bytes
             ):
                 return None
             if not batch.number:
@@ -298,16 +298,16 @@ class Producer(Live):
             batch.first_sent = batch.first_sent or clocks
             if batch.number == 1 and batch.may_be_stored:
                 age = max(now - begun for now, begun in zip(clocks, batch.first_sent, strict=False))
-                if age >= _KNOWN_SECONDS:
+                if age >= _FIRST_BATCH_RETRY_LIMIT:
                     self._leaving = forgotten()
                     return None
             batch.sent = True
             batch.is_whole = len(batch.records) > 1 and lane.is_bound
             lane.resume_at = 0.0
             lane.unanswered += 1
-            self._unanswered += 1
-            self._unanswered_bytes += len(batch.encoded)
-            self._turn = shard + 1
+            self._in_flight += 1
+            self._in_flight_bytes += len(batch.encoded)
+            self._next_lane = shard + 1
             return publish_pb2.PublishBatch(
                 shard=shard,
                 map_epoch=self._map.epoch,
@@ -318,45 +318,45 @@ class Producer(Live):
             )
         return None
 
-    # ---- answers
+    # ---- responses
 
-    def _take(self, answer: publish_pb2.PublishSessionResponse) -> None:
-        kind = answer.WhichOneof("frame")
+    def _handle_frame(self, response: publish_pb2.PublishSessionResponse) -> None:
+        kind = response.WhichOneof("frame")
         if kind == "ack":
             self._backoff.reset()
             self._end_late_opens()
-            lane, batch = self._answer(answer.ack.shard, answer.ack.producer_sequence)
+            lane, batch = self._record_response(response.ack.shard, response.ack.producer_sequence)
             lane.strikes = 0
             if batch.number + 1 >= lane.former.stop:
                 lane.former = range(0)
-            self._land(lane, batch, answer.ack)
+            self._complete(lane, batch, response.ack)
             self._settle(lane)
         elif kind == "error":
-            self._refused(answer.error)
+            self._handle_error(response.error)
         elif kind == "go_away":
-            self._leaving = away(answer)
+            self._leaving = away(response)
         elif kind == "window":
-            self._window = answer.window
+            self._window = response.window
         elif kind == "map":
-            self._take_map(answer.map)
+            self._apply_map(response.map)
         elif kind == "nodes":
-            self._connection.take_nodes(answer.nodes.nodes)
+            self._connection.take_nodes(response.nodes.nodes)
 
-    def _answer(self, shard: int, number: int) -> tuple[Lane, Batch]:
+    def _record_response(self, shard: int, number: int) -> tuple[Lane, Batch]:
         lane = self._lanes[shard] if shard < len(self._lanes) else Lane()
         for batch in lane.flight:
             if batch.number == number and batch.sent:
                 batch.sent = False
                 lane.unanswered -= 1
-                self._unanswered -= 1
-                self._unanswered_bytes -= len(batch.encoded)
+                self._in_flight -= 1
+                self._in_flight_bytes -= len(batch.encoded)
                 return lane, batch
         raise MainstemError(
-            f"the server answered batch {number} of shard {shard}, which was not sent", reason="BAD_ANSWER"
+            f"the server responded to batch {number} of shard {shard}, which was not sent", reason="BAD_ANSWER"
         )
 
-    def _refused(self, refusal: publish_pb2.BatchError) -> None:
-        lane, batch = self._answer(refusal.shard, refusal.producer_sequence)
+    def _handle_error(self, refusal: publish_pb2.BatchError) -> None:
+        lane, batch = self._record_response(refusal.shard, refusal.producer_sequence)
         retry = _RETRY_CLASSES.get(refusal.retry, Retry.MAY_HAVE_HAPPENED)
         metadata = {name: getattr(refusal, name) for name in ("leader", "cluster") if refusal.HasField(name)}
         if refusal.HasField("actual_sequence"):
@@ -374,12 +374,12 @@ class Producer(Live):
             self._leaving = error
             return
         if retry is Retry.CANNOT_WORK or error.reason == "ANSWER_FORGOTTEN":
-            if batch.may_be_stored and error.reason in _OF_NOW:
+            if batch.may_be_stored and error.reason in _CURRENT_STATE_ERRORS:
                 error = error.copy(retry=Retry.MAY_HAVE_HAPPENED)
-            elif batch.is_whole and error.reason in _OF_SOME:
-                why = f"its batch was refused whole, perhaps for another message: {refusal.message}"
+            elif batch.is_whole and error.reason in _PER_MESSAGE_ERRORS:
+                why = f"the whole batch was rejected, possibly because of another message: {refusal.message}"
                 error = error_of(why, refusal.reason, Retry.DID_NOT_HAPPEN.value, refusal.code, metadata)
-            self._land(lane, batch, error)
+            self._complete(lane, batch, error)
         else:
             batch.refusal = error
             batch.unfit = list(refusal.records) if retry is Retry.DID_NOT_HAPPEN else []
@@ -390,8 +390,8 @@ class Producer(Live):
             lane.blocked = True
         self._settle(lane)
 
-    def _land(self, lane: Lane, batch: Batch, outcome: publish_pb2.BatchAck | MainstemError) -> None:
-        """Tells the outcome of a batch to those who wait for it."""
+    def _complete(self, lane: Lane, batch: Batch, outcome: publish_pb2.BatchAck | MainstemError) -> None:
+        """Completes a batch and passes its outcome to the waiters."""
         if batch.number:
             lane.flight.remove(batch)
             lane.settled_number = max(lane.settled_number, batch.number)
@@ -405,12 +405,12 @@ class Producer(Live):
             for waiter in batch.waiters:
                 if waiter and not waiter.done():
                     waiter.set_exception(outcome.copy())
-                    # Whoever waits for it still gets it; nobody has to.
+                    # Mark the exception as retrieved, so that asyncio does not log it if nothing awaits it.
                     waiter.exception()
         else:
             duplicates = outcome.duplicates
             stored = outcome.last + 1 - outcome.first if outcome.HasField("first") else 0
-            # The answer to a repetition may no longer tell which messages were duplicates.
+            # The ack of a resent batch may no longer list its duplicates.
             is_known = stored > 0 and stored + len(duplicates) == len(batch.records)
             for position, waiter in enumerate(batch.waiters):
                 if waiter and not waiter.done():
@@ -420,16 +420,16 @@ class Producer(Live):
                     waiter.set_result(
                         Ack(self._identity[0], outcome.shard, sequence, duplicate, outcome.append_time_us)
                     )
-        self._room.set()
-        self._answered.set()
+        self._memory_freed.set()
+        self._completed.set()
 
     def _end_late_opens(self) -> None:
-        """The first answer after their time shows whether one has replaced the session."""
-        if self._late_opens and self._late_opens <= time.monotonic():
-            self._late_opens = 0.0
+        """The first response after the deadline shows whether a late open request has replaced the session."""
+        if self._late_open_deadline and self._late_open_deadline <= time.monotonic():
+            self._late_open_deadline = 0.0
 
     def _settle(self, lane: Lane) -> None:
-        """Once everything is answered and something was refused: decides what is sent again, and when."""
+        """Decides how and when to resend rejected batches, once no batch is awaiting a response."""
         if lane.unanswered or not lane.blocked:
             return
         lane.blocked = False
@@ -442,36 +442,37 @@ class Producer(Live):
         is_free = not lane.is_bound and lane.settled_number < front.number
         if is_free:
             lane.unnumber()
-            if self._divide(lane, refusal):
+            if self._split_rejected(lane, refusal):
                 return
-        if refusal.reason == "SESSION_REPLACED" and self._late_opens and not self._leaving:
+        if refusal.reason == "SESSION_REPLACED" and self._late_open_deadline and not self._leaving:
             self._end_late_opens()
             self._leaving = lost("an earlier attempt to connect has replaced the session")
             return
         if refusal.reason in ("OUT_OF_ORDER", "UNKNOWN_PRODUCER") and not self._leaving:
-            # Everything before it was answered: a new session tells what the server remembers.
-            self._leaving = lost("the server does not know the earlier batches of this publisher")
+            # All earlier batches have completed, so reopen the session to fetch the server's sequences.
+            self._leaving = lost("the server has no record of the earlier batches of this publisher")
             return
         now = time.monotonic()
         lane.resume_at = now + min(0.005 * 2 ** min(lane.strikes, 8), 1.0)
         lane.strikes += 1
-        if refusal.reason in _ASTRAY and now - lane.progress_at > _ASTRAY_SECONDS and len(self._connection.servers) > 1:
+        if (
+            refusal.reason in _NO_LEADER_REASONS
+            and now - lane.progress_at > _NO_LEADER_TIMEOUT
+            and len(self._connection.servers) > 1
+        ):
             self._leaving = refusal
-        self._is_overdue(refusal)
+        self._fail_if_stalled(refusal)
 
-    def _divide(self, lane: Lane, refusal: MainstemError) -> bool:
-        """Divides batches of which only some messages are refused, so that the others are stored.
-
-        Returns whether it has.
-        """
+    def _split_rejected(self, lane: Lane, refusal: MainstemError) -> bool:
+        """Splits batches in which only some messages were rejected. Returns whether anything changed."""
         divided: deque[Batch] = deque()
         front = lane.queue[0]
         if refusal.reason == "STREAM_FULL":
             if len(front.records) == 1:
-                # What is behind it in its batch does not fit either.
+                # The rest of its original batch does not fit either.
                 origin = front.origin or front
                 while lane.queue and (lane.queue[0].origin or lane.queue[0]) is origin:
-                    self._land(lane, lane.queue.popleft(), refusal)
+                    self._complete(lane, lane.queue.popleft(), refusal)
                 return True
             front.unfit, ends = [], [(1 << n) - 1 for n in range(1, 17)]
         else:
@@ -480,7 +481,7 @@ class Producer(Live):
         for batch in lane.queue:
             cuts = ends if batch is front and ends else [end for at in batch.unfit for end in (at, at + 1)]
             if cuts and batch is front and refusal.reason == "SUBJECT_FULL":
-                # Only the first message is named whose subject is full: parts of doubling size find the others.
+                # The server reports only the first message with a full subject. Doubling parts locate the others.
                 cuts += [cuts[-1] + (1 << n) for n in range(17)]
             batch.unfit = []
             bounds = sorted({0, *(cut for cut in cuts if cut < len(batch.records)), len(batch.records)})
@@ -492,47 +493,47 @@ class Producer(Live):
         lane.queue = divided
         return changed
 
-    # ---- trouble
+    # ---- failures
 
     def _disconnected(self) -> None:
-        """The session is over: what it has not answered is sent again in the next one."""
-        self._unanswered = self._unanswered_bytes = 0
+        """Handles the end of a session. Batches without a response are resent in the next session."""
+        self._in_flight = self._in_flight_bytes = 0
         for lane in self._lanes:
             for batch in lane.flight:
                 batch.may_be_stored = batch.may_be_stored or batch.sent
                 batch.sent, batch.refusal, batch.bound = False, None, True
             lane.unanswered, lane.blocked, lane.resume_at = 0, False, 0.0
 
-    def _is_overdue(self, error: MainstemError) -> bool:
-        """Gives up if a shard has made no progress for too long."""
+    def _fail_if_stalled(self, error: MainstemError) -> bool:
+        """Fails the publisher and returns True if a shard has made no progress for too long."""
         stuck = min((lane.progress_at for lane in self._lanes if not lane.is_empty), default=None)
-        # Message ids are forgotten after a while; until then waiting is all that helps.
+        # MESSAGE_IDS_FULL clears automatically when the oldest IDs expire, so keep waiting.
         if stuck is None or error.reason == "MESSAGE_IDS_FULL" or time.monotonic() - stuck < self._retry_for:
             return False
-        self._give_up(error)
+        self._fail_all(error)
         return True
 
-    def _give_up(self, error: MainstemError) -> None:
-        """Everything fails with this error, and the publisher takes nothing more."""
+    def _fail_all(self, error: MainstemError) -> None:
+        """Closes the publisher permanently and fails all pending messages with this error."""
         if self._end:
             return
         if isinstance(error, Closed) and not self._is_idle:
             _log.warning("a publisher of %s was not closed: its last messages may not be stored", self.stream)
         self._end = closed("publisher")
-        self._end.message = f"the publisher has ended, open a new one: {error.message}"
+        self._end.message = f"the publisher has stopped; open a new one: {error.message}"
         self._leaving = self._leaving or error
         for lane in self._lanes:
             for batch in lane.flight + list(lane.queue):
                 retry = Retry.CANNOT_WORK if error.retry is Retry.CANNOT_WORK else Retry.DID_NOT_HAPPEN
                 if batch.may_be_stored or batch.sent:
                     retry = Retry.MAY_HAVE_HAPPENED
-                self._land(lane, batch, error.copy(retry=retry))
+                self._complete(lane, batch, error.copy(retry=retry))
             lane.flight, lane.unanswered = [], 0
             lane.queue.clear()
-        self._unanswered = self._unanswered_bytes = 0
-        self._room.set()
+        self._in_flight = self._in_flight_bytes = 0
+        self._memory_freed.set()
 
 
 def _has_moved(error: MainstemError) -> bool:
-    """Another cluster writes the stream now, and knows this publisher's batches: the next session goes there."""
+    """Returns whether another cluster now writes the stream. It deduplicates the batches that it already has."""
     return error.reason == "STREAM_IS_MIRROR" and bool(error.metadata.get("cluster"))

@@ -1,4 +1,4 @@
-"""Publishing a steady flow of messages."""
+"""The streaming publisher."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _log = logging.getLogger(__name__)
 
 
 class Publisher(Producer):
-    """Publishes to one stream, many messages at a time. Made by `Client.publisher`.
+    """A batching, pipelined publisher for one stream. Created by `Client.publisher`.
 
-    Messages are gathered into batches and sent without waiting for earlier ones; those of one shard are stored in their
-    order. When the connection is lost, what is unanswered is sent again, and stored once.
+    Batches are sent without waiting for earlier acks, and each shard stores its messages in order. After a connection
+    failure, unacknowledged batches are resent and deduplicated by the server.
     """
 
     async def __aenter__(self) -> Publisher:
@@ -43,12 +43,12 @@ class Publisher(Producer):
         try:
             await self.close()
         except MainstemError:
-            # The first error tells more.
+            # The original exception is more informative.
             if error is None:
                 raise
 
     async def open(self) -> None:
-        """Opens the session. The first message does the same."""
+        """Opens the session. Otherwise the first message opens it."""
         self._connection.check_loop()
         async with self._opening:
             if self._task is None and not self._closing:
@@ -101,7 +101,7 @@ class Publisher(Producer):
         rollup: Rollup | None = None,
         **schedule: Unpack[Schedule],
     ) -> None:
-        """Publishes a message without waiting for its ack: `flush` and `close` tell whether all were stored."""
+        """Queues a message without waiting for its ack. `flush` and `close` report failures."""
         check_schedule(schedule, "send")
         await self.push(
             Message(
@@ -120,18 +120,18 @@ class Publisher(Producer):
     async def publish_many(self, messages: Messages) -> list[Ack]:
         """Publishes messages and returns their acks in the same order.
 
-        All are sent, also if some are refused. Then the first error is raised; its `outcomes` has the ack or the
-        error of each message. If the publisher ends meanwhile, no more are taken from `messages`. An exception of
-        `messages` itself gets `outcomes`, too.
+        If some messages are rejected, the others are still sent. The first error is then raised, and its `outcomes`
+        holds the ack or error of each message. If the publisher stops, iteration of `messages` ends early. An exception
+        raised by `messages` itself also gets `outcomes`.
         """
-        # First: a call that did not happen takes nothing from its source.
+        # Open first, so that a failed open leaves the source untouched.
         await self.open()
         waiters: list[asyncio.Future[Ack]] = []
         error: Exception | None = None
         try:
             await self._push_all(messages, waiters)
-        except Exception as of_source:
-            error = of_source
+        except Exception as source_error:
+            error = source_error
         finally:
             outcomes = await asyncio.gather(*waiters, return_exceptions=True)
         acks = [outcome for outcome in outcomes if isinstance(outcome, Ack)]
@@ -140,7 +140,7 @@ class Publisher(Producer):
         if error is None:
             return acks
         if isinstance(error, MainstemError):
-            # The same call again would store those twice, or miss what this one has taken from an iterator.
+            # Retrying the call would store some messages twice, or miss those already taken from an iterator.
             is_unknown = any(failure.retry is Retry.MAY_HAVE_HAPPENED for failure in failures)
             is_used = bool(outcomes) and isinstance(messages, (Iterator, AsyncIterator))
             error = after_all(error.copy(), Repeat.SAFE, bool(acks) or is_unknown or is_used)
@@ -148,7 +148,7 @@ class Publisher(Producer):
         raise error
 
     async def _push_all(self, messages: Messages, waiters: list[asyncio.Future[Ack]]) -> None:
-        """Adds a waiter for each message that is taken."""
+        """Queues the messages and appends a waiter for each."""
         async for message in messages if isinstance(messages, AsyncIterable) else _each(messages):
             if not isinstance(message, Message):
                 raise TypeError(f"publish_many takes messages, not {type(message).__name__}: write Message(subject, …)")
@@ -162,16 +162,16 @@ class Publisher(Producer):
                 return
 
     async def flush(self) -> None:
-        """Waits until everything is answered.
+        """Waits until all queued messages are acknowledged or have failed.
 
-        Raises the first error of a message that `send` took since the last flush. It says that nothing happened only
-        if none of those can have been stored.
+        Raises the first error of a message passed to `send` since the last flush. Its retry class is `DID_NOT_HAPPEN`
+        only if none of those messages can have been stored.
         """
         failure, before = self._failure, self._failures
         while self._task and not self._task.done() and not self._is_idle:
-            self._answered.clear()
-            await self._answered.wait()
-        # Another call that has waited meanwhile may have taken the failure, and what is known of the others.
+            self._completed.clear()
+            await self._completed.wait()
+        # A concurrent flush may have taken the failure and reset `_has_effect`.
         has_effect, self._has_effect = self._has_effect or self._failure is None, False
         since = self._last_failure if self._failures > before else None
         failure, self._failure = failure or self._failure or since, None
@@ -181,21 +181,18 @@ class Publisher(Producer):
             raise failure
 
     async def close(self, *, timeout: Span | None = None) -> None:
-        """Flushes, and ends the publisher.
-
-        Without a `timeout` it tries for as long as the publisher's `retry_for` says.
-        """
+        """Flushes and closes the publisher. Without `timeout`, it retries as long as `retry_for` allows."""
         seconds = None if timeout is None else span_us(timeout, "timeout") / 1e6
         self._connection.check_loop()
         self._closing = True
         self._work.set()
         if self._task and not (await asyncio.wait({self._task}, timeout=seconds))[0]:
-            self._give_up(timed_out(f"the last messages were not stored within {seconds:.3g} s"))
+            self._fail_all(timed_out(f"the last messages were not stored within {seconds:.3g} s"))
             self._task.cancel()
         await self.flush()
 
     async def end(self, timeout: float) -> None:
-        """Closes a publisher that the program has left open, and says so."""
+        """Closes a publisher that the application has left open, and logs a warning."""
         if self._closing and (self._task is None or self._task.done()):
             return
         end = time.monotonic() + timeout
@@ -205,27 +202,27 @@ class Publisher(Producer):
             await self.close(timeout=max(end - time.monotonic(), 0.0))
         except (MainstemError, asyncio.TimeoutError) as error:
             if isinstance(error, MainstemError):
-                # For a `flush` or `close` of the program that is yet to come.
+                # Keep the error for a later `flush` or `close` by the application.
                 self.note_failure(error)
             _log.warning(
                 "a publisher of %s was not closed, and its last messages may not be stored: %s",
                 self.stream,
-                str(error) or f"there was no answer within {timeout:.3g} s",
+                str(error) or f"no response within {timeout:.3g} s",
             )
         else:
             if self._has_sent:
                 _log.warning("a publisher of %s was not closed: close it, or use `with`", self.stream)
 
     def cancel(self) -> None:
-        """Ends the publisher at once. What is not acknowledged may be stored or not."""
+        """Stops the publisher immediately. Unacknowledged messages may or may not be stored."""
         self._closing = True
         if self._task:
             self._task.cancel()
 
-    # ---- messages in
+    # ---- queueing
 
     def check_open(self) -> None:
-        """Raises why it takes no more messages. Can be called in any thread."""
+        """Raises an error if the publisher no longer accepts messages. Can be called from any thread."""
         if self._end or self._closing:
             raise self._end.copy() if self._end else closed("publisher")
 
@@ -235,10 +232,7 @@ class Publisher(Producer):
         waiter: asyncio.Future[Ack] | None = None,
         expect: publish_pb2.Expectation | None = None,
     ) -> None:
-        """Takes a message, and waits while there is no room for it.
-
-        Its outcome goes to the `waiter`, or else to `flush`.
-        """
+        """Queues a message, waiting while the memory limit is reached. Its outcome goes to `waiter`, or to `flush`."""
         self._connection.check_loop()
         if self._closing:
             raise closed("publisher")
@@ -248,8 +242,8 @@ class Publisher(Producer):
             await self.open()
         record = encode_record(message)
         while self._memory and self._memory + len(record) > self._memory_bytes and not self._end:
-            self._room.clear()
-            await self._room.wait()
+            self._memory_freed.clear()
+            await self._memory_freed.wait()
         self.check_open()
         lane = self._lanes[self._map.shard_of(message)]
         if lane.is_empty:
@@ -273,14 +267,14 @@ class Publisher(Producer):
         self._memory += len(record)
         self._work.set()
         if is_full:
-            # A caller that never waits must not keep the connection from its turn.
+            # Yield, so that a caller that never blocks cannot starve the session task.
             await asyncio.sleep(0)
 
 
 def expectation(
     subject: str, last: int | None, last_of_subject: int | None, pattern: str | None
 ) -> publish_pb2.Expectation | None:
-    """The condition of a publish, if it has one."""
+    """Builds the precondition of a publish, or returns None if it has none."""
     if pattern is not None and last_of_subject is None:
         raise invalid("expect_subject needs expect_last_subject_sequence")
     if last is None and last_of_subject is None:

@@ -51,7 +51,7 @@ class Credit:
 
 
 def messages_of(frame: read_pb2.ReadBatch, kind: type[S]) -> list[S]:
-    """The messages that a frame delivers, with their places."""
+    """Decodes the messages that a frame delivers and assigns their sequences."""
     decoded = decode_batch(frame.batch, kind)
     base, offsets, below = frame.base_sequence, frame.sequence_offsets, frame.skip_below
     if offsets:
@@ -124,7 +124,7 @@ class Sequential(Live, Generic[T]):
         return self._buffer.popleft()
 
     def take(self) -> T | None:
-        """An item that has already arrived."""
+        """Returns an item that has already arrived, or None."""
         try:
             return None if self._stopped else self._buffer.popleft()
         except IndexError:
@@ -251,7 +251,7 @@ class Reader(Sequential[StoredMessage]):
                 return True
             if self._receiving is None:
                 self._receiving = keep(asyncio.create_task(self._receive()))
-                # Nobody may be waiting when it fails.
+                # Retrieve the exception, because no caller may be waiting when the task fails.
                 self._receiving.add_done_callback(lambda task: task.cancelled() or task.exception())
             task = self._receiving
             await asyncio.wait({task}, timeout=None if end is None else max(end - time.monotonic(), 0.0))
@@ -268,7 +268,7 @@ class Reader(Sequential[StoredMessage]):
             try:
                 response = await session.receive(_IDLE_TIMEOUT)
                 if response is None:
-                    raise session.failed(lost("the server ended the session"))
+                    raise session.failed(lost("the server closed the session"))
             except MainstemError as error:
                 self._session = None
                 if not may_repeat(error):
@@ -295,7 +295,7 @@ class Reader(Sequential[StoredMessage]):
         if self._identity not in (None, identity):
             session.cancel()
             raise MainstemError(
-                f"the stream {self.stream} is not the one that was read: it was removed and created again",
+                f"the stream {self.stream} was deleted and recreated while it was being read",
                 reason="STREAM_REPLACED",
             )
         if self._identity is None and self._is_from_beginning:

@@ -18,7 +18,7 @@ A = TypeVar("A", bound=Message)
 
 @dataclass(frozen=True)
 class Unary(Generic[Q, A]):
-    """A method with one request and one answer."""
+    """A method with one request and one response."""
 
     path: str
     request: type[Q]
@@ -27,7 +27,7 @@ class Unary(Generic[Q, A]):
 
 @dataclass(frozen=True)
 class Streaming(Generic[Q, A]):
-    """A session: frames both ways."""
+    """A bidirectional streaming method."""
 
     path: str
     request: type[Q]

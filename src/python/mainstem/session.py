@@ -22,16 +22,16 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("mainstem.connection")
 
-# The first frame is written at once, unless gRPC has queued the call because the connection is at its stream limit.
+# The first write completes immediately, unless gRPC has queued the call because the connection is at its limit.
 _FIRST_WRITE_TIMEOUT = 2.0
 _WRITE_ERRORS = (grpc.aio.AioRpcError, grpc.aio.BaseError, asyncio.InvalidStateError)
 
 
 def away(response: Any) -> MainstemError:
-    """The error that a `go_away` frame stands for."""
+    """Converts a `go_away` frame to an error."""
     leader = {"leader": response.go_away.addresses[0]} if response.go_away.addresses else {}
     return Unavailable(
-        f"the server asks to reconnect: {response.go_away.reason}",
+        f"the server asked the client to reconnect: {response.go_away.reason}",
         reason="GO_AWAY",
         retry=Retry.DID_NOT_HAPPEN,
         metadata=leader,
@@ -110,7 +110,7 @@ class Session(Generic[Q, A]):
             reading = self._reading = self._reading or asyncio.ensure_future(self._call.read())
             while not (await asyncio.wait({reading}, timeout=idle_timeout))[0]:
                 if due() and not await self._connection.answers(self.address) and not reading.done():
-                    raise self.failed(lost(f"the server at {self.address.name} does not answer"))
+                    raise self.failed(lost(f"the server at {self.address.name} is not responding"))
             self._reading = None
             try:
                 response: A = reading.result()
