@@ -1,4 +1,4 @@
-"""Starts servers for the tests: the program that MAINSTEM_PROGRAM names, or `mainstem`."""
+"""Starts servers for the tests, using the binary in MAINSTEM_PROGRAM or else `mainstem`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _names = itertools.count(1)
 
 
 def program() -> str:
-    """The server's program."""
+    """Returns the path of the server binary."""
     found = os.environ.get("MAINSTEM_PROGRAM") or shutil.which("mainstem")
     if not found:
         pytest.exit("set MAINSTEM_PROGRAM to the server's program", returncode=2)
@@ -28,7 +28,7 @@ def program() -> str:
 
 
 def cli(address: str, *arguments: str) -> str:
-    """Runs a command of the command line, and returns its output."""
+    """Runs a `mainstem` command and returns its output."""
     command = [program(), "--server", address, *arguments]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=60).stdout
 
@@ -42,7 +42,7 @@ def until(condition: Callable[[], object]) -> None:
 
 
 class Server:
-    """A node of its own. It keeps its address when it is started again."""
+    """A server process that keeps its address across restarts."""
 
     def __init__(self, folder: Path, *arguments: str | Path) -> None:
         self.folder = folder
@@ -102,7 +102,7 @@ class Server:
 
 @pytest.fixture(scope="session")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """One for all tests that leave it alone."""
+    """A server shared by all tests that do not stop it."""
     server = Server(tmp_path_factory.mktemp("server"))
     server.start()
     yield server
@@ -111,7 +111,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def own_server(tmp_path: Path) -> Iterator[Server]:
-    """One that a test may kill and start again."""
+    """A dedicated server that the test may kill and restart."""
     server = Server(tmp_path)
     server.start()
     yield server
@@ -142,5 +142,5 @@ def client(server: Server) -> Iterator[Client]:
 
 @pytest.fixture
 def stream() -> str:
-    """A name that no other test has."""
+    """A unique stream name."""
     return f"s{next(_names)}"

@@ -1,4 +1,4 @@
-"""A server in this process whose publish and consume sessions fail as a test wants them to."""
+"""An in-process mock server that injects faults into publish and consume sessions."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ ACK_WAIT = 1.0
 
 
 class Fault(Enum):
-    """What happens to a frame of the client."""
+    """The fault to inject for a client frame."""
 
     NONE = auto()
     REFUSE = auto()
-    """It certainly did not happen."""
+    """The frame is rejected with did_not_happen."""
     LOSE = auto()
-    """It did not happen, and the answer says that it may have."""
+    """The frame is not applied, but the response is may_have_happened."""
     DOUBT = auto()
-    """It happened, and the answer says that it may have."""
+    """The frame is applied, but the response is may_have_happened."""
     BREAK = auto()
-    """The connection breaks before."""
+    """The connection breaks before the frame is applied."""
     STORE_AND_BREAK = auto()
-    """The connection breaks behind it."""
+    """The connection breaks after the frame is applied."""
     GO_AWAY = auto()
 
 
 class Fake:
-    """One stream with some shards, and one consumer of its first shard."""
+    """One sharded stream, with one consumer on its first shard."""
 
     def __init__(self, shards: int = 1, *, exclusive: bool = False) -> None:
         self.exclusive = exclusive
@@ -156,7 +156,7 @@ class Fake:
         self.sessions += 1
         out: asyncio.Queue[Any] = asyncio.Queue()
         if self.exclusive:
-            # What the session before had comes again at once. Otherwise it stays with the client for a while.
+            # Redeliver the previous session's messages immediately. Otherwise they stay with the client for a while.
             self.delivered = {}
 
         def deliver() -> None:
@@ -192,7 +192,7 @@ class Fake:
                         return
                     out.put_nowait(answer(acked=consumer_pb2.ConsumeAcked(through=request.acks.number)))
                 deliver()
-            # The client has ended in good order.
+            # The client closed the session cleanly.
             finished.set()
             out.put_nowait(None)
 
@@ -229,7 +229,7 @@ def _error(batch: publish_pb2.PublishBatch, reason: str, retry: Any) -> publish_
 
 
 async def with_fake(fake: Fake, work: Callable[[Fake], Awaitable[None]]) -> None:
-    """Runs a test while the server is there."""
+    """Runs `work` while the mock server is running."""
     await fake.start()
     try:
         await asyncio.wait_for(work(fake), 60)

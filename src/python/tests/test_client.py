@@ -1,4 +1,4 @@
-"""Publishing, reading and administration against a server that runs."""
+"""Publishing, reading and administration against a real server."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_many_messages_over_several_shards(client: Client, stream: str, compress
         assert (found.subject, found.payload) == (message.subject, message.payload)
 
 
-def test_one_bad_message_does_not_keep_others_out(client: Client, stream: str) -> None:
+def test_a_rejected_message_does_not_fail_its_batch(client: Client, stream: str) -> None:
     client.create_stream(stream, max_message_bytes=1_000)
     good, large, foreign = Message(stream, "good"), Message(stream, b"x" * 2_000), Message("elsewhere")
     with pytest.raises(mainstem.InvalidArgument) as error:
@@ -83,7 +83,7 @@ def test_one_bad_message_does_not_keep_others_out(client: Client, stream: str) -
             publisher.flush()
         publisher.flush()
     assert len(list(client.read(stream))) == 6
-    # The client itself refuses this one.
+    # The client rejects this message locally.
     with pytest.raises(mainstem.InvalidArgument) as error:
         client.publish_many(stream, [good, Message(stream, b"x" * (4 << 20)), good])
     assert [getattr(outcome, "sequence", None) for outcome in error.value.outcomes] == [7, None, 8]
@@ -97,7 +97,7 @@ def test_one_bad_message_does_not_keep_others_out(client: Client, stream: str) -
         publisher.send(stream)
 
 
-def test_the_source_of_many_messages_may_use_the_client(client: Client, stream: str) -> None:
+def test_a_publish_many_source_may_use_the_client(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.publish_many(stream, [Message(stream, str(n)) for n in range(3_000)])
     acks = client.publish_many(stream, (Message(stream, message.payload) for message in client.read(stream)))
@@ -113,7 +113,7 @@ def test_the_source_of_many_messages_may_use_the_client(client: Client, stream: 
     assert len(list(source)) == 5
 
 
-def test_an_error_of_the_source_tells_what_was_stored(client: Client, stream: str) -> None:
+def test_a_source_error_reports_the_outcomes(client: Client, stream: str) -> None:
     client.create_stream(stream)
 
     def failing() -> Iterator[Message]:
@@ -126,20 +126,20 @@ def test_an_error_of_the_source_tells_what_was_stored(client: Client, stream: st
     assert [getattr(outcome, "sequence", None) for outcome in error.value.outcomes] == [1]
 
 
-def test_a_source_may_change_a_message_that_it_has_given(client: Client, stream: str) -> None:
+def test_a_source_may_modify_a_yielded_message(client: Client, stream: str) -> None:
     client.create_stream(stream)
 
-    def again_and_again() -> Iterator[Message]:
+    def reused_message() -> Iterator[Message]:
         message = Message(stream)
         for n in range(500):
             message.payload = b"%d" % n
             yield message
 
-    client.publish_many(stream, again_and_again())
+    client.publish_many(stream, reused_message())
     assert [int(message.payload) for message in client.read(stream)] == list(range(500))
 
 
-def test_each_flush_that_waits_hears_of_a_failure(server: Server, stream: str) -> None:
+def test_concurrent_flushes_all_report_a_failure(server: Server, stream: str) -> None:
     async def main() -> None:
         async with aio.Client(server.address) as client:
             await client.create_stream(stream)
@@ -151,7 +151,7 @@ def test_each_flush_that_waits_hears_of_a_failure(server: Server, stream: str) -
     asyncio.run(main())
 
 
-def test_send_tells_that_nothing_is_sent(client: Client) -> None:
+def test_send_raises_if_the_publisher_cannot_open(client: Client) -> None:
     publisher = client.publisher("none")
     with pytest.raises(mainstem.NotFound):
         for _ in range(10_000):
@@ -160,7 +160,7 @@ def test_send_tells_that_nothing_is_sent(client: Client) -> None:
         publisher.close()
 
 
-def test_a_full_stream_takes_what_fits(client: Client, stream: str) -> None:
+def test_a_full_stream_stores_every_message_that_fits(client: Client, stream: str) -> None:
     client.create_stream(stream, max_messages=10, discard="new")
     client.publish(stream)
     with pytest.raises(mainstem.StreamFull) as error:
@@ -170,7 +170,7 @@ def test_a_full_stream_takes_what_fits(client: Client, stream: str) -> None:
     assert [m.payload for m in client.read(stream)][1:] == [str(n).encode() for n in range(9)]
 
 
-def test_messages_come_when_they_are_due(client: Client, stream: str) -> None:
+def test_scheduled_messages_are_delivered_when_due(client: Client, stream: str) -> None:
     client.create_stream(stream, retention="work-queue")
     with pytest.raises(mainstem.InvalidArgument) as error:
         client.publish(stream, delay=1)
@@ -192,7 +192,7 @@ def test_messages_come_when_they_are_due(client: Client, stream: str) -> None:
             client.publish(stream, **wrong)
 
 
-def test_messages_go_after_their_time(client: Client, stream: str) -> None:
+def test_messages_expire_after_their_ttl(client: Client, stream: str) -> None:
     client.create_stream(stream)
     with pytest.raises(mainstem.InvalidArgument) as error:
         client.publish(stream, ttl=1)
@@ -219,7 +219,7 @@ def test_a_message_replaces_earlier_ones(client: Client, stream: str) -> None:
     with client.publisher(stream) as publisher:
         publisher.publish(f"{stream}.0", "sum", rollup="subject")
     assert [m.payload for m in client.read(stream)] == [b"1", b"3", b"5", b"sum"]
-    # Together they would replace more than a batch may: the publisher divides it.
+    # Together they exceed the rollup limit of a batch, so the publisher splits it.
     keys = [Message(f"{stream}.{n}", rollup="subject") for n in range(5_000)]
     with client.publisher(stream) as publisher:
         for _ in range(2):
@@ -234,7 +234,7 @@ def test_duplicates_in_batches(client: Client, stream: str) -> None:
     assert [(ack.sequence, ack.duplicate) for ack in acks] == [(1, False), (2, False), (3, False)] + [(None, True)] * 3
 
 
-def test_a_publisher_goes_on_in_place_of_another(client: Client, stream: str) -> None:
+def test_a_publisher_takes_over_a_producer_id(client: Client, stream: str) -> None:
     client.create_stream(stream)
     with client.publisher(stream) as first:
         first.publish(stream)
@@ -245,7 +245,7 @@ def test_a_publisher_goes_on_in_place_of_another(client: Client, stream: str) ->
                 first.publish(stream)
 
 
-def test_starts(client: Client, stream: str) -> None:
+def test_start_positions(client: Client, stream: str) -> None:
     client.create_stream(stream)
     for n in range(1, 11):
         client.publish(f"{stream}.{'odd' if n % 2 else 'even'}", str(n))
@@ -375,7 +375,7 @@ def test_bad_addresses_are_reported() -> None:
     assert (type(copy), str(copy), copy.retry) == (mainstem.Unavailable, str(error.value), error.value.retry)
 
 
-def test_things_that_are_closed_say_so(client: Client, stream: str) -> None:
+def test_closed_objects_raise_closed(client: Client, stream: str) -> None:
     client.create_stream(stream)
     with client.publisher(stream) as publisher:
         publisher.publish(stream)
@@ -403,7 +403,7 @@ def test_asyncio(client: Client, stream: str) -> None:
                 assert [ack.sequence for ack in acks] == list(range(1, 1_001))
                 for n in range(1_000):
                     assert (await anext(reader)).payload == str(n).encode()
-                # Giving up waiting loses nothing.
+                # Cancelling a wait loses no message.
                 with pytest.raises(asyncio.TimeoutError):
                     await asyncio.wait_for(anext(reader), 0.1)
                 await publisher.publish(stream, "last")
@@ -482,7 +482,7 @@ def test_tls(tmp_path: Path) -> None:
         server.stop()
 
 
-def test_closing_a_client_ends_what_waits(client: Client, stream: str) -> None:
+def test_closing_a_client_ends_pending_calls(client: Client, stream: str) -> None:
     client.create_stream(stream)
     other = Client(client.info().servers)
     with ThreadPoolExecutor() as threads:
@@ -510,7 +510,7 @@ def test_use_in_a_forked_process_is_reported(client: Client) -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
-def test_what_a_stream_does_not_allow(client: Client, stream: str) -> None:
+def test_stream_restrictions_are_enforced(client: Client, stream: str) -> None:
     client.create_stream(stream, max_per_subject=1, discard="new-per-subject")
     client.publish(f"{stream}.a", "x")
     with client.publisher(stream) as publisher:
@@ -530,7 +530,7 @@ def test_what_a_stream_does_not_allow(client: Client, stream: str) -> None:
     assert error.value.reason == "STREAM_SEALED"
 
 
-def test_several_subjects_change_together(client: Client, stream: str) -> None:
+def test_an_atomic_publish_spans_several_subjects(client: Client, stream: str) -> None:
     client.create_stream(stream)
     anna, bert = f"{stream}.anna", f"{stream}.bert"
     acks = client.publish_atomic(stream, [Message(anna, "5"), Message(bert, "5")], expect={anna: 0, bert: 0})

@@ -77,7 +77,7 @@ def test_sessions_beyond_the_limit_of_a_connection(tmp_path: Path) -> None:
         server.stop()
 
 
-def test_tls_trusts_the_store_of_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_uses_the_system_trust_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     subprocess.run([program(), "certs", "--clusters", "eu", "--out", tmp_path], check=True, stdout=subprocess.DEVNULL)
     server = Server(tmp_path, "--tls-cert", tmp_path / "eu.pem", "--tls-key", tmp_path / "eu-key.pem")
     server.start()
@@ -143,7 +143,7 @@ def test_a_forked_child(server: Server, client: Client, stream: str, parent: str
 
 
 def test_the_first_send_starts_grpc(server: Server, client: Client, stream: str) -> None:
-    """Some versions of Python crash if it starts in `atexit`."""
+    """Some versions of Python crash if gRPC first starts in `atexit`."""
     client.create_stream(stream)
     source = """
 import sys, threading, mainstem
@@ -154,7 +154,7 @@ print(any("_poll_wrapper" in thread.name for thread in threading.enumerate()))
 
 
 def test_the_package_has_the_service_stubs(server: Server) -> None:
-    """It hides the `mainstem.v1` that a program generates, so it must be a complete replacement."""
+    """The package shadows any `mainstem.v1` that a program generates, so it must be a complete replacement."""
     generated = Path(mainstem.__file__).parent / "v1"
     for proto in (Path(__file__).parents[3] / "proto/mainstem/v1").glob("*.proto"):
         assert (generated / f"{proto.stem}_pb2_grpc.py").exists()

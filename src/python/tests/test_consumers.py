@@ -1,4 +1,4 @@
-"""Consumers against a server that runs. A server without them skips these tests."""
+"""Consumers against a real server. The tests are skipped if the server does not support consumers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_each_message_is_handled_once(client: Client, stream: str) -> None:
     assert (info.pending, info.behind) == (0, 0)
 
 
-def test_messages_come_again_until_they_are_dead(client: Client, stream: str) -> None:
+def test_redelivery_ends_in_a_dead_letter(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", max_deliver=2, ack_wait=0.5)
     client.publish_many(stream, [Message(stream, "a"), Message(stream, "b"), Message(stream, "c")])
@@ -111,7 +111,7 @@ def test_administration(client: Client, stream: str) -> None:
         next(consumer)
 
 
-def test_a_restart_in_the_middle(own_server: Server) -> None:
+def test_a_consumer_survives_a_server_restart(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         client.create_consumer("s", "c", ack_wait=2)
@@ -148,7 +148,7 @@ def test_an_exclusive_consumer_keeps_the_order(own_server: Server) -> None:
         assert client.consumer_info("s", "c").pending == 0
 
 
-def test_what_a_consumer_is_like(client: Client, stream: str) -> None:
+def test_consumer_info_and_conflicting_settings(client: Client, stream: str) -> None:
     client.create_stream(stream)
     info = client.create_consumer(stream, "c", filters=[f"{stream}.a"], ack_wait=5, max_deliver=3)
     assert (info.filters, info.ack_wait, info.max_deliver) == ((f"{stream}.a",), timedelta(seconds=5), 3)
@@ -165,7 +165,7 @@ def test_what_a_consumer_is_like(client: Client, stream: str) -> None:
     assert [message.sequence for message in client.consumer(stream, "d").fetch(10)] == [4, 5]
 
 
-def test_a_work_queue_forgets_what_is_done(client: Client, stream: str) -> None:
+def test_a_work_queue_deletes_acknowledged_messages(client: Client, stream: str) -> None:
     client.create_stream(stream, retention="work-queue")
     client.create_consumer(stream, "c")
     client.publish_many(stream, [Message(stream, str(n)) for n in range(10)])
@@ -178,7 +178,7 @@ def test_a_work_queue_forgets_what_is_done(client: Client, stream: str) -> None:
     assert client.stream(stream).messages == 0
 
 
-def test_some_clients_come_first(client: Client, stream: str) -> None:
+def test_client_priority(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c")
     with client.consumer(stream, "c", priority=1) as second, client.consumer(stream, "c") as first:
@@ -193,7 +193,7 @@ def test_some_clients_come_first(client: Client, stream: str) -> None:
         assert next(second).payload == b"last"
 
 
-def test_an_exclusive_consumer_can_be_taken_away(client: Client, stream: str) -> None:
+def test_an_exclusive_consumer_can_be_released(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", exclusive=True)
     assert client.release_consumer(stream, "c") is None
@@ -203,7 +203,7 @@ def test_an_exclusive_consumer_can_be_taken_away(client: Client, stream: str) ->
         assert (client.release_consumer(stream, "c") or "").startswith("one, at ")
 
 
-def test_settings_that_change(client: Client, stream: str) -> None:
+def test_consumer_settings_can_be_updated(client: Client, stream: str) -> None:
     client.create_stream(stream)
     info = client.create_consumer(stream, "c", ack_wait=5, bytes_per_second=1_000_000, replay="original")
     assert (info.proto.spec.bytes_per_second, info.proto.spec.replay) == (1_000_000, 2)
@@ -218,7 +218,7 @@ def test_settings_that_change(client: Client, stream: str) -> None:
     assert len(client.consumer(stream, "c").fetch()) == 1
 
 
-def test_an_ack_for_several_messages_is_for_those_that_the_program_has(client: Client, stream: str) -> None:
+def test_a_cumulative_ack_covers_only_received_messages(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", ack="all")
     client.publish_many(stream, [Message(stream, str(n)) for n in range(30)])
@@ -236,7 +236,7 @@ def test_an_ack_for_several_messages_is_for_those_that_the_program_has(client: C
     assert acknowledged() == 15
 
 
-def test_a_repeated_ack_is_for_the_earlier_messages_again(client: Client, server: Server, stream: str) -> None:
+def test_a_repeated_cumulative_ack_covers_earlier_messages(client: Client, server: Server, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", ack="all")
     client.publish_many(stream, [Message(stream, str(n)) for n in range(5)])

@@ -1,4 +1,4 @@
-"""Programs that end without closing what they have opened."""
+"""Programs that exit without closing their publishers and consumers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .conftest import Server
 
 
 def run(source: str, server: str, stream: str) -> str:
-    """Runs a program, and returns what it has written to stderr."""
+    """Runs a program and returns its stderr."""
     program = subprocess.run(
         [sys.executable, "-c", source, server, stream], capture_output=True, text=True, timeout=40, check=True
     )
@@ -73,14 +73,14 @@ asyncio.run(main())
     ],
     ids=["module", "function", "client closed", "child process", "asyncio, client closed", "asyncio"],
 )
-def test_a_publisher_that_is_not_closed_sends_the_rest(client: Client, stream: str, source: str) -> None:
+def test_an_unclosed_publisher_is_flushed_at_exit(client: Client, stream: str, source: str) -> None:
     client.create_stream(stream)
     stderr = run(HEAD + source, client.info().servers[0], stream)
     assert "was not closed" in stderr
     assert client.stream(stream).messages == 20_000
 
 
-def test_messages_that_are_lost_at_the_end_are_reported(own_server: Server) -> None:
+def test_messages_lost_at_exit_are_reported(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         source = f"""
@@ -95,7 +95,7 @@ publisher.send(stream)
 
 def test_a_publisher_that_never_found_a_server_is_reported() -> None:
     source = "Client(server, retry_for=0.1).publisher(stream).send(stream)"
-    assert "may not be stored: no server answers" in run(HEAD + source, "127.0.0.1:1", "s")
+    assert "may not be stored: cannot reach a server" in run(HEAD + source, "127.0.0.1:1", "s")
 
 
 @pytest.mark.parametrize(
@@ -116,12 +116,12 @@ asyncio.run(main())
     ],
     ids=["blocking", "asyncio"],
 )
-def test_acks_are_sent_at_the_end(client: Client, stream: str, source: str) -> None:
+def test_acks_are_flushed_at_exit(client: Client, stream: str, source: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", max_deliver=1)
     client.publish_many(stream, [Message(stream, str(n)) for n in range(600)])
     run(HEAD + source, client.info().servers[0], stream)
     assert client.consumer_info(stream, "c").proto.shards[0].acknowledged == 500
     if "asyncio" not in source:
-        # What the program had not taken is free at once.
+        # The prefetched messages are available to other clients immediately.
         assert len(client.consumer(stream, "c").fetch(200, wait=0)) == 100

@@ -1,4 +1,4 @@
-"""Servers that end and come back while messages are published and read: nothing is lost, and nothing comes twice."""
+"""Server restarts during publishing and reading must cause no loss and no duplicates."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MESSAGES = 60_000
 
 
 def start(work: Callable[[], T]) -> Future[T]:
-    """Runs this in another thread."""
+    """Runs `work` in another thread."""
     future: Future[T] = Future()
 
     def run() -> None:
@@ -82,7 +82,7 @@ def test_single_messages_with_ids_survive_a_restart(own_server: Server) -> None:
         assert [int(message.payload) for message in client.read("s")] == list(range(500))
 
 
-def test_a_publisher_gives_up_in_the_end(own_server: Server) -> None:
+def test_a_publisher_fails_after_its_retry_timeout(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         publisher = client.publisher("s", retry_for=0.5)
@@ -90,14 +90,14 @@ def test_a_publisher_gives_up_in_the_end(own_server: Server) -> None:
         own_server.kill()
         with pytest.raises(mainstem.Unavailable) as error:
             publisher.publish("s")
-        # It may have been sent before the client saw that the connection had ended.
+        # The message may have been sent before the client noticed the broken connection.
         assert error.value.retry is not mainstem.Retry.CANNOT_WORK
         with pytest.raises(mainstem.Closed, match="open a new one"):
             publisher.publish("s")
         publisher.close()
 
 
-def test_closing_a_publisher_ends_in_time(own_server: Server) -> None:
+def test_closing_a_publisher_respects_its_timeout(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         publisher = client.publisher("s")
@@ -144,7 +144,7 @@ def test_a_stream_that_is_replaced_is_reported(own_server: Server) -> None:
 
 
 def test_other_nodes_are_found_and_used(cluster: list[Server]) -> None:
-    """The client is told one address only, and that node ends."""
+    """The client is configured with one address, and that node exits."""
 
     async def main() -> None:
         async with aio.Client(cluster[0].address, retry_for=30) as client:
@@ -168,7 +168,7 @@ async def _first(reader: aio.Reader, count: int):  # type: ignore[no-untyped-def
         yield await anext(reader)
 
 
-def test_a_consumer_goes_on_at_another_node(cluster: list[Server]) -> None:
+def test_a_consumer_fails_over_to_another_node(cluster: list[Server]) -> None:
     with Client(cluster[0].address, retry_for=30) as client:
         client.create_stream("s", replicas=3)
         client.publish_many("s", [Message("s", str(n)) for n in range(400)])
@@ -189,8 +189,8 @@ def test_a_consumer_goes_on_at_another_node(cluster: list[Server]) -> None:
             assert client.consumer_info("s", name).pending == 0
 
 
-def test_a_node_that_stands_still_is_left(cluster: list[Server]) -> None:
-    """It keeps its connections, and answers nothing."""
+def test_a_client_fails_over_from_a_paused_node(cluster: list[Server]) -> None:
+    """A paused node keeps its connections open but does not respond."""
     process = cluster[0].process
     assert process
     with Client(cluster[0].address, retry_for=30) as client:

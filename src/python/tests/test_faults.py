@@ -1,4 +1,4 @@
-"""Sessions that break, refuse and answer late, again and again."""
+"""Sessions under repeated disconnects, rejections and late responses."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_acks_survive_lost_connections(seed: int) -> None:
     asyncio.run(with_fake(Fake(exclusive=seed % 2 == 0), work))
 
 
-def test_what_a_client_says_about_a_message() -> None:
+def test_each_kind_of_ack_is_sent() -> None:
     async def work(fake: Fake) -> None:
         fake.stored[0] = [Message("a", "1"), Message("a", "2")]
         async with aio.Client(fake.address, learn=False) as client, client.consumer("s", "c") as consumer:
@@ -81,8 +81,8 @@ def test_what_a_client_says_about_a_message() -> None:
     asyncio.run(with_fake(Fake(), work))
 
 
-def test_an_old_server_is_not_asked_for_what_it_would_misread() -> None:
-    """The fake names no features, like a server of the first release."""
+def test_version_2_requests_are_not_sent_to_an_old_server() -> None:
+    """The mock server reports no features, like a version 1 server."""
 
     async def work(fake: Fake) -> None:
         async with aio.Client(fake.address, learn=False) as client:

@@ -101,7 +101,7 @@ def test_a_key_whose_message_was_dropped_starts_over(client: Client, stream: str
 def test_order_holds_when_the_event_loop_stalls(
     server: Server, client: Client, stream: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A batch that is being received while the client gives up its prefetched messages must not overtake them."""
+    """A batch that arrives while the client returns its prefetched messages must not overtake them."""
     client.create_stream(stream)
     for _ in range(4):
         client.publish(stream)

@@ -1,4 +1,4 @@
-"""Runs the programs of the README, one after the other and then again, against a node as `mainstem dev` starts it."""
+"""Runs the programs in the README and the Python guide, twice and in order, against a fresh server."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from pathlib import Path
 from .conftest import Server
 
 ADDRESS = "127.0.0.1:7411"
+PACKAGE = Path(__file__).resolve().parents[1]
 
 
 def run(source: str) -> list[str]:
-    """Runs a program, and returns the lines that it has printed. One that waits for SIGTERM gets it."""
+    """Runs a program and returns its output lines. A program that waits for SIGTERM receives it after two seconds."""
     program = subprocess.Popen(
         [sys.executable, "-u", "-W", "error", "-c", source],
         stdout=subprocess.PIPE,
@@ -28,13 +29,22 @@ def run(source: str) -> list[str]:
     return printed.splitlines()
 
 
-def test_the_programs_of_the_readme(own_server: Server) -> None:
-    text = (Path(__file__).parents[1] / "README.md").read_text()
-    programs = [part.split("```")[0] for part in text.split("```python\n")[1:]]
+def run_twice(page: Path, server: Server) -> list[tuple[list[str], ...]]:
+    """Runs all programs on a page twice. Returns both outputs of each program."""
+    programs = [part.split("```")[0] for part in page.read_text().split("```python\n")[1:]]
     assert all(ADDRESS in program for program in programs)
-    printed = [[run(program.replace(ADDRESS, own_server.address)) for program in programs] for _ in range(2)]
-    first, service, asyncio_, publisher, reader, bucket, stream = zip(*printed, strict=True)
-    assert [len(lines) for lines in first] == [3, 1_001], "the second time, only what came after is handled"
+    printed = [[run(program.replace(ADDRESS, server.address)) for program in programs] for _ in range(2)]
+    return list(zip(*printed, strict=True))
+
+
+def test_the_program_in_the_readme(own_server: Server) -> None:
+    assert run_twice(PACKAGE / "README.md", own_server) == [(["1 hello"], ["1 hello"])]
+
+
+def test_the_programs_in_the_guide(own_server: Server) -> None:
+    guide = PACKAGE.parents[1] / "docs/develop/python.md"
+    first, service, asyncio_, publisher, reader, bucket, stream = run_twice(guide, own_server)
+    assert [len(lines) for lines in first] == [3, 1_001], "the second run handles only the newer messages"
     assert bucket[0] == bucket[1] == ["shop.currency b'CHF'", "holding the lock"]
     assert service == ([], [])
     assert [len(lines) for lines in (*asyncio_, *publisher, *reader, *stream)] == [1, 1, 0, 0, 100, 100, 1, 1]

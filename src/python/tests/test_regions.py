@@ -39,7 +39,7 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Regions]:
         us.stop()
 
 
-def test_a_client_uses_a_linked_cluster_through_its_own(regions: Regions, stream: str) -> None:
+def test_calls_are_forwarded_to_a_linked_cluster(regions: Regions, stream: str) -> None:
     eu, us = regions
     with Client(us.address, cluster="eu") as far, Client(us.address) as near, Client(eu.address) as there:
         far.create_stream(stream)
@@ -53,7 +53,7 @@ def test_a_client_uses_a_linked_cluster_through_its_own(regions: Regions, stream
         assert [message.payload for message in messages] == [b"one", b"two"]
         assert there.consumer_info(stream, "c").pending == 0
 
-        # Its name is known a few seconds later. Only reads and publishes go there by themselves.
+        # The stream's name is replicated within a few seconds. Only reads and publishes are redirected.
         end = time.monotonic() + 30
         while True:
             try:
@@ -66,7 +66,7 @@ def test_a_client_uses_a_linked_cluster_through_its_own(regions: Regions, stream
             near.delete_stream(stream)
 
 
-def test_a_publisher_follows_its_stream_there_and_back(regions: Regions, stream: str) -> None:
+def test_a_publisher_follows_failover_and_failback(regions: Regions, stream: str) -> None:
     eu, us = regions
     with Client(eu.address) as client, Client(us.address) as other:
         client.create_stream(stream)
@@ -98,7 +98,7 @@ def test_a_publisher_follows_its_stream_there_and_back(regions: Regions, stream:
         assert [int(message.payload) for message in client.read(stream)] == list(range(sent[0]))
 
 
-def test_a_publisher_goes_on_in_a_region_that_lacks_its_last_messages(regions: Regions, stream: str) -> None:
+def test_a_publisher_continues_after_a_forced_promotion(regions: Regions, stream: str) -> None:
     eu, us = regions
     with Client(eu.address) as client, Client(us.address) as other:
         client.create_stream(stream)
@@ -118,7 +118,7 @@ def test_a_publisher_goes_on_in_a_region_that_lacks_its_last_messages(regions: R
         assert [message.payload for message in other.read(stream)] == [b"mirrored", b"in us"]
 
 
-def test_single_publishes_go_on_through_promotions(regions: Regions, stream: str) -> None:
+def test_unary_publishes_survive_promotions(regions: Regions, stream: str) -> None:
     eu, us = regions
 
     def promote() -> None:

@@ -1,4 +1,4 @@
-"""The test vectors for authors of clients, against this client and against the server."""
+"""Checks the published test vectors against this client and against the server."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def test_batches(vector: dict[str, Any]) -> None:
     assert encode_batch([encode_record(message) for message in messages]) == batch
 
 
-# The rules of subjects are the server's: what was stored has passed them.
+# Only the server validates subjects, so the client's decoder does not check them.
 @pytest.mark.parametrize(
     "vector", [v for v in BATCHES["refused"] if v["reason"] == "BAD_BATCH"], ids=lambda vector: vector["why"]
 )
-def test_damaged_batches_are_refused(vector: dict[str, Any]) -> None:
+def test_damaged_batches_are_rejected(vector: dict[str, Any]) -> None:
     with pytest.raises(MainstemError) as error:
         decode_batch(bytes.fromhex(vector["batch"]), Message)
     assert error.value.reason == "BAD_BATCH"
@@ -55,11 +55,11 @@ def test_slots() -> None:
 
 
 def test_the_server_agrees(client: Client, stream: str) -> None:
-    """Sends each batch as it is."""
+    """Sends each batch unmodified."""
     client.create_stream(stream, subjects=["a.b", "x"])
 
     async def send(batch: str) -> str:
-        """The reason of the refusal, or nothing."""
+        """Returns the reason for the rejection, if any."""
         connection = client._aio._connection
         first = publish_pb2.PublishSessionRequest(open=publish_pb2.PublishOpen(stream=stream))
         session, answer = await connection.open(rpc.PUBLISH_SESSION, lambda: first, stream, 10)

@@ -1,4 +1,4 @@
-"""Messages that wait in a program which is busy with another one, and acks that come late."""
+"""Prefetched messages in a busy application, and late acks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def fill(client: Client, stream: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("prefetch", [1, 7, 100])
-def test_waiting_does_not_count_as_a_delivery(client: Client, stream: str, prefetch: int) -> None:
+def test_prefetching_does_not_consume_delivery_attempts(client: Client, stream: str, prefetch: int) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", ack_wait=1, max_deliver=1)
     fill(client, stream, 30)
@@ -34,7 +34,7 @@ def test_waiting_does_not_count_as_a_delivery(client: Client, stream: str, prefe
             handled.append(int(message.payload))
             assert message.attempt == 1
             message.ack()
-            # Longer than the ack wait: only this thread is busy, or only this task.
+            # Block for longer than the ack wait, in this thread or task only.
             if n in (0, 20):
                 time.sleep(2.5)
         assert consumer.next(timeout=0.3) is None
@@ -43,7 +43,7 @@ def test_waiting_does_not_count_as_a_delivery(client: Client, stream: str, prefe
     assert client.consumer_info(stream, "c").pending == 0
 
 
-def test_waiting_messages_go_to_others(client: Client, stream: str) -> None:
+def test_stale_prefetched_messages_go_to_other_clients(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", ack_wait=1)
     fill(client, stream, 30)
@@ -59,7 +59,7 @@ def test_waiting_messages_go_to_others(client: Client, stream: str) -> None:
         assert sorted(found) == [(n, 1) for n in range(1, 30)]
 
 
-def test_nothing_waits_with_a_prefetch_of_one(client: Client, stream: str) -> None:
+def test_a_prefetch_of_one_buffers_nothing(client: Client, stream: str) -> None:
     client.create_stream(stream, shards=3)
     client.create_consumer(stream, "c")
     client.publish_many(stream, [Message(f"{stream}.{n}", str(n)) for n in range(20)])
@@ -69,13 +69,13 @@ def test_nothing_waits_with_a_prefetch_of_one(client: Client, stream: str) -> No
         assert client.consumer_info(stream, "c").pending == 2
         held += [next(two) for _ in range(18)]
         assert len({message.payload for message in held}) == 20
-        # What comes after the wait for it was given up is still there.
+        # A message that arrives after the wait timed out is not lost.
         assert one.next(timeout=0.1) is None
         client.publish(stream, "late")
         assert next(one).payload == b"late"
 
 
-def test_the_order_stays(client: Client, stream: str) -> None:
+def test_order_is_preserved_while_the_application_is_busy(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", exclusive=True, ack_wait=3, max_deliver=1)
     fill(client, stream, 25)
@@ -87,7 +87,7 @@ def test_the_order_stays(client: Client, stream: str) -> None:
             message.ack()
 
 
-def test_a_late_ack_is_the_last_word(client: Client, stream: str) -> None:
+def test_a_late_ack_suppresses_the_redelivery(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c", ack_wait=0.5)
     fill(client, stream, 5)
@@ -97,7 +97,7 @@ def test_a_late_ack_is_the_last_word(client: Client, stream: str) -> None:
         for message in messages:
             message.ack(confirm=message is messages[-1])
         assert consumer.next(timeout=1.5) is None
-        # A consumer that begins again gets them all.
+        # After a reset, all messages are delivered again.
         client.reset_consumer(stream, "c")
         assert [next(consumer).attempt for _ in range(5)] == [1] * 5
 
@@ -135,7 +135,7 @@ def test_closing_sends_acks_in_a_new_session(own_server: Server) -> None:
         assert client.consumer_info("s", "c").proto.shards[0].acknowledged == 2
 
 
-def test_closing_without_a_server_says_what_is_lost(own_server: Server) -> None:
+def test_closing_without_a_server_reports_unconfirmed_acks(own_server: Server) -> None:
     with Client(own_server.address) as client:
         client.create_stream("s")
         client.create_consumer("s", "c")
@@ -148,7 +148,7 @@ def test_closing_without_a_server_says_what_is_lost(own_server: Server) -> None:
         begun = time.monotonic()
         with pytest.raises(mainstem.TimedOut, match="1 acks"):
             consumer.close(timeout=0.5)
-        # Nothing is lost here, and nothing to wait for.
+        # This consumer has no pending acks, so it closes without waiting.
         idle.close()
         assert time.monotonic() - begun < 2
 
@@ -176,7 +176,7 @@ def first_of(client: Client, stream: str) -> bytes:
     return b""
 
 
-def test_a_consumer_that_was_dropped_lets_go(client: Client, stream: str) -> None:
+def test_a_dropped_consumer_returns_its_messages(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c")
     fill(client, stream, 50)
@@ -188,7 +188,7 @@ def test_a_consumer_that_was_dropped_lets_go(client: Client, stream: str) -> Non
     assert found == {str(n).encode() for n in range(1, 50)}
 
 
-def test_a_message_in_hand_outlives_its_consumer(client: Client, stream: str) -> None:
+def test_a_received_message_outlives_its_consumer(client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.create_consumer(stream, "c")
     fill(client, stream, 50)
@@ -234,7 +234,7 @@ def test_a_signal_ends_the_loop(client: Client, stream: str, alarm: None) -> Non
         assert list(consumer) == []
 
 
-def test_a_fetched_batch_is_acknowledged_at_once(client: Client, stream: str) -> None:
+def test_a_fetched_batch_is_acknowledged_in_one_call(client: Client, stream: str) -> None:
     client.create_stream(stream, shards=2)
     client.create_consumer(stream, "c")
     client.publish_many(stream, [Message(f"{stream}.{n}", str(n)) for n in range(20)])
@@ -254,7 +254,7 @@ def test_a_fetched_batch_is_acknowledged_at_once(client: Client, stream: str) ->
         consumer.fetch()
 
 
-def test_the_order_stays_when_the_server_is_late_to_keep_messages(server: Server, client: Client, stream: str) -> None:
+def test_order_survives_a_late_ack_wait_extension(server: Server, client: Client, stream: str) -> None:
     client.create_stream(stream)
     client.publish_many(stream, [Message(stream, str(n)) for n in range(8)])
     client.create_consumer(stream, "c", ack_wait=3, exclusive=True)
@@ -262,7 +262,7 @@ def test_the_order_stays_when_the_server_is_late_to_keep_messages(server: Server
     with client.consumer(stream, "c", prefetch=4) as consumer:
         next(consumer).ack(confirm=True)
         time.sleep(1.5)
-        # The client asks for more time after 2 s, and gives up after 2.7.
+        # The client requests an extension after 2 s and stops waiting for it after 2.7 s.
         server.process.send_signal(signal.SIGSTOP)
         time.sleep(1.35)
         server.process.send_signal(signal.SIGCONT)
