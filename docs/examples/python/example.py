@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Creates a stream, publishes to it and reads it, with nothing but grpcio and the files in proto/.
+"""Creates a stream, publishes to it and reads it back, using only grpcio and the files in proto/.
 
 usage: example.py [HOST:PORT] [STREAM]
 """
@@ -50,7 +50,7 @@ publish_rpc, read_rpc, admin_rpc = (
 
 
 def encode_batch(messages):
-    """Encodes (subject, payload) pairs, uncompressed and without any other field."""
+    """Encodes (subject, payload) pairs as an uncompressed batch without optional fields."""
     body = b""
     for subject, payload in messages:
         name = subject.encode()
@@ -61,47 +61,47 @@ def encode_batch(messages):
 
 
 def decode_batch(batch):
-    """The messages of a batch, as `Fetch` gives them."""
+    """Decodes a batch into the same `Message` objects that `Fetch` returns."""
     magic, version, codec, count, stored, size, _ = struct.unpack("<2sBBIIII", batch[:20])
     (crc,) = struct.unpack("<I", batch[20:24])
     if (magic, version, stored) != (b"MB", 1, len(batch) - 24) or crc != zlib.crc32(batch[:20] + batch[24:]):
-        raise ValueError("not a batch that this program knows")
+        raise ValueError("invalid or unsupported batch")
     body = decompress(codec, batch[24:], size)
     messages, at = [], 0
     for _ in range(count):
         length, crc = struct.unpack_from("<II", body, at)
         content = body[at + 8 : at + 8 + length]
         if crc != zlib.crc32(content):
-            raise ValueError("a damaged record")
+            raise ValueError("record checksum mismatch")
         messages.append(decode_record(content))
         at += 8 + length
     return messages
 
 
 def decompress(codec, body, size):
-    """The records of a batch, however its producer compressed them."""
+    """Decompresses the body of a batch."""
     if codec == 0:
         return body
     if codec == 1:
         return lz4.block.decompress(body, uncompressed_size=size)
     if codec == 2:
         return zstandard.ZstdDecompressor().decompress(body, max_output_size=size)
-    raise ValueError(f"a compression that this program does not know: {codec}")
+    raise ValueError(f"unsupported codec: {codec}")
 
 
 def decode_record(content):
-    """A message. The first byte tells which fields it has besides subject and payload."""
+    """Decodes a record. Its first byte flags the optional fields that are present."""
     message, flags, at = types.Message(), content[0], 1
 
     def take(length_format):
-        """A field behind its length."""
+        """Reads a length-prefixed field."""
         nonlocal at
         (length,) = struct.unpack_from(length_format, content, at)
         at += struct.calcsize(length_format) + length
         return content[at - length : at]
 
     if flags & ~0b1111:
-        raise ValueError("a record with fields that this program does not know")
+        raise ValueError("unsupported record flags")
     message.subject = take("<B").decode()
     if flags & 1:
         message.key = take("<H")
@@ -120,7 +120,7 @@ def decode_record(content):
 
 
 def sequences_of(frame, count):
-    """The sequence of each of the `count` records of a frame's batch, `None` for those that are not delivered."""
+    """Returns the sequence of each of the `count` records in a frame, or `None` for records to skip."""
     if frame.sequence_offsets:
         sequences = [frame.base_sequence + offset for offset in frame.sequence_offsets]
     else:
@@ -129,11 +129,11 @@ def sequences_of(frame, count):
     return [s if s is not None and s >= frame.skip_below else None for s in sequences]
 
 
-# ---- four things to do with a stream
+# ---- publishing and reading
 
 
 def publish_one_by_one(stub, stream, messages):
-    """A call for each message; returns their sequences."""
+    """Publishes each message with its own call, and returns the sequences."""
     sequences = []
     for subject, payload in messages:
         message = types.Message(subject=subject, payload=payload)
@@ -143,9 +143,9 @@ def publish_one_by_one(stub, stream, messages):
 
 
 def publish_session(stub, stream, batches):
-    """Batches over a session, as many at a time as the server's window takes; returns their acks.
+    """Pipelines batches over a session, up to the server's window, and returns their acks.
 
-    A batch has messages of one shard, so those that are given are split. Each shard has numbers of its own.
+    A batch holds messages of one shard, so the input is split by shard. Each shard has its own producer sequence.
     """
     requests, acks, waiting, numbers = queue.SimpleQueue(), [], {}, collections.Counter()
     answers = stub.PublishSession(iter(requests.get, None), timeout=30)
@@ -165,7 +165,7 @@ def publish_session(stub, stream, batches):
         for messages in batches:
             for shard, part in split(opened.map, messages).items():
                 batch = encode_batch(part)
-                # An empty window takes any one batch.
+                # An empty window accepts a batch of any size.
                 while waiting and (
                     len(waiting) >= opened.window.batches or sum(waiting.values()) + len(batch) > opened.window.bytes
                 ):
@@ -176,7 +176,7 @@ def publish_session(stub, stream, batches):
                     shard=shard, map_epoch=opened.map.epoch, producer_sequence=numbers[shard], batch=batch
                 )
                 requests.put(publish.PublishSessionRequest(batch=frame))
-        # The session stays open until every batch is answered.
+        # Keep the session open until every batch is acknowledged.
         while waiting:
             take_answer()
     finally:
@@ -185,7 +185,7 @@ def publish_session(stub, stream, batches):
 
 
 def split(shard_map, messages):
-    """Messages by the shard that their subject belongs to, for a stream that is partitioned by subject."""
+    """Groups messages by shard, for a stream that is partitioned by subject."""
     parts = {}
     for subject, payload in messages:
         slot = xxhash.xxh3_64_intdigest(subject.encode()) % 4096
@@ -195,7 +195,7 @@ def split(shard_map, messages):
 
 
 def fetch_all(stub, stream):
-    """Pages of decoded messages, up to the tail."""
+    """Reads the stream up to its tail in pages of decoded messages."""
     messages, start = [], read.StartPosition(beginning=read.Beginning())
     while True:
         page = stub.Fetch(read.FetchRequest(stream=stream, start=start, max_messages=100), timeout=10)
@@ -208,10 +208,10 @@ def fetch_all(stub, stream):
 
 
 def read_session(stub, stream, credit=read.ReadCredit(messages=1_000_000, bytes=64 << 20)):
-    """Batches as they are stored, up to the tail; returns (sequence, message). The stream has one shard.
+    """Reads a single-shard stream up to its tail over a session, and returns (sequence, message) pairs.
 
-    Only `caught_up` says that this is all. A session can end before: when the node stops, or, as this program grants no
-    more credit than it opens with, when that is used up. Then the next one goes on from the last cursor.
+    Only `caught_up` marks the end of the stream. A session can end earlier because the node shuts down, or because the
+    initial credit is exhausted (this program never grants more). The next session then resumes from the last cursor.
     """
     messages, start = [], read.StartPosition(beginning=read.Beginning())
     while True:
@@ -232,7 +232,7 @@ def read_session(stub, stream, credit=read.ReadCredit(messages=1_000_000, bytes=
 
 
 def explain(error):
-    """Reason and retry class of an error, as docs/reference/errors.md tells them; `None`: it is not Mainstem's."""
+    """Returns the reason and retry class of an error (docs/reference/errors.md), or `None` for a foreign error."""
     status = rpc_status.from_call(error)
     info = error_details_pb2.ErrorInfo()
     for detail in status.details if status else []:
@@ -242,8 +242,8 @@ def explain(error):
 
 
 def report_truncated(gone):
-    """Says which messages were asked for and are no longer there."""
-    print(f"shard {gone.shard}: messages {getattr(gone, 'from')}-{gone.to - 1} are gone", file=sys.stderr)
+    """Reports requested messages that are no longer retained."""
+    print(f"shard {gone.shard}: messages {getattr(gone, 'from')}-{gone.to - 1} were deleted", file=sys.stderr)
 
 
 def main():
@@ -258,7 +258,7 @@ def main():
         created = streams.CreateStream(admin.CreateStreamRequest(spec=spec), timeout=10)
         print(f"stream {stream} has id {created.stream.stream_id}")
         if created.existed and created.stream.shards[0].tail > 1:
-            sys.exit(f"the stream {stream} has messages already: name another")
+            sys.exit(f"the stream {stream} is not empty: choose another name")
 
         singles = [(f"{stream}.single", f"message {n}".encode()) for n in range(10)]
         sequences = publish_one_by_one(publisher, stream, singles)
@@ -283,7 +283,7 @@ def main():
                 expect=publish.Expectation(last_sequence=1),
             )
             publisher.Publish(wrong, timeout=10)
-            sys.exit("a condition that does not hold was ignored")
+            sys.exit("a failed expectation was ignored")
         except grpc.RpcError as error:
             assert explain(error) == ("EXPECTATION_FAILED", "cannot_work"), error
             print(f"a condition that does not hold is refused: {error.details()}")

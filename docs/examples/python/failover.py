@@ -1,11 +1,13 @@
 #!/usr/bin/env python3
-"""Publishes to a cluster one message after the other, whatever happens to its nodes, and checks that none is lost.
+"""Publishes messages one at a time while nodes fail, and then checks that none was lost or duplicated.
 
 usage: failover.py HOST:PORT[,HOST:PORT...] STREAM SECONDS
 
-The stream must be there and empty. What a program needs to ride through the end of a node is little: a message id, so
-that a call can be repeated when its outcome is not known; the addresses of the other nodes, which any node tells; and
-the leader's, which answers tell, to save a hop. Meanwhile kill nodes, as long as a majority is left.
+The stream must exist and be empty. Kill any minority of the nodes while the program runs.
+
+A client needs two things to survive a node failure: message IDs, which make it safe to retry after an unknown outcome,
+and the addresses of the other nodes, which `GetServerInfo` returns. Following the leader named in responses saves a
+hop.
 """
 
 import sys
@@ -16,9 +18,9 @@ import grpc
 
 from example import admin, admin_rpc, publish, publish_rpc, read, read_rpc, types
 
-# gRPC tries a connection that broke again after pauses of up to two minutes, unless it is told otherwise.
+# By default, gRPC waits up to two minutes between reconnection attempts.
 OPTIONS = [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.max_reconnect_backoff_ms", 500)]
-# What did not happen, or may have happened and is known by its id: try again, elsewhere.
+# Codes to retry on another node. The message ID deduplicates an attempt that was stored.
 AGAIN = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -31,7 +33,7 @@ RETRY_SECONDS = 60
 
 
 class Cluster:
-    """The nodes of a cluster: one is used until it fails, then the next."""
+    """Uses one node until it fails, and then the next."""
 
     def __init__(self, addresses):
         self.addresses = list(addresses)
@@ -44,7 +46,7 @@ class Cluster:
         return self.channels[self.current]
 
     def call(self, call):
-        """Makes a call that may be repeated, until it succeeds."""
+        """Retries an idempotent call until it succeeds or `RETRY_SECONDS` have passed."""
         begun, pause = time.monotonic(), 0.01
         while True:
             try:
@@ -59,13 +61,13 @@ class Cluster:
             pause = min(pause * 2, 0.2)
 
     def learn(self):
-        """Takes the addresses of all nodes, after those that were given."""
+        """Appends the advertised addresses of all nodes to the configured ones."""
         info = self.call(lambda c: admin_rpc.ServerServiceStub(c).GetServerInfo(admin.GetServerInfoRequest(), timeout=2))
         advertised = [node.client_address for node in info.nodes if node.client_address]
         self.addresses += [address for address in advertised if address not in self.addresses]
 
     def follow(self, leader):
-        """Goes to the leader's node next time."""
+        """Sends the next call to the leader's node."""
         if leader.address in self.addresses:
             self.current = leader.address
 
@@ -95,7 +97,7 @@ def main():
         if page.caught_up:
             break
         start = read.StartPosition(cursor=page.cursor)
-    assert found == list(range(count)), "what was acknowledged is not what is there"
+    assert found == list(range(count)), "the stored messages differ from the acknowledged ones"
     print(f"read {len(found)} messages back: each once, in order", flush=True)
 
 
