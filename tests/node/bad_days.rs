@@ -12,7 +12,7 @@ use tonic::Code;
 
 use crate::harness::api::{Api, Event, Failure, Read};
 use crate::harness::damage::flip_blob_bit;
-use crate::harness::load::{Load, Shape};
+use crate::harness::load::{Load, Manner, Shape};
 use crate::harness::{self, History, Node, Options, until};
 
 fn message(subject: &str, payload: Vec<u8>) -> v1::Message {
@@ -816,10 +816,13 @@ async fn sigterm_under_load_says_go_away_and_keeps_everything() {
             .check(stream, &stored)
             .unwrap_or_else(|wrong| panic!("{wrong:#?}"));
         println!("{stream}: {tally:?}");
-        assert_eq!(
-            tally.unknown_there + tally.unknown_absent,
-            0,
-            "every batch was answered: {tally:?}"
+        assert_eq!(tally.unknown_there, 0, "every stored batch was acknowledged: {tally:?}");
+        // A session stops reading shortly after `go_away`. A slow producer may still fill its window while it processes
+        // the acks queued before that frame. The server never reads those batches.
+        let window = Manner::default().window as u64;
+        assert!(
+            tally.unknown_absent <= window,
+            "at most one window is unread: {tally:?}"
         );
     }
 }
