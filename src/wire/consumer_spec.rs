@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn what_breaks_a_rule_is_named() {
-        let field = |spec: ConsumerSpec| normalise(&spec).expect_err("breaks a rule").field;
+        let field = |spec: ConsumerSpec| normalise(&spec).expect_err("the spec is invalid").field;
         assert_eq!(field(ConsumerSpec::default()), "name");
         let name = "x".repeat(65);
         assert_eq!(field(ConsumerSpec { name, ..spec() }), "name");
@@ -343,10 +343,10 @@ mod tests {
         // An update may name an immutable setting if it keeps the value.
         let paths = ["filters".into(), "ack_wait_us".into()];
         assert_eq!(apply_mask(&other, &other, &paths), Ok(other.clone()));
-        let fixed = apply_mask(&current, &other, &paths).expect_err("breaks a rule");
+        let fixed = apply_mask(&current, &other, &paths).expect_err("the spec is invalid");
         assert_eq!(fixed.field, "filters");
         assert!(fixed.problem.contains("filters (all there, a,b asked)"), "{fixed}");
-        let unknown = apply_mask(&current, &other, &["filter".into()]).expect_err("breaks a rule");
+        let unknown = apply_mask(&current, &other, &["filter".into()]).expect_err("the spec is invalid");
         assert!(unknown.problem.contains("no such setting"), "{unknown}");
     }
 }

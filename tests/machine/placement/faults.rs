@@ -38,7 +38,7 @@ fn what_only_a_lost_replica_may_have_is_kept() {
     report.current = [report.leader].into();
     let held = planned(&reports);
     let why = held.blocked.clone().unwrap_or_default();
-    assert!(why.contains("1 of 3 voters have everything"), "{held}");
+    assert!(why.contains("only 1 of 3 voters are caught up"), "{held}");
 }
 
 /// A replacement that fails on the same node is replaced in turn.

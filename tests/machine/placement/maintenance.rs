@@ -61,7 +61,7 @@ fn what_is_away_for_maintenance_is_not_replaced_until_it_is_undrained() {
     assert_eq!(places(&world).pop().unwrap().1, holders);
     let text = reasons(&world);
     assert!(
-        text.contains("on node-3 (#3) is away") && text.contains("undrained"),
+        text.contains("on node-3 (#3) is offline") && text.contains("undrained"),
         "{text}"
     );
     assert!(
