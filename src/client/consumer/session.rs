@@ -234,7 +234,7 @@ impl Session {
                 outbox.push(Command::Taken(message.size));
             }
         } else if consumer.revision > self.revision {
-            // It may have been paused while this client was disconnected.
+            // The consumer may have been paused while this client was disconnected.
             self.return_prefetched(outbox);
         }
         self.revision = consumer.revision;

@@ -118,7 +118,7 @@ def test_a_source_error_reports_the_outcomes(client: Client, stream: str) -> Non
 
     def failing() -> Iterator[Message]:
         yield Message(stream)
-        raise mainstem.Unavailable("the source is away", reason="NO_QUORUM", retry=mainstem.Retry.DID_NOT_HAPPEN)
+        raise mainstem.Unavailable("the source has failed", reason="NO_QUORUM", retry=mainstem.Retry.DID_NOT_HAPPEN)
 
     with pytest.raises(mainstem.Unavailable) as error:
         client.publish_many(stream, failing())
