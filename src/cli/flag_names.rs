@@ -82,7 +82,11 @@ fn translate_clause(clause: &str, is_first: bool, in_microseconds: &mut bool) ->
             *in_microseconds = piece.ends_with("_us") && !rest.starts_with(": there are");
             in_value = is_compared;
             translated.push_str(&flag_of(piece));
-        } else if let Some(us) = piece.parse().ok().filter(|_| *in_microseconds) {
+        } else if *in_microseconds
+            // The server gives durations without a unit, so a number that has one is something else.
+            && !rest.starts_with(" bytes")
+            && let Ok(us) = piece.parse()
+        {
             translated.push_str(&show_duration_us(us));
         } else {
             translated.push_str(piece);
@@ -116,4 +120,25 @@ pub(super) fn failure(mut error: ClientError) -> Failure {
         error.message = translate(&error.message);
     }
     error.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn microseconds_become_durations() {
+        assert_eq!(
+            translate("ack_wait_us: it is 5000; at least 100000 (100 ms) is needed"),
+            "--ack-wait: it is 5ms; at least 100ms is needed"
+        );
+    }
+
+    #[test]
+    fn sizes_after_a_duration_field_are_unchanged() {
+        assert_eq!(
+            translate("delete_marker_ttl_us: a delete marker can be up to 512 bytes: raise limits.max_message_bytes"),
+            "--delete-marker-ttl: a delete marker can be up to 512 bytes: raise --max-message-size"
+        );
+    }
 }
