@@ -214,9 +214,11 @@ impl Cluster {
     pub async fn voters_are(&mut self, voters: usize) {
         let what = format!("voters={voters}");
         until("the catalog has its voters", async || {
+            // Upgrade tests also run the first release, which logs the second text.
+            let texts = ["changed the catalog's voters", "the meta group's voters were changed"];
             self.nodes
                 .iter()
-                .any(|node| node.has_logged(&["the meta group's voters", &what]))
+                .any(|node| texts.iter().any(|text| node.has_logged(&[text, &what])))
         })
         .await;
     }
@@ -292,7 +294,7 @@ impl Cluster {
         let node = &mut self.nodes[i];
         let mut in_vain = false;
         until("the node is ready, exits, or is rejected", async || {
-            in_vain = node.has_logged(&["not joined yet", "is called"]);
+            in_vain = node.has_logged(&["cannot join the cluster yet", "is already named"]);
             in_vain || !node.runs() || node.has_logged(&["ready client="])
         })
         .await;
