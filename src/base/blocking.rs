@@ -7,7 +7,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinError;
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinHandle};
 
 thread_local! {
     static IN_PLACE: Cell<bool> = const { Cell::new(false) };
@@ -39,6 +40,11 @@ pub async fn settled<F: Future>(work: F) -> F::Output {
     if !runs_in_place() {
         return work.await;
     }
+    park_until(work)
+}
+
+/// Blocks the current thread until `work` completes.
+fn park_until<F: Future>(work: F) -> F::Output {
     let mut work = pin!(tokio::task::unconstrained(work));
     let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
     loop {
@@ -54,6 +60,54 @@ struct Unpark(Thread);
 impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
+    }
+}
+
+/// A task on the blocking pool that consumes a bounded queue of `I` and produces a `T`.
+///
+/// Dropping the worker closes the queue. In a simulation, the drop also waits for the task and drops its result, so
+/// that the side effects of an aborted worker do not depend on the timing of its thread.
+pub struct BlockingWorker<I, T> {
+    queue: Option<mpsc::Sender<I>>,
+    task: Option<JoinHandle<T>>,
+}
+
+impl<I: Send + 'static, T: Send + 'static> BlockingWorker<I, T> {
+    /// Starts `work`, which must return once its queue is closed.
+    pub fn spawn(capacity: usize, work: impl FnOnce(mpsc::Receiver<I>) -> T + Send + 'static) -> Self {
+        let (queue, items) = mpsc::channel(capacity);
+        Self {
+            queue: Some(queue),
+            task: Some(tokio::task::spawn_blocking(move || work(items))),
+        }
+    }
+
+    /// Queues an item, waiting for capacity. Returns `false` if the task has stopped reading.
+    pub async fn send(&self, item: I) -> bool {
+        let Some(queue) = &self.queue else { return false };
+        settled(queue.send(item)).await.is_ok()
+    }
+
+    /// Queues an item without waiting. Returns `false` if the queue is full or the task has stopped reading.
+    pub fn try_send(&self, item: I) -> bool {
+        self.queue.as_ref().is_some_and(|queue| queue.try_send(item).is_ok())
+    }
+
+    /// Closes the queue and waits for the result. Returns an error if the task panicked.
+    pub async fn finish(mut self) -> Result<T, JoinError> {
+        self.queue = None;
+        settled(self.task.take().expect("only `finish` and `drop` take the task")).await
+    }
+}
+
+impl<I, T> Drop for BlockingWorker<I, T> {
+    fn drop(&mut self) {
+        self.queue = None;
+        if runs_in_place()
+            && let Some(task) = self.task.take()
+        {
+            drop(park_until(task));
+        }
     }
 }
 
@@ -86,5 +140,37 @@ impl TimeSlice {
             tokio::task::yield_now().await;
             self.resumed = Instant::now();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn worker_consumes_its_queue_before_finishing() {
+        let worker = BlockingWorker::spawn(1, |mut items: mpsc::Receiver<u32>| {
+            std::iter::from_fn(|| items.blocking_recv()).sum::<u32>()
+        });
+        for item in 1..=4 {
+            assert!(worker.send(item).await);
+        }
+        assert_eq!(worker.finish().await.ok(), Some(10));
+    }
+
+    #[tokio::test]
+    async fn dropped_worker_releases_its_result_in_a_simulation() {
+        run_in_place_on_this_thread();
+        let resource = Arc::new(());
+        let held = resource.clone();
+        let worker = BlockingWorker::spawn(1, move |mut items: mpsc::Receiver<()>| {
+            while items.blocking_recv().is_some() {}
+            // Stands in for a thread that is starved of CPU time.
+            std::thread::sleep(Duration::from_millis(50));
+            held
+        });
+        drop(worker);
+        IN_PLACE.set(false);
+        assert_eq!(Arc::strong_count(&resource), 1);
     }
 }

@@ -4,15 +4,14 @@
 //! receiver, it is a set of staged files that `state/` ingests.
 
 use std::io;
-use std::sync::mpsc::SyncSender;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
 
 use super::codec::Marker;
 use super::shard::ShardDirectory;
-use crate::base::blocking::settled;
+use crate::base::blocking::{BlockingWorker, settled};
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
 use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, Stretch};
@@ -86,8 +85,7 @@ pub(super) struct Pin {
     /// A sealed shard in the view that another group may still adopt, if any.
     pub sealed: Option<ShardId>,
     state: StateDb,
-    orders: SyncSender<Order>,
-    work: JoinHandle<Result<(), StorageError>>,
+    worker: BlockingWorker<Order, Result<(), StorageError>>,
 }
 
 impl std::fmt::Debug for Pin {
@@ -103,9 +101,8 @@ impl Pin {
     /// Takes a view. Returns `None` if the group has never applied an entry.
     pub async fn new(state: &StateDb, directory: &ShardDirectory, group: GroupId) -> io::Result<Option<Self>> {
         let (taken_tx, taken_rx) = oneshot::channel();
-        let (orders, orders_rx) = std::sync::mpsc::sync_channel::<Order>(1);
         let db = state.clone();
-        let work = tokio::task::spawn_blocking(move || {
+        let worker = BlockingWorker::spawn(1, move |mut requests: mpsc::Receiver<Order>| {
             db.view_group(group, |view| {
                 let sealed = view.find_shards(ShardMachine::move_in)?;
                 // If the caller has been cancelled, the request channel is closed and the loop ends.
@@ -113,8 +110,8 @@ impl Pin {
                     view.applied()
                         .map(|(_, raw)| (raw.clone(), view.shards().clone(), sealed)),
                 );
-                while let Ok(order) = orders_rx.recv() {
-                    obey(view, order)?;
+                while let Some(request) = requests.blocking_recv() {
+                    obey(view, request)?;
                 }
                 Ok(())
             })
@@ -127,11 +124,10 @@ impl Pin {
                 shards,
                 sealed: sealed.into_iter().find(may_leave).map(|(shard, _)| shard),
                 state: state.clone(),
-                orders,
-                work,
+                worker,
             })),
             Ok(None) => Ok(None),
-            Err(_) => Err(failure(settled(work).await)),
+            Err(_) => Err(failure(worker.finish().await)),
         }
     }
 
@@ -160,7 +156,7 @@ impl Pin {
     pub fn pieces(&self) -> mpsc::Receiver<Option<Piece>> {
         let (tx, rx) = mpsc::channel(PIECES_WAITING);
         // The thread is either idle or has failed. If it has failed, the channel closes early.
-        let _ = self.orders.try_send(Order::Pieces(tx));
+        self.worker.try_send(Order::Pieces(tx));
         rx
     }
 
@@ -168,14 +164,13 @@ impl Pin {
     /// [`ExportItem::End`], the view has [failed](Self::failure).
     pub fn export(&self, stretches: Vec<Stretch>) -> mpsc::Receiver<Exporting> {
         let (tx, rx) = mpsc::channel(CHUNKS_WAITING);
-        let _ = self.orders.try_send(Order::Export(stretches, tx));
+        self.worker.try_send(Order::Export(stretches, tx));
         rx
     }
 
     /// Returns the error with which the view failed.
     pub async fn failure(self) -> io::Error {
-        drop(self.orders);
-        failure(settled(self.work).await)
+        failure(self.worker.finish().await)
     }
 
     /// Copies the view into another store in the same process.

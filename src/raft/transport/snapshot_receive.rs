@@ -20,7 +20,7 @@ use super::link::describe;
 use super::server::{PeerServer, ServerInner};
 use super::snapshot_progress::{Running, SnapshotPhase, SnapshotWay};
 use super::snapshot_send::{ALIVE_EVERY, ROUNDS_MAX};
-use crate::base::blocking::{run_blocking, settled};
+use crate::base::blocking::{BlockingWorker, run_blocking};
 use crate::base::metric_names as names;
 use crate::model::{GroupId, ReplicaId, Sequence, ShardId};
 use crate::raft::Groups;
@@ -273,15 +273,17 @@ impl ServerInner {
         running: &Running,
         number: &mut u64,
     ) -> Result<(Staging, Vec<Stretch>), String> {
-        let (chunks, mut waiting) = mpsc::channel::<Option<(u32, Bytes)>>(CHUNKS_WAITING);
-        let writing = tokio::task::spawn_blocking(move || {
-            let received = staging.receive(&wanted, || {
-                waiting
-                    .blocking_recv()
-                    .ok_or_else(|| "the transfer ended early".to_string())
-            });
-            (staging, received)
-        });
+        let writer = BlockingWorker::spawn(
+            CHUNKS_WAITING,
+            move |mut waiting: mpsc::Receiver<Option<(u32, Bytes)>>| {
+                let received = staging.receive(&wanted, || {
+                    waiting
+                        .blocking_recv()
+                        .ok_or_else(|| "the transfer ended early".to_string())
+                });
+                (staging, received)
+            },
+        );
         let first = *number;
         let records = loop {
             match next(stall, inbound).await? {
@@ -295,7 +297,7 @@ impl ServerInner {
                     tokio::time::sleep_until(turn.into()).await;
                     running.add(bytes);
                     // If the writer has failed, its task returns the error.
-                    if settled(chunks.send(Some((chunk.crc, chunk.data)))).await.is_err() {
+                    if !writer.send(Some((chunk.crc, chunk.data))).await {
                         break None;
                     }
                 }
@@ -307,10 +309,9 @@ impl ServerInner {
             }
         };
         if records.is_some() {
-            let _ = settled(chunks.send(None)).await;
+            writer.send(None).await;
         }
-        drop(chunks);
-        let writing = async { settled(writing).await.map_err(|e| e.to_string()) };
+        let writing = async { writer.finish().await.map_err(|e| e.to_string()) };
         let (staging, received) = alive(answers, writing).await?;
         let received = received.map_err(|e| e.to_string())?;
         if received.again.is_empty() && Some(received.records) != records {
@@ -351,8 +352,7 @@ async fn compare_pieces(
     inbound: &mut Frames,
     answers: &Answers,
 ) -> Result<(Staging, Compared), String> {
-    let (pieces, mut waiting) = mpsc::channel::<Option<Piece>>(PIECES_WAITING);
-    let comparing = tokio::task::spawn_blocking(move || {
+    let comparer = BlockingWorker::spawn(PIECES_WAITING, move |mut waiting: mpsc::Receiver<Option<Piece>>| {
         let compared = staging.compare(|| {
             waiting
                 .blocking_recv()
@@ -382,18 +382,18 @@ async fn compare_pieces(
                     digest,
                 };
                 // If the comparison has failed, its task returns the error.
-                if settled(pieces.send(Some(piece))).await.is_err() {
+                if !comparer.send(Some(piece)).await {
                     return Ok(());
                 }
             }
             if message.last {
-                let _ = settled(pieces.send(None)).await;
+                comparer.send(None).await;
                 return Ok(());
             }
         }
     };
     alive(answers, passing).await?;
-    let comparing = async { settled(comparing).await.map_err(|e| e.to_string()) };
+    let comparing = async { comparer.finish().await.map_err(|e| e.to_string()) };
     let (staging, compared) = alive(answers, comparing).await?;
     Ok((staging, compared.map_err(|e| e.to_string())?))
 }
