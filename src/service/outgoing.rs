@@ -349,7 +349,7 @@ mod tests {
         push(&to, 2, 500_000).await;
         assert_eq!(memory.used(), 800_000);
         assert_eq!(from.next().await, Some(1));
-        assert_eq!(memory.used(), 800_000, "the transport has it, the client may not");
+        assert_eq!(memory.used(), 800_000, "the frame is still in the transport");
         assert_eq!(from.next().await, Some(2));
         assert_eq!(memory.used(), 500_000);
         assert_eq!(from.next().now_or_never(), None);

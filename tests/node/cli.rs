@@ -160,7 +160,7 @@ async fn a_stream_from_its_making_to_its_end() {
                 .stderr
         )
         .unwrap()
-        .contains("was there before")
+        .contains("already exists with these settings")
     );
     cli.fails(1, &["stream", "create", "orders"]);
     assert!(cli.text(&["stream", "ls"]).contains("orders.>"));
@@ -412,7 +412,9 @@ async fn contexts_name_servers() {
     for line in ["context use gone", "context ls"] {
         let said = cli.run(&line.split(' ').collect::<Vec<_>>()).stderr;
         assert!(
-            String::from_utf8(said).unwrap().contains("MAINSTEM_SERVER is set"),
+            String::from_utf8(said)
+                .unwrap()
+                .contains("MAINSTEM_SERVER overrides the current context"),
             "{line}"
         );
     }
@@ -441,7 +443,7 @@ async fn health_is_waited_for_from_before_the_first_start() {
     let mut waiting = ["--exit-when-healthy", "--watch --exit-when-healthy"]
         .map(|how| Going::start(&server, &format!("cluster health {how} --interval 50ms --within 60s")));
     for health in &mut waiting {
-        health.until(1, |line| line.starts_with("unhealthy: no server answers"));
+        health.until(1, |line| line.starts_with("unhealthy: cannot reach a server"));
     }
     let mut node = Node::new("late", Options::plain());
     node.set_client_listen(&server);
@@ -460,7 +462,7 @@ async fn events_go_on_when_their_node_is_gone() {
     let mut events = Going::start(&cluster[0].client_addr(), "cluster events --interval 200ms");
     events.until(1, |line| line.ends_with("  watching"));
     cluster.kill(0).await;
-    events.until(1, |line| line.starts_with("cut off, trying again: "));
+    events.until(1, |line| line.starts_with("disconnected, retrying: "));
     events.until(1, |line| line.contains("events in between may be missing"));
     events.until(2, |line| line.ends_with("  watching"));
     cluster[0].restart().await;
@@ -475,15 +477,15 @@ async fn watching_goes_on_over_a_restart() {
     node.launch();
     node.ready().await;
     let server = node.client_addr();
-    let is_page = |line: &str| line.starts_with("1 of 1 nodes answer");
+    let is_page = |line: &str| line.starts_with("1 of 1 nodes online");
     let is_watching = |line: &str| line.ends_with("  watching");
     let mut report = Going::start(&server, "cluster report --watch --interval 50ms");
     let mut events = Going::start(&server, "cluster events --interval 200ms");
     report.until(1, is_page);
     events.until(1, is_watching);
     node.kill9().await;
-    report.until(1, |line| line.starts_with("no new report, trying again: "));
-    events.until(1, |line| line.starts_with("cut off, trying again: "));
+    report.until(1, |line| line.starts_with("cannot refresh the report, retrying: "));
+    events.until(1, |line| line.starts_with("disconnected, retrying: "));
     let before = report.until(1, is_page);
     node.restart().await;
     report.until(before + 5, is_page);

@@ -33,7 +33,7 @@ async fn a_source_that_delivers_nothing_gets_a_warning() {
     let output = cli.run(&[&words("stream edit t --source")[..], &["clicks views.>"]].concat());
     assert_contains(
         &String::from_utf8(output.stderr).unwrap(),
-        "no subjects that match views.>",
+        "no subject of stream clicks can match views.>",
     );
 }
 

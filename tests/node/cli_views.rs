@@ -11,7 +11,7 @@ use crate::harness::{Node, Options};
 /// Returns the options for the next page, from the hint on standard error.
 fn goes_on(said: &[u8]) -> Option<Vec<String>> {
     let said = String::from_utf8_lossy(said).into_owned();
-    let hint = said.lines().find_map(|line| line.strip_prefix("there is more: "))?;
+    let hint = said.lines().find_map(|line| line.strip_prefix("next page: "))?;
     Some(hint.split(' ').map(str::to_owned).collect())
 }
 
@@ -109,7 +109,7 @@ async fn looking_where_nothing_can_be_is_reported() {
         let out = cli.run(&line.split(' ').collect::<Vec<_>>());
         let said = String::from_utf8(out.stderr).unwrap();
         assert!(
-            said.contains("stream s has no subjects that match t.*: they are s, s.>"),
+            said.contains("no subject of stream s can match t.*; its subjects are s, s.>"),
             "{line}: {said}"
         );
     }
@@ -117,10 +117,7 @@ async fn looking_where_nothing_can_be_is_reported() {
     assert!(said.contains("no message at or after 2999-01-01T00:00:00"), "{said}");
     cli.ok(&["stream", "purge", "s", "--yes"]);
     let said = cli.fails(3, &["stream", "get", "s", "1"]);
-    assert!(
-        said.contains("shard 0 holds no message, the next one will be sequence 2"),
-        "{said}"
-    );
+    assert!(said.contains("shard 0 is empty, and its next sequence is 2"), "{said}");
 }
 
 #[tokio::test]

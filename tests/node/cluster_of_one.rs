@@ -298,7 +298,7 @@ async fn the_command_line_shows_the_cluster() {
     text(&node, "stream create ORDERS --shards 2");
     let info = text(&node, "cluster info");
     assert!(
-        info.contains("1 of 1 answer") && info.contains("alpha*"),
+        info.contains("1 of 1 online") && info.contains("alpha*"),
         "leader and nodes: {info}"
     );
     assert_eq!(json(&node, "cluster info")["meta"]["leader_node"], 1);

@@ -68,13 +68,13 @@ async fn a_hangup_renews_certificates_and_ends_nothing() {
         "{answer}"
     );
     until("it is logged", async || {
-        node.has_logged(&["it speaks no TLS", "127.0.0.1"])
+        node.has_logged(&["the client speaks no TLS", "127.0.0.1"])
     })
     .await;
 
     node.signal(libc::SIGQUIT);
     assert!(node.wait_exit().await.success());
-    assert!(node.has_logged(&["told to stop: draining"]));
+    assert!(node.has_logged(&["received a stop signal: draining"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

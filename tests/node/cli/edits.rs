@@ -44,7 +44,7 @@ async fn tighter_limits_tell_what_they_remove() {
     );
     let said = cli.said("stream edit s --discard old");
     assert!(
-        said.contains("are removed now: about 995 of 1,000 messages of stream s"),
+        said.contains("the new limits remove about 995 of 1,000 messages from stream s"),
         "{said}"
     );
 
@@ -53,7 +53,7 @@ async fn tighter_limits_tell_what_they_remove() {
         cli.piped(&["pub", name, "-q"], "x\n".repeat(100).as_bytes());
     }
     let said = cli.said("stream edit bytes --max-bytes 100");
-    assert!(said.contains("of 100 messages of stream bytes"), "{said}");
+    assert!(said.contains("of 100 messages from stream bytes"), "{said}");
     assert_eq!(cli.said("stream edit silent --max-messages 5 --yes"), "");
     tokio::time::sleep(Duration::from_secs(3)).await;
     cli.piped(&["pub", "old", "-q"], b"new");

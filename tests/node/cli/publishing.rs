@@ -65,12 +65,12 @@ async fn an_input_ends_at_the_record_that_cannot_be_stored() {
             (row(1, "sale.eu", "1"), "SUBJECT_NOT_IN_STREAM"),
             (large, "MESSAGE_TOO_LARGE"),
             (row(1, "a.*", "1"), "BAD_MESSAGE"),
-            ("{\"payload\":\n".to_owned(), "not a message as JSON"),
+            ("{\"payload\":\n".to_owned(), "invalid JSON message"),
         ] {
             let said = cli.refused(2, &[&stream, "--jsonl"], rows(&bad).as_bytes());
             assert!(said.contains("record 4500: ") && said.contains(why), "{said}");
             assert!(
-                said.contains("the records before it are stored, it and those behind it are not"),
+                said.contains("the earlier records are stored; this record and all later ones are not"),
                 "{said}"
             );
             assert!(said.contains("--from-record 4500"), "{said}");
@@ -95,7 +95,7 @@ async fn a_full_stream_takes_what_fits_and_the_next_record_is_named() {
         numbers(1..3_001).join("\n").as_bytes(),
     );
     assert!(said.contains("record 1001: ") && said.contains("STREAM_FULL"), "{said}");
-    assert!(said.contains("the records before it are stored"), "{said}");
+    assert!(said.contains("the earlier records are stored"), "{said}");
     assert!(cli.lines("few") == numbers(1..1_001));
 }
 
@@ -123,7 +123,7 @@ async fn options_hold_for_lines_of_json_and_duplicates_are_reported() {
     };
     assert_eq!(publish(&[]), "");
     let again = publish(&[]);
-    assert!(again.contains("2 of them duplicates: not stored"), "{again}");
+    assert!(again.contains("2 of them duplicates (not stored"), "{again}");
     let one = [&["pub", "s", "{\"payload\":1}"], &options[..]].concat();
     let said = String::from_utf8(cli.run(&one).stderr).unwrap();
     assert!(
@@ -175,7 +175,7 @@ async fn lines_of_an_old_mac_are_not_one_message() {
     cli.ok(&["stream", "create", "s"]);
     let said = cli.refused(2, &["s"], b"a\rb\rc\r");
     assert!(
-        said.contains("old Mac") && said.contains("--delimiter '\\r' "),
+        said.contains("classic Mac") && said.contains("--delimiter '\\r' "),
         "{said}"
     );
     let said = cli.refused(2, &["s", "--record-separator", "blank-line"], b"a\rb\r\rc\r");
@@ -196,9 +196,9 @@ async fn what_is_advised_after_a_part_was_stored_doubles_nothing() {
         let subject = format!("{stream}.{{n}}");
         let args = [&[stream, "--subject", &subject][..], ids].concat();
         let said = cli.refused(4, &args, input.as_bytes());
-        assert!(said.contains("STREAM_FULL") && said.contains("make room"), "{said}");
+        assert!(said.contains("STREAM_FULL") && said.contains("free space"), "{said}");
         if ids.is_empty() {
-            assert!(said.contains("would store the rest twice"), "{said}");
+            assert!(said.contains("would store them twice"), "{said}");
             continue;
         }
         assert!(said.contains("with the same message ids"), "{said}");
@@ -276,9 +276,7 @@ async fn an_import_that_is_stopped_tells_what_is_stored() {
         let stored = cli.lines(stream).len();
         let next = stored + 1;
         assert!(
-            said.contains(&format!(
-                "the records before {next} are stored, those from there on are not"
-            )),
+            said.contains(&format!("the records before {next} are stored; the others are not")),
             "{stored}: {said}"
         );
         assert!(said.contains(&format!("--from-record {next}")), "{said}");
@@ -299,7 +297,7 @@ async fn a_time_that_was_given_holds_also_where_message_ids_are_full() {
     );
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
     assert!(
-        said.contains("gave up after 3s") && said.contains("MESSAGE_IDS_FULL"),
+        said.contains("no progress within --retry-for 3s") && said.contains("MESSAGE_IDS_FULL"),
         "{said}"
     );
     // The first batch may have been smaller than the ID limit, and the second too large for the rest.
@@ -319,7 +317,7 @@ async fn what_is_odd_about_an_input_is_reported() {
     cli.ok(&["stream", "create", "small", "--max-message-size", "10"]);
     let said = cli.fails(2, &["pub", "small", "12345678", "--subject", "small"]);
     assert!(
-        said.contains("its subject, key, message id and headers count"),
+        said.contains("the size includes the subject, key, message id and headers"),
         "{said}"
     );
     cli.ok(&["pub", "s", "x", "-H", "a= b", "-H", "c: d"]);
@@ -330,5 +328,5 @@ async fn what_is_odd_about_an_input_is_reported() {
         serde_json::json!([header("a", " b"), header("c", "d")])
     );
     let said = cli.fails(1, &["stream", "create", "other", "--subjects", "s.>"]);
-    assert!(said.contains("  next: publish to that stream"), "{said}");
+    assert!(said.contains("  next: publish to the existing stream"), "{said}");
 }

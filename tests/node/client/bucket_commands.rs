@@ -37,7 +37,11 @@ async fn errors_name_the_key_or_the_bucket() {
     let commands =
         "ls x,keys x,get x k,put x k v,history x k,rm x k,rm x -y,purge x k,watch x,info x,edit x --ttl 1h,compact x";
     for command in commands.split(',') {
-        mentions(&node, &format!("kv {command}"), &["no bucket \"x\"", "kv create x"]);
+        mentions(
+            &node,
+            &format!("kv {command}"),
+            &["bucket \"x\" was not found", "kv create x"],
+        );
     }
     mentions(&node, "kv create my.bucket", &["invalid bucket name \"my.bucket\""]);
     mentions(&node, "kv create b --history 5", &["--history is 1, not 5", "copy"]);

@@ -42,7 +42,7 @@ async fn typed_settings_create_and_edit() {
         (None, Some(1 << 20), Some(100), proto::DiscardPolicy::New)
     );
     let fixed = client.edit_stream(StreamConfig::new("jobs").shards(2)).await;
-    assert!(fixed.unwrap_err().message.contains("fixed"));
+    assert!(fixed.unwrap_err().message.contains("immutable"));
 
     let worker = ConsumerConfig::new("w").ack(AckMode::Explicit).sharing(Sharing::Keyed);
     let worker = worker.ack_wait(Duration::from_secs(5)).max_deliver(3);
@@ -225,7 +225,7 @@ async fn a_read_session_stays_open_on_request_until_the_client_closes_it() {
         frame: Some(read_session_request::Frame::Credit(Default::default())),
     };
     requests.send(credit).await.unwrap();
-    // A later session without the option ends by itself, while the first one is still open.
+    // The server ends a later session without the option, while the first one is still open.
     let (_requests, mut plain) = read_to_tail(false).await;
     assert_eq!(plain.message().await.unwrap(), None);
     assert!(futures_util::FutureExt::now_or_never(kept.message()).is_none());

@@ -191,7 +191,7 @@ impl Session {
         });
     }
 
-    /// Waits for `future`, and meanwhile calls the leader regularly so that it does not consider the session lost.
+    /// Waits for `future` while calling the leader regularly, so that the session is not considered lost.
     async fn keep_alive<T>(
         &self,
         claimer: &mut Claimer,
