@@ -119,10 +119,7 @@ async fn atomic_publishes_from_the_command_line() {
     .unwrap();
     let publish = format!("pub s --atomic --jsonl --file {}", file.display());
     let said = says(&format!("{publish} --expect-subject s.a=0 --expect-subject s.b=0"));
-    assert!(
-        said.contains("2 messages are stored: shard 0, sequences 1 to 2"),
-        "{said}"
-    );
+    assert!(said.contains("stored 2 messages: shard 0, sequences 1 to 2"), "{said}");
     let said = says(&format!("{publish} --expect-subject s.a=1 --expect-subject s.b=1"));
     assert!(said.contains("subject \"s.b\" is 2, not 1"), "{said}");
     let ids = format!("{publish} --msg-id batch-7-{{n}}");

@@ -405,16 +405,19 @@ async fn local_reads_need_nobody_and_tell_their_age() {
     let (code, out, stderr) = run(&server, "stream get s 1 --consistency local --no-learn");
     assert_eq!((code, out.trim_end()), (Some(0), "first"), "{stderr}");
     assert!(
-        stderr.contains("up to sequence 1, in touch with the leader"),
+        stderr.contains("up to sequence 1, last contact with the leader"),
         "{stderr}"
     );
     let (code, out, stderr) = run(&server, "sub s --consistency local --no-learn");
     assert!(
-        code == Some(0) && out.contains("first") && stderr.contains("in touch"),
+        code == Some(0) && out.contains("first") && stderr.contains("last contact with the leader"),
         "{out}{stderr}"
     );
     let (code, _, stderr) = run(&server, "stream view s --consistency local --no-learn");
-    assert!(code == Some(0) && stderr.contains("in touch"), "{stderr}");
+    assert!(
+        code == Some(0) && stderr.contains("last contact with the leader"),
+        "{stderr}"
+    );
     let (code, _, stderr) = run(&server, "stream get s 1 --no-learn");
     assert_eq!(code, Some(4), "{stderr}");
     cluster[1].restart().await;

@@ -80,7 +80,7 @@ async fn a_wrong_clock_that_leads_ends_nothing_early() {
         until("the alarm", async || is_alarmed(&cluster[at]).await).await;
         let status = cluster[at].monitor("/v1/status").await;
         assert!(
-            status.contains("2h") && status.contains("put its clock right"),
+            status.contains("2h") && status.contains("correct its clock"),
             "{status}"
         );
         assert!(cluster[at].has_logged(&["clock_off", "2h"]));

@@ -32,7 +32,7 @@ async fn a_rate_limit_is_for_all_clients_together() {
     }
     publisher.close().await.unwrap();
     let said = says(&node, "consumer create jobs all --rate-limit 200kB");
-    assert!(said.contains("a second"), "{said}");
+    assert!(said.contains("B/s"), "{said}");
     says(&node, "consumer create jobs half --rate-limit 200kB --filter jobs.even");
     let clients = async |name: &str| {
         let one = client.consumer("jobs", name).open().await.unwrap();

@@ -90,7 +90,7 @@ async fn an_exclusive_consumer_can_be_taken_away() {
     let client = client_of(vec![node.client_addr()]);
     client.create_stream(stream(2, 1)).await.unwrap();
     says(&node, "consumer create jobs one --sharing exclusive");
-    assert!(says(&node, "consumer release jobs one").contains("no client has one"));
+    assert!(says(&node, "consumer release jobs one").contains("no client holds one"));
     let named = async |name: &str| client.consumer("jobs", "one").client_name(name).open().await.unwrap();
     let mut first = named("first").await;
     publish(&client, 0..50).await;
@@ -98,17 +98,14 @@ async fn an_exclusive_consumer_can_be_taken_away() {
     let mut second = named("second").await;
     settle().await;
     let said = says(&node, "consumer info jobs one");
-    assert!(said.contains("one at a time; now first, at "), "{said}");
+    assert!(said.contains("exclusive; held by first, at "), "{said}");
     let said = says(&node, "consumer release jobs one");
-    assert!(
-        said.contains("first, at ") && said.contains("does not have one any more"),
-        "{said}"
-    );
+    assert!(said.contains("released one from first, at "), "{said}");
     publish(&client, 50..100).await;
     let (of_first, of_second) = tokio::join!(drain(&mut first, 3 * QUIET), drain(&mut second, 3 * QUIET));
     assert_eq!((of_first.len(), of_second.len()), (0, 50));
     until("the second client is the holder", async || {
-        says(&node, "consumer info jobs one").contains("now second, at ")
+        says(&node, "consumer info jobs one").contains("held by second, at ")
     })
     .await;
     second.close().await.unwrap();

@@ -78,7 +78,7 @@ async fn messages_that_fail_become_dead_letters() {
         &node,
         "consumer create jobs workers --max-deliver 2 --ack-wait 1s --filter jobs.1,jobs.2",
     );
-    assert!(said.contains("2 at most"), "{said}");
+    assert!(said.contains("at most 2"), "{said}");
     let said = says(
         &node,
         "consumer create jobs workers --max-deliver 2 --ack-wait 2s --filter jobs.1",
@@ -117,7 +117,10 @@ async fn messages_that_fail_become_dead_letters() {
 
     says(&node, "consumer reset jobs workers --yes");
     let said = says(&node, "consume jobs workers");
-    assert!(said.contains("20 messages, which come again"), "{said}");
+    assert!(
+        said.contains("20 messages, not acknowledged; they will be redelivered"),
+        "{said}"
+    );
     let said = says(&node, "consume jobs workers --ack --count 5");
     assert!(said.contains("5 messages"), "{said}");
     assert!(says(&node, "consume jobs workers --ack").contains("15 messages"));
@@ -262,7 +265,7 @@ async fn all_dead_letters_are_listed_and_replayed() {
         consumer.next().await.unwrap().unwrap().term();
     }
     consumer.close().await.unwrap();
-    assert!(!says(&node, "consumer dlq ls jobs workers").contains("given up"));
+    assert!(!says(&node, "consumer dlq ls jobs workers").contains("terminated"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

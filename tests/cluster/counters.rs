@@ -74,12 +74,12 @@ async fn counters_from_the_command_line() {
     assert_eq!(says("counter add hits hits.home -2"), "40\n");
     assert_eq!(says("counter add hits hits.about 5"), "5\n");
     assert_eq!(says("counter get hits hits.home"), "40\n");
-    assert!(says("pub hits 5 --subject hits.home").contains("each message needs one header"));
-    assert!(says("pub hits 5 --subject hits.home -H Mainstem-Increment:1").contains("no payload"));
-    assert!(says("stream create w --counters --retention work-queue").contains("consumers would remove"));
+    assert!(says("pub hits 5 --subject hits.home").contains("each message needs exactly one"));
+    assert!(says("pub hits 5 --subject hits.home -H Mainstem-Increment:1").contains("must have an empty payload"));
+    assert!(says("stream create w --counters --retention work-queue").contains("consumers would delete"));
     says("stream create plain");
-    assert!(says("counter add plain plain").contains("keeps no counters"));
-    assert!(says("counter get plain plain").contains("keeps no counters"));
+    assert!(says("counter add plain plain").contains("is not a counter stream"));
+    assert!(says("counter get plain plain").contains("does not have counters"));
     says("stream create renamed --counters --subject-transform renamed.*=renamed.by.*");
     says("counter add renamed renamed.a 3");
     assert_eq!(says("counter get renamed renamed.a"), "3\n");
@@ -91,7 +91,7 @@ async fn counters_from_the_command_line() {
     publisher.send_all(&vec![message; 1_000]).await.unwrap();
     let wrong = Message::new("hits.home", "").with_header("Mainstem-Increment", "one");
     let refused = publisher.publish(&wrong).await.unwrap().await.unwrap_err();
-    assert!(refused.message.contains("no whole number"), "{refused}");
+    assert!(refused.message.contains("not a 64-bit integer"), "{refused}");
     let _ = publisher.close().await;
     assert_eq!(says("counter get hits hits.home"), "1040\n");
 }

@@ -237,11 +237,11 @@ async fn three_nodes_form_a_cluster_survive_one_and_come_back() {
     // Kill one node. `dev` reports it, the cluster stays available, and the health check shows the problem.
     let victim = dev.nodes["n3"].1;
     signal(victim, libc::SIGKILL);
-    dev.until("n3 has ended by itself");
+    dev.until("n3 exited unexpectedly");
     let report = dev.cli("cluster health");
     assert_eq!(report.status.code(), Some(10), "{report:?}");
     let said = String::from_utf8(report.stdout).unwrap();
-    assert!(said.contains("2 of 3 nodes answer") && said.contains("n3"), "{said}");
+    assert!(said.contains("2 of 3 nodes online") && said.contains("n3"), "{said}");
     let left = Client::connect(&dev.nodes["n1"].0).await.unwrap();
     harness::until("a publish is acknowledged without n3", async || {
         let message = Message::new("orders", "y").with_message_id("one");
@@ -289,7 +289,7 @@ async fn the_tour_can_be_typed() {
         assert!(errors == 0 && log.lines().count() < 60, "{}: {log}", node.name);
     }
     signal(dev.nodes["n3"].1, libc::SIGKILL);
-    dev.until("n3 has ended by itself");
+    dev.until("n3 exited unexpectedly");
     assert_eq!(dev.cli("cluster health").status.code(), Some(10));
     dev.stop();
 }
@@ -326,7 +326,7 @@ fn a_node_that_was_started_again_by_hand_ends_too() {
     let place = tempfile::tempdir().unwrap();
     let dev = Dev::start(3, place.path());
     signal(dev.nodes["n3"].1, libc::SIGKILL);
-    dev.until("start it again with:");
+    dev.until("restart it with:");
     let line = dev.line();
     let args = line.trim().strip_prefix("mainstem ").unwrap().split(' ');
     let mut again = Command::new(env!("CARGO_BIN_EXE_mainstem"))

@@ -145,7 +145,7 @@ async fn a_client_uses_the_streams_of_a_linked_cluster_through_its_own() {
     assert!(us.says("stream info orders --cluster us").contains("orders"));
     let unknown = here.of_cluster("ap").unwrap().list_streams("").await.unwrap_err();
     assert_eq!(unknown.reason, "CLUSTER_NOT_FOUND");
-    assert!(unknown.message.contains("linked are: us"), "{unknown}");
+    assert!(unknown.message.contains("linked clusters: us"), "{unknown}");
 
     for path in ["/v1/gateways", "/gatewayz"] {
         let text = get(&eu.node.monitor_addr(), path).await;
@@ -175,7 +175,7 @@ async fn each_cluster_decides_what_others_may_do_there() {
     );
     let turned_away = us.says("gateway report");
     assert!(
-        turned_away.contains("TURNED AWAY") && turned_away.contains("eu"),
+        turned_away.contains("REJECTED") && turned_away.contains("eu"),
         "{turned_away}"
     );
     us.says(&format!("gateway add eu --url {} --allow read", eu.gateway));
@@ -207,7 +207,7 @@ async fn each_cluster_decides_what_others_may_do_there() {
     let said = eu.says("sub orders --from last-1 --cluster us");
     assert!(said.contains("paused"), "{said}");
     us.says("gateway rm eu");
-    assert!(us.says("gateway ls").contains("linked to no other"));
+    assert!(us.says("gateway ls").contains("has no links"));
 }
 
 /// Losing a remote cluster does not affect local streams.

@@ -118,7 +118,7 @@ async fn a_lost_leader_is_replaced_and_a_lost_quorum_is_reported() {
     let failure = refused(&cluster[2], spec("too-many", 3, 1)).await;
     assert_eq!(failure.reason, "NOT_ENOUGH_NODES", "{failure:?}");
     assert!(
-        failure.message.contains("the cluster has 3, 2 of them live"),
+        failure.message.contains("the cluster has 3, of which 2 are live"),
         "{failure:?}"
     );
     cluster[1].kill9().await;
@@ -149,7 +149,10 @@ async fn a_node_joins_while_the_one_it_asks_restarts() {
     let mut joiner = cluster.joiner(0);
     cluster[0].kill9().await;
     joiner.launch();
-    until("the joiner has tried", async || joiner.has_logged(&["not joined yet"])).await;
+    until("the joiner has tried", async || {
+        joiner.has_logged(&["cannot join the cluster yet"])
+    })
+    .await;
     cluster[0].restart().await;
     joiner.ready().await;
     joiner
@@ -192,14 +195,14 @@ async fn who_does_not_belong_is_refused_with_the_reason() {
     refused(with(&cluster, "--token-file", &wrong), &["the tokens differ"]).await;
     refused(
         with(&cluster, "--cluster-name", "other"),
-        &["a node of cluster \"mainstem\""],
+        &["belongs to cluster \"mainstem\""],
     )
     .await;
     // A name conflict is retryable, because the other node may be removed. The log explains how.
     let mut same = with(&cluster, "--name", "node-1");
     same.launch();
     let words = [
-        "is called \"node-1\" already",
+        "is already named \"node-1\"",
         "--name",
         "mainstem node remove node-1 --force",
     ];
@@ -253,24 +256,24 @@ async fn id_of(node: &Node) -> String {
     node.api().await.info().await.unwrap().cluster_id
 }
 
-const WAITS: &str = "no cluster is founded yet";
-const FOUNDS: &str = "founding a new cluster";
+const WAITS: &str = "no cluster has been founded yet";
+const FOUNDS: &str = "bootstrapping a new cluster";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_founder_that_names_others_waits_until_each_has_said_that_there_is_no_cluster() {
     let mut cluster = Cluster::planned(3, &[0], Options::plain());
     let [first, second, third] = [0, 1, 2].map(|at| cluster[at].peer_addr());
     cluster[0].launch();
-    let both = format!("at {second}, {third}, where");
+    let both = format!("from {second}, {third}, where");
     until("it waits for both", async || cluster[0].has_logged(&[WAITS, &both])).await;
     cluster[1].launch();
-    let one = format!("at {third}, where");
+    let one = format!("from {third}, where");
     until("it waits for the last one", async || {
         cluster[0].has_logged(&[WAITS, &one])
     })
     .await;
     until("the second node logs that there is no cluster yet", async || {
-        cluster[1].has_logged(&["not joined yet", &first, "it is in no cluster itself yet"])
+        cluster[1].has_logged(&["cannot join the cluster yet", &first, "it is not in a cluster yet"])
     })
     .await;
     assert!(!cluster[0].has_logged(&[FOUNDS]), "{}", cluster[0].log());
@@ -303,7 +306,7 @@ async fn a_founder_whose_disk_was_emptied_comes_back_into_its_cluster() {
     for at in [1, 2] {
         cluster[at].restart().await;
     }
-    let words = ["is called \"node-1\" already", "mainstem node remove node-1 --force"];
+    let words = ["is already named \"node-1\"", "mainstem node remove node-1 --force"];
     until("the log explains the next step", async || cluster[0].has_logged(&words)).await;
     let address = cluster[1].client_addr();
     until("the previous identity is removed", async || {
@@ -333,7 +336,7 @@ async fn a_node_that_no_other_names_founds_nothing() {
         node.launch();
     }
     until("the log explains why it waits", async || {
-        cluster[2].has_logged(&[WAITS, "does not name this node"])
+        cluster[2].has_logged(&[WAITS, "does not list this node"])
     })
     .await;
     cluster[0].kill9().await;
@@ -369,7 +372,7 @@ async fn an_address_for_clients_is_distinguished_from_one_for_peers() {
     node.set_peer_listen("127.0.0.1:0");
     node.launch();
     until("the log names the peer port", async || {
-        node.has_logged(&["not joined yet", "that is an address for clients", "7412"])
+        node.has_logged(&["cannot join the cluster yet", "that is a client address", "7412"])
     })
     .await;
 }

@@ -44,7 +44,7 @@ async fn the_configuration_adds_a_link_once() {
         eu.node.has_logged(&["gateway.remotes differs"])
     })
     .await;
-    assert!(eu.says("gateway ls").contains("linked to no other"));
+    assert!(eu.says("gateway ls").contains("has no links"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +52,7 @@ async fn a_wrong_name_and_a_rebuilt_region_are_explained_on_both_sides() {
     let (eu, (mut us, proxy)) = (Region::start("eu", &[]).await, Region::behind_proxy("us").await);
     link(&eu, &us, "read").await;
     eu.says(&format!("gateway add america --url {}", us.gateway));
-    let twice = "link it once, under its own name";
+    let twice = "link it only under its own name";
     both_say((&eu, "america"), twice, (&us, twice)).await;
     eu.says("gateway rm america");
 
@@ -111,10 +111,7 @@ async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_res
     );
     eu.says(&format!("gateway add us --url {} --allow read", us.gateway));
     us.says(&format!("gateway add eu --url {} --allow read", eu.gateway));
-    let (own, others) = (
-        "does not accept this node's certificate: it has expired",
-        "has expired, on 2021",
-    );
+    let (own, others) = ("rejected this node's certificate: it has expired", "expired on 2021");
     both_say((&eu, "us"), own, (&us, others)).await;
     both_say((&us, "eu"), others, (&eu, own)).await;
     let has_alarm = async || {
@@ -126,7 +123,7 @@ async fn an_expired_certificate_is_named_on_both_sides_and_renewed_without_a_res
             .contains(&"certificate".to_owned())
     };
     until("there is an alarm", async || has_alarm().await).await;
-    assert!(eu.node.has_logged(&["gateway.cert has expired"]));
+    assert!(eu.node.has_logged(&["gateway.cert expired on"]));
 
     sign(dir, 2999);
     eu.node.signal(libc::SIGHUP);
@@ -162,7 +159,7 @@ async fn a_mirror_says_how_far_it_is_behind_and_what_a_forced_promotion_gives_up
     })
     .await;
     let said = us.says("mirror promote orders --force --yes");
-    assert!(said.contains("eu is not asked. When it was last heard"), "{said}");
+    assert!(said.contains("eu will not be contacted. At the last contact"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

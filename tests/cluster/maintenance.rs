@@ -136,7 +136,7 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     }
     let server = cluster.addresses().join(",");
     let said = well(&server, &format!("node drain n{node} --leaders-only")).await;
-    assert!(said.contains("it may be restarted now"), "{said}");
+    assert!(said.contains("the node is safe to restart"), "{said}");
     let mut took = Vec::new();
     for publishing in loops {
         publishing.more(5).await;
@@ -164,7 +164,7 @@ async fn a_node_may_be_restarted_when_it_has_handed_over_what_it_led() {
     well(&server, "stream create meanwhile --replicas 3").await;
     let other = node % 3 + 1;
     let (code, _, said) = run(&server, &format!("node drain n{other} --leaders-only")).await;
-    assert!(code != Some(0) && said.contains("is in maintenance as well"), "{said}");
+    assert!(code != Some(0) && said.contains("is also in maintenance"), "{said}");
 
     let at = node as usize - 1;
     cluster[at].term();
@@ -228,7 +228,7 @@ async fn what_is_in_maintenance_is_not_rebuilt_elsewhere() {
     let (code, out, said) = run(&server, "cluster health").await;
     assert_eq!(code, Some(10), "{out}{said}");
     assert!(
-        out.contains("1 in maintenance") && out.contains("is in maintenance, and does not answer"),
+        out.contains("1 in maintenance") && out.contains("is in maintenance and is not responding"),
         "{out}"
     );
 
@@ -251,7 +251,7 @@ async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
     let (code, _, said) = run(&server, "node drain node-3").await;
     assert_eq!(code, Some(10), "{said}");
     assert!(
-        said.contains("no other node can take") && said.contains("--leaders-only") && said.contains("add a node"),
+        said.contains("no other node can take") && said.contains("--leaders-only") && said.contains("add another node"),
         "{said}"
     );
     // With `--within`, the command waits for a new node.
@@ -259,7 +259,7 @@ async fn a_drain_that_lacks_a_node_says_so_and_is_done_when_there_is_one() {
     cluster.join().await;
     let (code, _, said) = waiting.await.unwrap();
     assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("it is empty"), "{said}");
+    assert!(said.contains("the node is empty"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -288,7 +288,7 @@ async fn settings_are_shown_changed_and_announced() {
         ("replace-after=never", "--leaders-only"),
         ("replace-after=9m replace-after=9m", "twice"),
         ("replace-after=9m moves-per-node=0", "1-64"),
-        ("size=3", "there is no setting"),
+        ("size=3", "unknown setting"),
     ] {
         let (code, _, said) = run(&server, &format!("cluster set {settings}")).await;
         assert_eq!(code, Some(2), "{settings}: {said}");
@@ -365,7 +365,7 @@ async fn a_node_that_is_removed_while_it_runs_leads_nothing_more() {
         until("the stream accepts a publish", publishing).await;
     }
     until("the node learns of its removal", async || {
-        cluster[at].has_logged(&["was removed from the cluster, for good"])
+        cluster[at].has_logged(&["was permanently removed from the cluster"])
     })
     .await;
     let (code, _, said) = run(&removed, "pub s0 x --no-learn --retry-for 1s").await;

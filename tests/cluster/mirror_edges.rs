@@ -15,7 +15,7 @@ async fn no_consumer_begins_where_a_mirror_has_not_got_yet() {
     us.says("mirror create orders --from eu");
     us.has("orders", 5).await;
     let said = us.says("consumer create orders late --from 7 --timeout 2s");
-    assert!(said.contains("has not got that far"), "{said}");
+    assert!(said.contains("has not reached that position"), "{said}");
     us.says("consumer create orders next --from 6");
     assert_eq!(us.client().list_consumers("orders").await.unwrap().len(), 1);
 }

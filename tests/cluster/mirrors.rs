@@ -210,13 +210,10 @@ async fn what_only_a_lost_region_had_is_kept_aside() {
         .await;
     assert!(fenced.is_ok(), "a fenced copy is still readable");
     let said = eu.says("mirror promote orders");
-    assert!(
-        said.contains("let it rejoin first") && !said.contains("force"),
-        "{said}"
-    );
+    assert!(said.contains("rejoin it first") && !said.contains("force"), "{said}");
     let said = eu.says("mirror rejoin orders --yes");
     assert!(
-        said.contains("19 messages that only this cluster had are kept in orders-aside-1"),
+        said.contains("19 messages that existed only in this cluster are kept in orders-aside-1"),
         "{said}"
     );
     eu.has("orders", 150).await;
@@ -491,7 +488,7 @@ async fn nobody_takes_a_stream_over_without_the_right_to() {
     assert!(said.contains("does not allow \"us\" to take over"), "{said}");
     // Detaching needs no permission.
     let said = us.says("mirror detach orders --yes");
-    assert!(said.contains("a stream of its own"), "{said}");
+    assert!(said.contains("is now an independent stream"), "{said}");
     publish(&us.client(), "orders", ["of us".to_owned()].into_iter()).await;
     publish(&eu.client(), "orders", ["two".to_owned()].into_iter()).await;
     tokio::time::sleep(Duration::from_secs(2)).await;

@@ -274,7 +274,7 @@ async fn a_looser_limit_is_in_effect_when_that_is_answered() {
     let late = edit(None)
         .await
         .expect_err("the shard's leader cannot receive the update");
-    assert!(late.message().contains("former settings"), "{late}");
+    assert!(late.message().contains("previous settings"), "{late}");
     nodes.cluster.reconnect();
     until("the update succeeds", async || edit(None).await.is_ok()).await;
     let before = texts(nodes.first.read_all(name).await.unwrap());

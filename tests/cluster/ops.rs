@@ -127,7 +127,7 @@ async fn what_lags_is_reported_in_entries_bytes_and_time() {
     let said = String::from_utf8(out.stdout).unwrap();
     assert_eq!(out.status.code(), Some(10), "{said}");
     assert!(
-        said.contains("unhealthy: 2 of 3 nodes answer") && said.contains("(s/0)"),
+        said.contains("unhealthy: 2 of 3 nodes online") && said.contains("(s/0)"),
         "{said}"
     );
     let page = ok(&server, "cluster report");
@@ -327,7 +327,7 @@ async fn addresses_to_join_and_to_be_found_at() {
     joiner.launch();
     joiner.ready().await;
     assert!(
-        joiner.has_logged(&["not joined yet", &format!("127.0.0.1:{dead}")]),
+        joiner.has_logged(&["cannot join the cluster yet", &format!("127.0.0.1:{dead}")]),
         "{}",
         joiner.log()
     );
@@ -445,12 +445,12 @@ async fn nodes_show_each_other_certificates() {
             ours.flags(&other, &place.path().join("5")),
             "certificate",
         ),
-        ("plain", Vec::new(), "speak TLS"),
+        ("plain", Vec::new(), "uses TLS between nodes"),
     ] {
         let mut stranger = node(name, &["--join", &join], flags);
         stranger.launch();
         until("the log explains the failure", async || {
-            stranger.has_logged(&["not joined yet", words])
+            stranger.has_logged(&["cannot join the cluster yet", words])
         })
         .await;
         println!("{}", stranger.log());

@@ -121,7 +121,7 @@ async fn a_catalog_without_a_majority_is_rescued_from_one_node() {
     cluster.kill(0).await;
     let (done, said) = run("-", &rescue("n3")).await;
     assert!(
-        !done && said.contains("node-1 (#1), node-2 (#2) are most of those that vote"),
+        !done && said.contains("node-1 (#1), node-2 (#2) are a majority of its voters"),
         "{said}"
     );
     let (done, said) = run("-", &rescue("n2,n3")).await;
@@ -163,5 +163,5 @@ async fn a_voter_whose_disk_hangs_does_not_count_for_a_removal() {
     let server = cluster[0].client_addr();
     cluster[2].faults("sync-delay-us 600000000");
     let (done, said) = run(&server, "node remove node-2 --force --accept-loss --yes").await;
-    assert!(!done && said.contains("is behind or does not work"), "{said}");
+    assert!(!done && said.contains("has a lagging or failed replica"), "{said}");
 }

@@ -133,7 +133,7 @@ async fn roll_ups_from_the_command_line() {
     );
     let wrong = says("pub s x -H Mainstem-Rollup:sub");
     assert!(wrong.contains("BAD_MESSAGE") && wrong.contains("subject"), "{wrong}");
-    assert!(says("pub s x --rollup all -H mainstem-rollup:all").contains("say the same"));
+    assert!(says("pub s x --rollup all -H mainstem-rollup:all").contains("is set by both"));
     for n in 0..4 {
         says(&format!("pub s m{n} --subject s.{}", n % 2));
     }

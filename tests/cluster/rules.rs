@@ -162,7 +162,7 @@ async fn removal_and_sealing_from_the_command_line() {
     assert!(says("stream rmm s 1 --yes").contains("message 1 is removed"));
     assert!(says("stream rmm s 1 --yes").contains("has no message 1"));
     assert!(says("pub s x --subject s.a").contains("sequence 4"));
-    assert!(says("stream edit s --discard old").contains("the oldest messages make room"));
+    assert!(says("stream edit s --discard old").contains("the oldest messages are discarded"));
     says("stream edit s --deny-delete");
     assert!(says("stream rmm s 2 --yes").contains("REMOVAL_DENIED"));
     assert!(says("stream purge s --filter s.b --yes").contains("1 messages are removed"));

@@ -214,10 +214,12 @@ async fn schedules_from_the_command_line() {
         "{refused}"
     );
     says("stream edit jobs --allow-schedules");
-    assert!(says("stream info jobs").contains("may wait for their time"));
+    let info = says("stream info jobs");
+    let allows_schedules = |line: &str| line.contains("schedules") && line.contains("allowed");
+    assert!(info.lines().any(allows_schedules), "{info}");
     for (line, why) in [
         ("pub jobs x -H Mainstem-Schedule:soon", "in 10m"),
-        ("pub jobs x -H Mainstem-Schedule-Target:jobs.run", "no meaning without"),
+        ("pub jobs x -H Mainstem-Schedule-Target:jobs.run", "requires the header"),
         ("pub jobs x --subject jobs.t --delay 1s --target elsewhere", "does not"),
         ("pub jobs x --subject jobs.t --every 10ms --target jobs.run", "every 1s"),
         ("pub jobs x --every 1m", "--target"),
@@ -230,8 +232,8 @@ async fn schedules_from_the_command_line() {
     let refused = says("pub parts x --subject parts.a --delay 1s --target parts.b");
     assert!(refused.contains("is in shard"), "{refused}");
     says("stream create brief --max-age 1m --allow-schedules");
-    assert!(says("pub brief x --delay 2m").contains("gone before"));
-    assert!(says("pub brief x --at 2999-01-01T00:00:00Z").contains("gone before"));
+    assert!(says("pub brief x --delay 2m").contains("would expire before"));
+    assert!(says("pub brief x --at 2999-01-01T00:00:00Z").contains("would expire before"));
     assert!(says("stream create sums --counters --allow-schedules").contains("--allow-schedules"));
 
     says("pub jobs one --delay 300ms");

@@ -184,7 +184,7 @@ async fn what_a_source_removes_before_it_is_read_is_logged_and_not_waited_for() 
         eu.says("mirror status all").contains("nothing")
     })
     .await;
-    assert!(eu.node.has_logged(&["may not have been gathered", "11", "21"]));
+    assert!(eu.node.has_logged(&["may not have been copied", "11", "21"]));
     publish(&us, "orders", 20, 1).await;
     assert_eq!(wait_for(&eu, "all", 11).await.len(), 11);
 }

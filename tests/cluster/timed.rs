@@ -94,7 +94,7 @@ async fn a_time_to_live_from_the_command_line() {
     says("stream edit news --allow-ttl --delete-marker-ttl 1h");
     let info = says("stream info news");
     assert!(
-        info.contains("time to live") && info.contains("delete markers"),
+        info.contains("per-message TTL") && info.contains("delete markers"),
         "{info}"
     );
     let wrong = says("pub news first -H Mainstem-TTL:soon");

@@ -24,7 +24,10 @@ async fn loading_an_ed25519_key_warns_about_python_clients() {
 
     write_certificate(&PKCS_ECDSA_P256_SHA256);
     node.signal(libc::SIGHUP);
-    until("the node reloads", async || node.has_logged(&["were read again"])).await;
+    until("the node reloads", async || {
+        node.has_logged(&["reloaded the certificates"])
+    })
+    .await;
     write_certificate(&PKCS_ED25519);
     assert_eq!(warnings(), 1);
     node.signal(libc::SIGHUP);

@@ -101,7 +101,7 @@ async fn an_emptied_disk_is_not_let_in_as_the_old_node() {
         busy.cluster.wipe(1);
         busy.goes_on(100).await;
     };
-    refused(seed, prepare, &["is called \"node-2\" already"]).await;
+    refused(seed, prepare, &["is already named \"node-2\""]).await;
 }
 
 /// Restores a copy of the disk that was taken `starts` restarts earlier.
@@ -123,7 +123,7 @@ async fn an_older_disk(starts: usize) {
         std::fs::remove_dir_all(&data).unwrap();
         std::fs::rename(&older, &data).unwrap();
     };
-    refused(seed, prepare, &["an older copy of its disk"]).await;
+    refused(seed, prepare, &["an older copy of"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +144,7 @@ async fn rebuilt(part: Part) {
     busy.goes_on(300).await;
     busy.cluster.kill(VICTIM).await;
     busy.goes_on(100).await;
-    let words = "the damaged data was set aside";
+    let words = "the damaged data was quarantined";
     // Retry, because startup does not read every bit.
     for attempt in 0.. {
         assert!(attempt < 20, "SEED={seed}: startup never detected the corruption");
@@ -194,10 +194,10 @@ async fn a_damaged_node_without_space_is_not_given_up() {
     node.launch();
     assert_eq!(node.wait_exit().await.code(), Some(6), "{}", node.log());
     assert!(node.has_logged(&["bytes must be free"]), "{}", node.log());
-    assert!(!node.has_logged(&["are asked"]), "{}", node.log());
+    assert!(!node.has_logged(&["Asking the cluster"]), "{}", node.log());
     node.options.flags = flags;
     node.restart().await;
-    assert!(node.has_logged(&["the damaged data was set aside"]), "{}", node.log());
+    assert!(node.has_logged(&["the damaged data was quarantined"]), "{}", node.log());
     busy.cluster.wait().healthy().await;
     busy.verified().await;
 }
@@ -237,7 +237,7 @@ async fn a_node_whose_readers_find_damage_is_rebuilt() {
     }
     let node = &busy.cluster[VICTIM];
     until("the node restarts automatically", async || {
-        node.has_logged(&["the damaged data was set aside"])
+        node.has_logged(&["the damaged data was quarantined"])
     })
     .await;
     busy.cluster.wait().healthy().await;
@@ -274,7 +274,7 @@ async fn a_damaged_node_goes_on_while_it_is_needed() {
         }
         busy.cluster[AWAY].restart().await;
     }
-    let refused = ["cannot be given up while"];
+    let refused = ["previous identity cannot be removed yet"];
     until("the cluster rejects the rebuild", async || {
         busy.cluster[VICTIM].has_logged(&refused)
     })
@@ -282,9 +282,9 @@ async fn a_damaged_node_goes_on_while_it_is_needed() {
     busy.goes_on(200).await;
     busy.cluster.kill(VICTIM).await;
     busy.cluster[VICTIM].restart().await;
-    assert!(busy.cluster[VICTIM].has_logged(&["the node starts on its damaged data"]));
+    assert!(busy.cluster[VICTIM].has_logged(&["starting with damaged data"]));
     busy.goes_on(200).await;
-    let aside = ["the damaged data was set aside"];
+    let aside = ["the damaged data was quarantined"];
     assert!(!busy.cluster[VICTIM].has_logged(&aside));
     busy.cluster[AWAY].restart().await;
     until("it is rebuilt", async || busy.cluster[VICTIM].has_logged(&aside)).await;
@@ -316,7 +316,7 @@ async fn is_mended_from_a_copy(rng: &mut StdRng) -> bool {
     let data = cluster[victim].data().to_path_buf();
     let copy = cluster[victim].place().join("copy");
     copy_dir(&data, &copy);
-    let words = "cannot be given up while";
+    let words = "previous identity cannot be removed yet";
     for _ in 0..32 {
         println!("{:?}", flip_bit(&data, Part::Log, rng));
     }

@@ -261,7 +261,7 @@ async fn more_replicas_than_live_nodes_are_refused_with_the_numbers() {
     let failure = last.expect("refused");
     assert_eq!(failure.retry, "did_not_happen");
     assert!(
-        failure.message.contains("3 replicas need 3 nodes") && failure.message.contains("2 of them live"),
+        failure.message.contains("3 replicas need 3 nodes") && failure.message.contains("of which 2 are live"),
         "{failure:?}"
     );
     cluster[2].restart().await;

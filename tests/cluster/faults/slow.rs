@@ -103,5 +103,5 @@ async fn a_hanging_disk_of_the_state_alone_costs_its_node_the_lead() {
             Some(sequence)
         );
     }
-    assert!(cluster[leader].has_logged(&["the disk has synced nothing"]));
+    assert!(cluster[leader].has_logged(&["the disk has not completed an fsync"]));
 }

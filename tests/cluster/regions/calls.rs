@@ -46,7 +46,7 @@ async fn an_ambiguous_name_lists_its_candidates() {
     link_named((&eu, "eu"), (&ap, "ap"), "read,publish").await;
     create(&us.node, spec(ORDERS)).await;
     create(&ap.node, spec(ORDERS)).await;
-    let candidates = "these clusters have one of that name: ap, us";
+    let candidates = "these clusters have a stream of that name: ap, us";
     until_it_says(&eu.node, "stream info orders", candidates).await;
     for line in ["pub orders lost", "sub orders --from last-1"] {
         let said = eu.says(line);

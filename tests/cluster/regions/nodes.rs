@@ -39,7 +39,7 @@ async fn mirrored(test: &str, nodes_of_us: usize) -> (Cluster, Cluster, Mirrored
     let ((eu, eu_address), (us, us_address)) = tokio::join!(region("eu", 3), region("us", nodes_of_us));
     for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
-        until_it_says(&here[0], &line, "it may do here").await;
+        until_it_says(&here[0], &line, "rights here").await;
     }
     is_linked(&eu, &us).await;
     is_linked(&us, &eu).await;
@@ -111,7 +111,7 @@ async fn after_a_rescue_a_mirror_goes_on_when_it_is_confirmed() {
     let ((eu, eu_address), (mut us, us_address)) = tokio::join!(region("eu", 1), region("us", 3));
     for (here, name, address) in [(&eu, "us", us_address), (&us, "eu", eu_address)] {
         let line = format!("gateway add {name} --url {address} --allow {ALL}");
-        until_it_says(&here[0], &line, "it may do here").await;
+        until_it_says(&here[0], &line, "rights here").await;
     }
     eu[0].says("stream create orders");
     eu[0].says("pub orders first");

@@ -58,7 +58,7 @@ async fn reads_in_a_region_that_was_taken_over_go_to_the_writer() {
 
     let said = eu.says("cluster health");
     assert!(
-        said.contains("unhealthy") && said.contains("taken over by cluster us"),
+        said.contains("unhealthy") && said.contains("failed over to cluster us"),
         "{said}"
     );
     eu.says("mirror rejoin orders --yes");
@@ -119,5 +119,5 @@ async fn a_mirror_of_a_copy_that_was_taken_over_is_unhealthy() {
     create_mirror(&ap.node, ORDERS, "eu").await;
     ap.has(ORDERS, 1).await;
     take_over(&eu, &us).await;
-    until_it_says(&ap.node, "cluster health", "has taken the stream over").await;
+    until_it_says(&ap.node, "cluster health", "the origin's copy is out of date").await;
 }

@@ -132,7 +132,7 @@ async fn a_streams_replicas_are_changed_while_it_is_published_to() {
     })
     .await;
     for node in &cluster.nodes {
-        assert!(!node.has_logged(&["that no stream names"]), "{}", node.log());
+        assert!(!node.has_logged(&["that belong to no stream"]), "{}", node.log());
     }
 }
 
@@ -166,7 +166,7 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
         cluster
             .nodes
             .iter()
-            .any(|node| node.has_logged(&["the shard does not move"]))
+            .any(|node| node.has_logged(&["aborting the shard move"]))
     })
     .await;
     until("the plan reports the unavailable replica", async || {
@@ -174,7 +174,7 @@ async fn a_shard_does_not_move_while_a_node_is_away() {
         let blocked: Vec<_> = plan.actions.iter().map(|action| action.blocked_by.clone()).collect();
         blocked
             .iter()
-            .any(|why| why.contains("while every replica of it is there"))
+            .any(|why| why.contains("only while all its replicas are available"))
     })
     .await;
     flow.goes_on(50).await;
@@ -285,7 +285,7 @@ async fn a_node_is_drained_and_removed() {
         "the error gives the replica count: {said}"
     );
     let said = well(&cluster[0], "node drain node-4 --within 120s").await;
-    assert!(said.contains("it is empty"), "{said}");
+    assert!(said.contains("the node is empty"), "{said}");
     for flow in &flows {
         flow.goes_on(50).await;
         println!("{}: longest publish {:?}", flow.stream, flow.longest());
@@ -381,7 +381,7 @@ async fn what_a_lost_node_held_is_rebuilt() {
     // The node returns with replicas that were removed in the meantime.
     cluster[lost as usize - 1].restart().await;
     until("the obsolete replicas are deleted", async || {
-        cluster[lost as usize - 1].has_logged(&["what a removed replica had left here is removed"])
+        cluster[lost as usize - 1].has_logged(&["deleted the data of a removed replica"])
     })
     .await;
     for flow in flows {
