@@ -193,6 +193,8 @@ async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
             let (node, gateway) = (Node::start(options).await, own_address());
             regions.push(Region { node, gateway });
         }
+        let info = regions[0].node.api().await.info().await.unwrap();
+        let follows_redirects = info.features.iter().any(|feature| feature == VERSION_2);
         old_client(&regions[0], "stream create orders").unwrap();
         old_client(&regions[0], "pub orders before").unwrap();
         for at in order {
@@ -213,15 +215,20 @@ async fn regions_are_upgraded_in_either_order_and_released_clients_go_on() {
             old_client(us, "sub orders --raw -q").is_ok_and(|read| read.lines().eq(["before", "between", "between"]))
         })
         .await;
-        // The first release does not follow a redirect to another region.
-        if let Err(refused) = old_client(us, "pub orders redirected") {
-            assert!(refused.contains("eu"), "{refused}");
-        }
+        // Clients follow a redirect to another region from cluster version 2 on. Older ones report the writer's name.
+        let published = old_client(us, "pub orders redirected");
+        let expected: &[&str] = if follows_redirects {
+            published.unwrap();
+            &["redirected", "after"]
+        } else {
+            let error = published.unwrap_err();
+            assert!(error.contains("eu"), "{error}");
+            &["after"]
+        };
         ok(&us.node.client_addr(), "mirror promote orders");
         old_client(us, "pub orders after").unwrap();
         until("the former writer follows", async || {
-            old_client(eu, "sub orders --raw -q")
-                .is_ok_and(|read| read.lines().skip(3).filter(|line| *line != "redirected").eq(["after"]))
+            old_client(eu, "sub orders --raw -q").is_ok_and(|read| read.lines().skip(3).eq(expected.iter().copied()))
         })
         .await;
     }
