@@ -156,28 +156,37 @@ pub async fn fan_out(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     Ok(rows.done())
 }
 
-pub async fn message_ids(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+/// The outcome of publishing at a fixed rate.
+struct PacedRun {
+    messages_per_second: f64,
+    /// Peak resident memory above the idle server's.
+    growth_mib: f64,
+    stall_ms: f64,
+}
+
+/// Publishes to a new server at a fixed rate. With `ids`, recent ids are then published again and must be detected as
+/// duplicates.
+async fn publish_paced(lab: &Lab, duration: Duration, ids: bool) -> Result<PacedRun> {
     /// Slightly above the target, so that a pause shows as a missed target only if the server cannot catch up.
     const RATE: f64 = 51_000.0;
     /// Ids of this age are sent again at the end. The default window is two minutes.
     const DUPLICATE_AGE_S: f64 = 110.0;
-    let duration = Duration::from_secs(if lab.quick { 5 } else { 300 });
     let server = Server::with_stream(lab, 1).await?;
     let publisher = server.client().await?.publisher(STREAM).open().await?;
     let send = async |number: u64| {
-        let id = uuid_like(number);
+        let id = ids.then(|| uuid_like(number));
         let fields = RecordFields {
             subject: STREAM,
             key: None,
-            message_id: Some(&id),
+            message_id: id.as_deref(),
             event_time: None,
             headers: &[],
             payload: &PAYLOAD,
         };
         publisher.send_fields(&fields).await
     };
-    let baseline = server.process().resident_bytes()?;
-    let (mut sent, mut peak, mut rate, mut old) = (0, baseline, 0.0, 0);
+    let idle = server.process().resident_bytes()?;
+    let (mut sent, mut peak, mut messages_per_second, mut old) = (0, idle, 0.0, 0);
     let workload = async {
         let begin = Instant::now();
         while begin.elapsed() < duration {
@@ -192,24 +201,43 @@ pub async fn message_ids(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         publisher.flush().await?;
-        rate = sent as f64 / begin.elapsed().as_secs_f64();
-        for number in (old..sent).step_by(1_000) {
-            send(number).await?;
+        messages_per_second = sent as f64 / begin.elapsed().as_secs_f64();
+        if ids {
+            for number in (old..sent).step_by(1_000) {
+                send(number).await?;
+            }
         }
         Ok(publisher.flush().await?)
     };
-    let stall = longest_stall(&server, workload).await?;
+    let stall_ms = longest_stall(&server, workload).await?;
     let stored = server.stored(STREAM).await?.written;
-    ensure!(stored == sent, "{stored} messages were stored for {sent} distinct ids");
+    ensure!(
+        stored == sent,
+        "{stored} messages were stored, but {sent} were distinct"
+    );
+    Ok(PacedRun {
+        messages_per_second,
+        growth_mib: (peak - idle) as f64 / f64::from(1 << 20),
+        stall_ms,
+    })
+}
+
+pub async fn message_ids(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+    let duration = Duration::from_secs(if lab.quick { 5 } else { 300 });
+    // A fifth of the time fills RocksDB's write buffers. A longer baseline could only lower the reported cost of ids.
+    let baseline = publish_paced(lab, duration / 5, false).await?;
+    let run = publish_paced(lab, duration, true).await?;
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("seconds", duration.as_secs());
-    rows.push(name, "msg/s", &[rate], None, Some(Bar::ValueAtLeast(50_000.0)), None);
+    let bar = Some(Bar::ValueAtLeast(50_000.0));
+    rows.push(name, "msg/s", &[run.messages_per_second], None, bar, None);
     rows.note("offered at 51,000 a second; ids up to 110 s old were detected as duplicates");
-    let growth = (peak - baseline) as f64 / f64::from(1 << 20);
-    let bar = Some(Bar::ValueBelow(256.0));
-    rows.push(&format!("{name}/memory"), "MiB", &[growth], None, bar, None);
+    let (extra, bar) = (run.growth_mib - baseline.growth_mib, Some(Bar::ValueBelow(256.0)));
+    rows.push(&format!("{name}/memory"), "MiB", &[extra], None, bar, None);
+    rows.note("peak resident memory above that of the same workload without ids");
+    rows.push(&format!("{name}/total"), "MiB", &[run.growth_mib], None, None, None);
     rows.note("peak resident memory above the idle server's");
-    push_stall(&mut rows, name, &[stall]);
+    push_stall(&mut rows, name, &[run.stall_ms]);
     Ok(rows.done())
 }
 
