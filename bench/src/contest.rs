@@ -49,7 +49,7 @@ impl PublishLoad {
         }
     }
 
-    pub fn sync_bytes_seen(&self, bytes: u64) {
+    pub fn record_sync_bytes(&self, bytes: u64) {
         self.sync_bytes.store(bytes, Ordering::Relaxed);
     }
 
@@ -77,15 +77,15 @@ impl PublishLoad {
 }
 
 /// The result of one run: operations per second, and details for the report.
-pub struct Turn {
+pub struct RunResult {
     pub rate: f64,
     pub details: BTreeMap<String, String>,
 }
 
-pub trait Publishes: Send + Sync {
+pub trait System: Send + Sync {
     /// Returns the system's name in the report.
     fn name(&self) -> &'static str;
-    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>>;
+    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>>;
 }
 
 /// Each system's rate in every round, and the details of its last run.
@@ -95,28 +95,28 @@ pub struct Outcome {
 }
 
 /// Runs every system once per round, rotating the order between rounds.
-pub async fn alternate(lab: &Lab, load: &PublishLoad, contestants: &[&dyn Publishes]) -> Result<Outcome> {
+pub async fn alternate(lab: &Lab, load: &PublishLoad, systems: &[&dyn System]) -> Result<Outcome> {
     let mut outcome = Outcome {
         rates: vec![Vec::new(); contestants.len()],
         details: BTreeMap::new(),
     };
     for round in 0..lab.rounds {
-        for place in 0..contestants.len() {
-            let which = (round + place) % contestants.len();
-            let contestant = contestants[which];
-            if !lab.takes_part(contestant.name()) {
+        for place in 0..systems.len() {
+            let which = (round + place) % systems.len();
+            let system = systems[which];
+            if !lab.includes(system.name()) {
                 continue;
             }
             settle(lab.scratch()).await?;
-            let turn = contestant.publish(lab, load).await?;
+            let result = system.publish(lab, load).await?;
             eprintln!(
                 "  round {}: {:<16} {:>12} msg/s",
                 round + 1,
                 contestant.name(),
                 number(turn.rate)
             );
-            outcome.rates[which].push(turn.rate);
-            for (name, value) in turn.details {
+            outcome.rates[which].push(result.rate);
+            for (name, value) in result.details {
                 outcome.details.insert(format!("{}.{name}", contestant.name()), value);
             }
         }

@@ -77,8 +77,8 @@ impl Lab {
         &self.scratch
     }
 
-    pub fn takes_part(&self, contestant: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|name| name == contestant)
+    pub fn includes(&self, system: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == system)
     }
 
     /// Returns the conditions that apply to every benchmark.

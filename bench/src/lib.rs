@@ -87,7 +87,7 @@ pub fn main() -> ExitCode {
 /// Returns `false` if a benchmark could not be run.
 fn run(args: Args) -> Result<bool> {
     if args.list {
-        for figure in figures::ALL {
+        for benchmark in figures::ALL {
             println!("{:<20} {}", figure.name, figure.about);
         }
         return Ok(true);
@@ -133,12 +133,12 @@ fn run(args: Args) -> Result<bool> {
     })
 }
 
-async fn measure(lab: &Lab, chosen: &[&figures::Figure], report: &std::path::Path) -> Result<bool> {
+async fn measure(lab: &Lab, chosen: &[&figures::Benchmark], report: &std::path::Path) -> Result<bool> {
     let mut rows = Vec::new();
     let mut failed = Vec::new();
-    for figure in chosen {
+    for benchmark in chosen {
         eprintln!("\n{}: {}", figure.name, figure.about);
-        match tokio::time::timeout(figure.time_max, (figure.measure)(lab, figure.name)).await {
+        match tokio::time::timeout(benchmark.timeout, (benchmark.measure)(lab, benchmark.name)).await {
             Ok(Ok(fresh)) => {
                 rows.extend(fresh);
                 report::write(report, &rows)?;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rocksdb::{BlockBasedOptions, DB, DBCompressionType, FlushOptions, Options, WriteBatch, WriteOptions};
 
-use crate::contest::{PublishLoad, Publishes, Turn};
+use crate::contest::{PublishLoad, System, RunResult};
 use crate::lab::Lab;
 use crate::payload::Payloads;
 use crate::process::own_written_bytes;
@@ -31,7 +31,7 @@ const STATE_BLOB_FILE_BYTES: u64 = 64 << 20;
 const BATCH_HEADER_BYTES: usize = 24;
 const RECORD_EXTRA_BYTES: usize = 10;
 
-pub struct Limit;
+pub struct StorageLimit;
 
 /// The sizes of the writes.
 struct Shape {
@@ -61,28 +61,28 @@ struct Group {
     last: u64,
 }
 
-impl Publishes for Limit {
+impl System for StorageLimit {
     fn name(&self) -> &'static str {
         "storage-limit"
     }
 
-    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>> {
+    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
         Box::pin(async move {
             let dirs = (0..load.replicas).map(|_| lab.dir()).collect::<Result<Vec<_>>>()?;
             let pairs = dirs.iter().map(|dir| {
                 let (dir, load) = (dir.path().to_path_buf(), load.clone());
                 async move { tokio::task::spawn_blocking(move || run(&dir, &load)).await? }
             });
-            let mut turns: Vec<Turn> = futures_util::future::try_join_all(pairs).await?;
-            let rate = turns.iter().map(|turn| turn.rate).sum::<f64>() / turns.len() as f64;
-            let details = turns.pop().context("no replica was measured")?.details;
-            Ok(Turn { rate, details })
+            let mut results: Vec<RunResult> = futures_util::future::try_join_all(pairs).await?;
+            let rate = results.iter().map(|turn| turn.rate).sum::<f64>() / results.len() as f64;
+            let details = results.pop().context("no replica was measured")?.details;
+            Ok(RunResult { rate, details })
         })
     }
 }
 
 /// Runs one pair of instances for the duration of the load.
-fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
+fn run(dir: &Path, load: &PublishLoad) -> Result<RunResult> {
     let shape = Shape::of(load);
     let batches = Payloads::new(shape.batch_bytes, 0);
     let log = DB::open(&log_options(), dir.join("log")).context("opening the log")?;
@@ -141,7 +141,7 @@ fn run(dir: &Path, load: &PublishLoad) -> Result<Turn> {
         "written_per_byte",
         format!("{:.2}", written as f64 / published.max(1) as f64),
     );
-    Ok(Turn { rate, details })
+    Ok(RunResult { rate, details })
 }
 
 fn log_key(index: u64) -> [u8; 16] {

@@ -11,11 +11,11 @@ use mainstem::client::proto::{Limits, StreamSpec};
 use mainstem::client::{Client, Message, Publisher, Start};
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, Publishes, Turn, add_cpu};
+use crate::contest::{Meter, PublishLoad, System, RunResult, add_cpu};
 use crate::lab::Lab;
 use crate::node::Node;
 use crate::payload::{Payloads, Subjects};
-use crate::process::{Ended, Process, free_ports};
+use crate::process::{Exit, Process, free_ports};
 
 /// The stream that most benchmarks use. By default it captures the subjects `s.0`, `s.1` and so on.
 pub const STREAM: &str = "s";
@@ -23,8 +23,8 @@ const PUBLISHERS: usize = 2;
 /// Number of messages between yields to other tasks. Sending to the publisher rarely blocks.
 const YIELD_EVERY: u64 = 128;
 /// Time allowed for a cluster to become healthy.
-const FORM_TIME_MAX: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A single node or a cluster.
 pub struct Server {
@@ -58,7 +58,7 @@ impl Server {
         lab: &Lab,
         nodes: usize,
         sync_ms: Option<u64>,
-        more: impl Fn(usize) -> Vec<String>,
+        extra_flags: impl Fn(usize) -> Vec<String>,
     ) -> Result<Self> {
         // Use fixed ports, so that peers find a node at the same address after a restart.
         let ports = free_ports(2 * nodes)?;
@@ -76,7 +76,7 @@ impl Server {
                 ("--peer-listen", listen(ports[1])),
             ];
             let own = own.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]);
-            Node::new(lab, role.into_iter().chain(own).chain(more(n)).collect(), sync_ms)
+            Node::new(lab, role.into_iter().chain(own).chain(extra_flags(n)).collect(), sync_ms)
         });
         let mut server = Self {
             nodes: nodes.collect::<Result<_>>()?,
@@ -148,7 +148,7 @@ impl Server {
     }
 
     /// Shuts a node down gracefully.
-    pub async fn stop(&mut self, node: usize) -> Result<Ended> {
+    pub async fn stop(&mut self, node: usize) -> Result<Exit> {
         self.nodes[node].terminate().await
     }
 
@@ -158,13 +158,13 @@ impl Server {
         let mut command = tokio::process::Command::new(&lab.mainstem);
         command.args(words).args(["--server", &addresses.join(",")]);
         let output = command.kill_on_drop(true).output().await?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`mainstem {}`: {said}", words.join(" "));
         Ok(())
     }
 
     /// Shuts the first node down gracefully.
-    pub async fn terminate(&mut self) -> Result<Ended> {
+    pub async fn terminate(&mut self) -> Result<Exit> {
         self.nodes[0].terminate().await
     }
 
@@ -183,17 +183,17 @@ impl Server {
             let report = client.cluster_report(None, Vec::new()).await?;
             let live = report.summary.unwrap_or_default().live_nodes as usize;
             let meta = report.meta.unwrap_or_default();
-            let wrong = match report.problems.first() {
+            let problem = match report.problems.first() {
                 Some(problem) => problem.text.clone(),
                 None if live < self.nodes.len() => format!("{live} nodes are live"),
                 None if meta.voters < voters => format!("the catalog has {} voters", meta.voters),
                 None => return Ok(()),
             };
             ensure!(
-                begin.elapsed() < FORM_TIME_MAX,
-                "the cluster is not healthy after {FORM_TIME_MAX:?}: {wrong}"
+                begin.elapsed() < HEALTHY_TIMEOUT,
+                "the cluster is not healthy after {HEALTHY_TIMEOUT:?}: {problem}"
             );
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -209,8 +209,8 @@ impl Server {
                 let known = (0..self.nodes.len()).find(|n| Some(&node_name(*n)) == name);
                 return known.with_context(|| format!("node {id} is not part of this cluster"));
             }
-            ensure!(begin.elapsed() < FORM_TIME_MAX, "{stream} has no leader");
-            tokio::time::sleep(LOOK_EVERY).await;
+            ensure!(begin.elapsed() < HEALTHY_TIMEOUT, "{stream} has no leader");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -365,7 +365,7 @@ pub struct Stored {
 pub struct Mainstem;
 
 impl Mainstem {
-    async fn turn(&self, lab: &Lab, load: &PublishLoad) -> Result<Turn> {
+    async fn run(&self, lab: &Lab, load: &PublishLoad) -> Result<RunResult> {
         let server = Server::for_load(lab, load).await?;
         let meter = Meter::new(PUBLISHERS);
         let mut publishers = JoinSet::new();
@@ -421,11 +421,11 @@ impl Mainstem {
         add_detail("sync", sync.to_owned());
         add_detail("indexes", "all: subjects, message ids, time".to_owned());
         if let Some((bytes, requests)) = server.per_sync().await {
-            load.sync_bytes_seen(bytes as u64);
+            load.record_sync_bytes(bytes as u64);
             add_detail("per_sync", format!("{bytes:.0} bytes, {requests:.1} appends"));
         }
         add_cpu(&mut details, cpu, messages);
-        Ok(Turn { rate, details })
+        Ok(RunResult { rate, details })
     }
 
     /// Runs [`one_at_a_time`] against a new server.
@@ -464,13 +464,13 @@ pub async fn one_at_a_time(client: &Client, load: &PublishLoad) -> Result<Histog
     Ok(times)
 }
 
-impl Publishes for Mainstem {
+impl System for Mainstem {
     fn name(&self) -> &'static str {
         "mainstem"
     }
 
-    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>> {
-        Box::pin(self.turn(lab, load))
+    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
+        Box::pin(self.run(lab, load))
     }
 }
 

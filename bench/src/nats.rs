@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
-use crate::contest::{Meter, PublishLoad, Publishes, Turn, add_cpu};
+use crate::contest::{Meter, PublishLoad, System, RunResult, add_cpu};
 use crate::lab::Lab;
 use crate::nats_regions::placement;
 use crate::payload::{Payloads, Subjects};
@@ -25,7 +25,7 @@ const PUBLISHERS: usize = 2;
 /// Candidate numbers of in-flight messages per publisher. The best one is chosen before the first run.
 const WINDOWS: [usize; 3] = [256, 1_000, 4_000];
 /// Long enough for a full window on a slow disk with one fsync per message.
-const ACK_TIME_MAX: Duration = Duration::from_secs(120);
+const ACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A nats-server binary.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ const SYNC_ALWAYS_SINCE: Version = Version(2, 10, 0);
 impl NatsBinary {
     /// Uses the `named` binary, which must work, or else looks in PATH and returns `None` if there is none.
     pub fn find(named: Option<PathBuf>) -> Result<Option<Self>> {
-        let must = named.is_some();
+        let is_required = named.is_some();
         // Debian installs it in a directory that is only on root's PATH.
         let candidates = match named {
             Some(path) => vec![path],
@@ -62,7 +62,7 @@ impl NatsBinary {
                     let version = version_in(&text).with_context(|| format!("no version in {text:?}"))?;
                     return Ok(Some(Self { path, version }));
                 }
-                Err(e) if !must && e.kind() == std::io::ErrorKind::NotFound => {}
+                Err(e) if !is_required && e.kind() == std::io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e).with_context(|| path.display().to_string()),
             }
         }
@@ -86,7 +86,7 @@ fn version_in(text: &str) -> Option<Version> {
 }
 
 /// Returns the reason why nats-server cannot be measured, if there is one.
-pub fn missing(lab: &Lab, sync_always: bool) -> Option<String> {
+pub fn unavailable_reason(lab: &Lab, sync_always: bool) -> Option<String> {
     match &lab.nats {
         None => Some("not measured: nats-server was not found".to_owned()),
         Some(nats) if sync_always && !nats.can_sync_always() => Some(format!(
@@ -113,7 +113,7 @@ pub struct ClusterMember<'a> {
     pub peers: &'a [u16],
     pub own: usize,
     /// Additional configuration lines.
-    pub more: String,
+    pub extra_config: String,
 }
 
 pub struct NatsNode {
@@ -141,7 +141,7 @@ impl NatsNode {
             cluster,
             peers,
             own,
-            more,
+            extra_config: more,
         }) = place
         {
             let port = peers[*own];
@@ -179,13 +179,13 @@ impl NatsNode {
 }
 
 /// Time allowed for a new cluster to create its first stream.
-const FORM_TIME_MAX: Duration = Duration::from_secs(60);
+const FORM_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of each attempt to create that stream.
-const FORM_STEP_MAX: Duration = Duration::from_secs(2);
+const FORM_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl NatsServer {
     pub async fn start(lab: &Lab, sync_always: bool, nodes: usize) -> Result<Self> {
-        if let Some(why) = missing(lab, sync_always) {
+        if let Some(why) = unavailable_reason(lab, sync_always) {
             bail!(why);
         }
         let binary = lab.nats.as_ref().context("nats-server was not found")?;
@@ -198,15 +198,15 @@ impl NatsServer {
                 cluster: "n",
                 peers: &peers,
                 own,
-                more: String::new(),
+                extra_config: String::new(),
             };
             NatsNode::launch(binary, lab, sync_always, (nodes > 1).then_some(&place))
         });
-        Self::of(launched.collect::<Result<_>>()?, None).await
+        Self::from_nodes(launched.collect::<Result<_>>()?, None).await
     }
 
     /// Waits until the nodes are ready. `region` names their cluster if there are several.
-    pub async fn of(nodes: Vec<NatsNode>, region: Option<&'static str>) -> Result<Self> {
+    pub async fn from_nodes(nodes: Vec<NatsNode>, region: Option<&'static str>) -> Result<Self> {
         let mut server = Self {
             nodes,
             region,
@@ -230,14 +230,14 @@ impl NatsServer {
     pub async fn client(&self) -> Result<async_nats::Client> {
         async_nats::ConnectOptions::new()
             .client_capacity(8_192)
-            .request_timeout(Some(ACK_TIME_MAX))
+            .request_timeout(Some(ACK_TIMEOUT))
             .connect(&self.nodes[self.preferred].url)
             .await
             .context("connecting to nats-server")
     }
 
     pub async fn context(&self, window: usize) -> Result<jetstream::Context> {
-        self.context_within(ACK_TIME_MAX, window).await
+        self.context_within(ACK_TIMEOUT, window).await
     }
 
     pub async fn context_within(&self, timeout: Duration, window: usize) -> Result<jetstream::Context> {
@@ -255,13 +255,13 @@ impl NatsServer {
 
     async fn stream_as(&mut self, config: stream::Config) -> Result<stream::Stream> {
         // A cluster without a leader does not respond at all.
-        let context = self.context_within(FORM_STEP_MAX, 16).await?;
+        let context = self.context_within(FORM_ATTEMPT_TIMEOUT, 16).await?;
         let begin = Instant::now();
         let stream = loop {
             match context.create_stream(config.clone()).await {
                 Ok(stream) => break stream,
                 // A new cluster rejects requests at first.
-                Err(_) if self.nodes.len() > 1 && begin.elapsed() < FORM_TIME_MAX => {
+                Err(_) if self.nodes.len() > 1 && begin.elapsed() < FORM_TIMEOUT => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 Err(error) => return Err(error).context("creating the stream"),
@@ -291,7 +291,7 @@ impl NatsServer {
                     .await
                     .context("getting the stream");
             }
-            ensure!(begin.elapsed() < FORM_TIME_MAX, "the stream has no leader");
+            ensure!(begin.elapsed() < FORM_TIMEOUT, "the stream has no leader");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -407,7 +407,7 @@ impl Nats {
         }
     }
 
-    async fn turn(&self, lab: &Lab, load: &PublishLoad, window: usize) -> Result<Turn> {
+    async fn run(&self, lab: &Lab, load: &PublishLoad, window: usize) -> Result<RunResult> {
         let mut server = NatsServer::start(lab, self.sync_always, load.replicas as usize).await?;
         let config = stream::Config {
             max_messages_per_subject: load.max_per_subject.into(),
@@ -452,7 +452,7 @@ impl Nats {
         };
         details.insert("sync".to_owned(), sync.to_owned());
         add_cpu(&mut details, cpu, messages);
-        Ok(Turn { rate, details })
+        Ok(RunResult { rate, details })
     }
 
     /// Publishes sequentially, waiting for each ack, and returns the latencies in microseconds.
@@ -480,7 +480,7 @@ impl Nats {
     }
 }
 
-impl Publishes for Nats {
+impl System for Nats {
     fn name(&self) -> &'static str {
         if self.sync_always {
             "nats-always"
@@ -489,7 +489,7 @@ impl Publishes for Nats {
         }
     }
 
-    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<Turn>> {
+    fn publish<'a>(&'a self, lab: &'a Lab, load: &'a PublishLoad) -> BoxFuture<'a, Result<RunResult>> {
         Box::pin(async move {
             let window = self
                 .window
@@ -501,7 +501,7 @@ impl Publishes for Nats {
                     };
                     let mut best = (0.0, WINDOWS[0]);
                     for window in WINDOWS {
-                        let rate = self.turn(lab, &trial, window).await?.rate;
+                        let rate = self.run(lab, &trial, window).await?.rate;
                         if rate > best.0 {
                             best = (rate, window);
                         }
@@ -509,7 +509,7 @@ impl Publishes for Nats {
                     anyhow::Ok(best.1)
                 })
                 .await?;
-            self.turn(lab, load, *window).await
+            self.run(lab, load, *window).await
         })
     }
 }

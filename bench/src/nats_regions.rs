@@ -9,10 +9,10 @@ use crate::lab::Lab;
 use crate::nats::{ClusterMember, NatsNode, NatsServer};
 use crate::payload::Payloads;
 use crate::process::free_ports;
-use crate::regions::{Gate, NODES, line};
+use crate::regions::{Gate, NODES, delay_proxy};
 
 const NAMES: [&str; 2] = ["eu", "us"];
-const FORM_TIME_MAX: Duration = Duration::from_secs(90);
+const FORM_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub struct NatsRegions;
 
@@ -22,7 +22,7 @@ impl NatsRegions {
         let (gate, mut servers) = start(lab).await?;
         let [eu, us] = &mut servers;
         eu.fill(&Payloads::new(message_bytes, 0), messages).await?;
-        let context = us.context_within(FORM_TIME_MAX, 16).await?;
+        let context = us.context_within(FORM_TIMEOUT, 16).await?;
         let begin = Instant::now();
         let config = stream::Config {
             name: "copy".to_owned(),
@@ -37,7 +37,7 @@ impl NatsRegions {
         let mut copy = context.create_stream(config).await.context("creating the mirror")?;
         while copy.info().await?.state.messages < messages {
             ensure!(
-                begin.elapsed() < 2 * FORM_TIME_MAX,
+                begin.elapsed() < 2 * FORM_TIMEOUT,
                 "nats-server's mirror did not catch up"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -60,7 +60,7 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
     let (routes, gateways) = (free_ports(2 * NODES)?, free_ports(2 * NODES)?);
     let mut advertised = Vec::new();
     for port in &gateways {
-        advertised.push(line(format!("127.0.0.1:{port}"), &gate).await?);
+        advertised.push(delay_proxy(format!("127.0.0.1:{port}"), &gate).await?);
     }
     let remotes: Vec<String> = (NAMES.iter().zip(advertised.chunks(NODES)))
         .map(|(name, addresses)| {
@@ -79,7 +79,7 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
                 cluster: name,
                 peers: &routes[own.clone()],
                 own: node - own.start,
-                more: format!(
+                extra_config: format!(
                     "gateway {{\n  name: {name}\n  listen: \"127.0.0.1:{}\"\n  advertise: \"{}\"\n  gateways: [{}]\n}}\n",
                     gateways[node],
                     advertised[node],
@@ -92,7 +92,7 @@ async fn start(lab: &Lab) -> Result<(Gate, [NatsServer; 2])> {
     }
     let mut servers = Vec::new();
     for (nodes, name) in clusters.into_iter().zip(NAMES) {
-        servers.push(NatsServer::of(nodes, Some(name)).await?);
+        servers.push(NatsServer::from_nodes(nodes, Some(name)).await?);
     }
     let servers = servers.try_into().ok().context("expected two regions")?;
     Ok((gate, servers))

@@ -9,10 +9,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::lab::Lab;
-use crate::process::{Ended, Process};
+use crate::process::{Exit, Process};
 
-const START_TIME_MAX: Duration = Duration::from_secs(60);
-const STOP_TIME_MAX: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node, which keeps its directory and flags across restarts.
 pub struct Node {
@@ -101,7 +101,7 @@ impl Node {
         let file = self.ports_file();
         let process = self.process.as_mut().context("the node was not started")?;
         let ports = process
-            .ready(START_TIME_MAX, || ports_in(&file))
+            .ready(START_TIMEOUT, || ports_in(&file))
             .await
             .context("starting the server")?;
         self.ports = Some(ports);
@@ -118,9 +118,9 @@ impl Node {
         self.process.as_mut().context("the node was not started")?.kill()
     }
 
-    pub async fn terminate(&mut self) -> Result<Ended> {
+    pub async fn terminate(&mut self) -> Result<Exit> {
         let process = self.process.as_mut().context("the node was not started")?;
-        process.terminate(STOP_TIME_MAX).await
+        process.terminate(STOP_TIMEOUT).await
     }
 
     pub fn data_dir(&self) -> PathBuf {

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_follows_from_its_number() {
+    fn payload_depends_only_on_number_and_salt() {
         let a = Payloads::new(128, 1);
         let b = Payloads::new(128, 1);
         let other = Payloads::new(128, 2);

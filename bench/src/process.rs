@@ -19,7 +19,7 @@ pub struct Process {
 
 /// The exit status and resource usage of a child process.
 #[derive(Debug, Clone, Copy)]
-pub struct Ended {
+pub struct Exit {
     pub status: ExitStatus,
     /// Bytes dirtied in files, as counted by `write_bytes` in /proc/PID/io.
     pub written_bytes: u64,
@@ -78,7 +78,7 @@ impl Process {
     }
 
     /// Sends SIGTERM and waits for the child to exit.
-    pub async fn terminate(&mut self, limit: Duration) -> Result<Ended> {
+    pub async fn terminate(&mut self, limit: Duration) -> Result<Exit> {
         self.signal(libc::SIGTERM);
         let begin = Instant::now();
         loop {
@@ -142,11 +142,11 @@ impl Process {
         }
     }
 
-    fn try_reap(&mut self) -> Result<Option<Ended>> {
+    fn try_reap(&mut self) -> Result<Option<Exit>> {
         self.wait(libc::WNOHANG)
     }
 
-    fn wait(&mut self, options: libc::c_int) -> Result<Option<Ended>> {
+    fn wait(&mut self, options: libc::c_int) -> Result<Option<Exit>> {
         if self.reaped {
             bail!("the process has already exited");
         }
@@ -164,7 +164,7 @@ impl Process {
             return Err(anyhow!(std::io::Error::last_os_error()).context("wait4"));
         }
         self.reaped = true;
-        Ok(Some(Ended {
+        Ok(Some(Exit {
             status: ExitStatus::from_raw(status),
             written_bytes: u64::try_from(usage.ru_oublock).unwrap_or(0) * 512,
         }))
@@ -198,12 +198,12 @@ fn die_with_parent(command: &mut Command) {
 /// no outbound connection takes one in the meantime.
 pub fn free_ports(count: usize) -> Result<Vec<u16>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
-    let given_from: u16 = range
+    let ephemeral_start: u16 = range
         .split_whitespace()
         .next()
         .and_then(|first| first.parse().ok())
         .context("ip_local_port_range")?;
-    let candidates = 10_000..given_from.max(20_000);
+    let candidates = 10_000..ephemeral_start.max(20_000);
     // Keep the listeners open until all ports are found, so that none is picked twice.
     let mut held = Vec::new();
     for _ in 0..10_000 {
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_child_accounts_for_its_writes_and_is_reaped() {
+    async fn child_reports_its_writes_and_is_reaped() {
         let here = std::env::current_exe().unwrap();
         let dir = tempfile::tempdir_in(here.parent().unwrap()).unwrap();
         let mut command = Command::new("sh");
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_child_that_ends_early_is_reported() {
+    async fn early_exit_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new("sh");
         command.arg("-c").arg("echo why it died; exit 3");

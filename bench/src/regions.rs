@@ -23,17 +23,17 @@ const ONE_WAY: Duration = Duration::from_millis(20);
 const ROUND_TRIP: Duration = Duration::from_millis(40);
 /// Number of round trips that are measured.
 const ROUND_TRIPS: usize = 51;
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of chunks in flight per direction of a connection. Enough not to limit throughput.
-const PIECES: usize = 1_024;
+const CHUNKS_IN_FLIGHT: usize = 1_024;
 const TIMEOUT: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Whether the link is up. While it is down, existing connections are closed and new ones fail.
 pub type Gate = watch::Sender<bool>;
 
 /// Starts a proxy that forwards connections to `target` with added latency, and returns its address.
-pub async fn line(target: String, gate: &Gate) -> Result<String> {
+pub async fn delay_proxy(target: String, gate: &Gate) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let open = gate.subscribe();
@@ -47,7 +47,7 @@ pub async fn line(target: String, gate: &Gate) -> Result<String> {
                     };
                     let _ = (near.set_nodelay(true), far.set_nodelay(true));
                     let ((from_near, to_near), (from_far, to_far)) = (near.into_split(), far.into_split());
-                    tokio::join!(carry(from_near, to_far), carry(from_far, to_near));
+                    tokio::join!(forward(from_near, to_far), forward(from_far, to_near));
                 };
                 tokio::select! {
                     _ = open.wait_for(|open| !open) => {}
@@ -60,8 +60,8 @@ pub async fn line(target: String, gate: &Gate) -> Result<String> {
 }
 
 /// Forwards one direction of a connection with added latency.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
-    let (pieces, mut due) = mpsc::channel::<(Instant, Bytes)>(PIECES);
+async fn forward(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
+    let (pieces, mut due) = mpsc::channel::<(Instant, Bytes)>(CHUNKS_IN_FLIGHT);
     let take = async move {
         let mut buffer = vec![0; PIECE];
         while let Ok(length) = from.read(&mut buffer).await {
@@ -86,7 +86,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
 /// have millisecond resolution.
 pub async fn measured_round_trip(gate: &Gate) -> Result<Duration> {
     let echo = TcpListener::bind("127.0.0.1:0").await?;
-    let mut near = TcpStream::connect(line(echo.local_addr()?.to_string(), gate).await?).await?;
+    let mut near = TcpStream::connect(delay_proxy(echo.local_addr()?.to_string(), gate).await?).await?;
     let (mut far, _) = echo.accept().await?;
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
@@ -207,7 +207,7 @@ async fn region(lab: &Lab, name: &str, gate: &Gate) -> Result<(Server, Vec<Strin
         .collect();
     let mut advertised = Vec::new();
     for address in &listen {
-        advertised.push(line(address.clone(), gate).await?);
+        advertised.push(delay_proxy(address.clone(), gate).await?);
     }
     let flags = |node: usize| {
         let own = [
@@ -224,14 +224,14 @@ async fn region(lab: &Lab, name: &str, gate: &Gate) -> Result<(Server, Vec<Strin
 }
 
 /// Polls `condition` until it holds.
-pub async fn until<F: Future<Output = Result<bool>>>(what: &str, mut holds: impl FnMut() -> F) -> Result<()> {
+pub async fn until<F: Future<Output = Result<bool>>>(what: &str, mut condition: impl FnMut() -> F) -> Result<()> {
     let begin = Instant::now();
-    while !holds().await? {
+    while !condition().await? {
         ensure!(
             begin.elapsed() < TIMEOUT,
             "timed out after {TIMEOUT:?} waiting until {what}"
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ pub struct Row {
 
 /// A performance target.
 #[derive(Debug, Clone, Copy)]
-pub enum Bar {
+pub enum Goal {
     RatioAtLeast(f64),
     RatioAtMost(f64),
     ValueAtLeast(f64),
@@ -47,8 +47,8 @@ pub enum Bar {
     ValueBelow(f64),
 }
 
-impl Bar {
-    fn holds(self, value: f64, ratio: Option<f64>) -> Option<bool> {
+impl Goal {
+    fn is_met(self, value: f64, ratio: Option<f64>) -> Option<bool> {
         match self {
             Self::RatioAtLeast(bar) => ratio.map(|r| r >= bar),
             Self::RatioAtMost(bar) => ratio.map(|r| r <= bar),
@@ -59,7 +59,7 @@ impl Bar {
     }
 }
 
-impl std::fmt::Display for Bar {
+impl std::fmt::Display for Goal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::RatioAtLeast(bar) => write!(f, "ratio >= {bar}"),
@@ -73,22 +73,22 @@ impl std::fmt::Display for Bar {
 
 /// Builds the rows of one benchmark, which share its conditions.
 pub struct Rows {
-    figure: String,
+    benchmark: String,
     run: u64,
     conditions: BTreeMap<String, String>,
     rows: Vec<Row>,
 }
 
 /// The measurements that a value is compared with.
-pub struct Against<'a> {
+pub struct Baseline<'a> {
     pub name: &'a str,
     pub rounds: &'a [f64],
 }
 
 impl Rows {
-    pub fn new(figure: &str, run: u64, conditions: BTreeMap<String, String>) -> Self {
+    pub fn new(benchmark: &str, run: u64, conditions: BTreeMap<String, String>) -> Self {
         Self {
-            figure: figure.to_owned(),
+            benchmark: benchmark.to_owned(),
             run,
             conditions,
             rows: Vec::new(),
@@ -114,23 +114,23 @@ impl Rows {
         name: &str,
         unit: &str,
         rounds: &[f64],
-        against: Option<Against<'_>>,
-        bar: Option<Bar>,
-        stretch: Option<Bar>,
+        against: Option<Baseline<'_>>,
+        target: Option<Goal>,
+        stretch: Option<Goal>,
     ) {
         let value = median(rounds);
         let against_value = against.as_ref().and_then(|a| median(a.rounds));
         let ratio = value.zip(against_value).map(|(v, a)| v / a);
-        let met = bar.zip(value).and_then(|(bar, v)| bar.holds(v, ratio));
+        let met = target.zip(value).and_then(|(bar, v)| bar.holds(v, ratio));
         self.rows.push(Row {
             name: name.to_owned(),
-            figure: self.figure.clone(),
+            figure: self.benchmark.clone(),
             value,
             unit: unit.to_owned(),
             against: against.as_ref().map(|a| a.name.to_owned()),
             against_value,
             ratio,
-            bar: bar.map(|b| b.to_string()),
+            bar: target.map(|b| b.to_string()),
             stretch: stretch.map(|b| b.to_string()),
             met,
             command: format!("make bench FIGURE={}", self.figure),
@@ -257,15 +257,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_judged_by_its_medians() {
+    fn target_is_checked_against_medians() {
         let mut rows = Rows::new("f", 7, BTreeMap::new());
-        let against = |rounds| Some(Against { name: "other", rounds });
+        let against = |rounds| Some(Baseline { name: "other", rounds });
         rows.push(
             "f",
             "msg/s",
             &[30.0, 10.0, 20.0],
             against(&[5.0, 6.0]),
-            Some(Bar::RatioAtLeast(3.6)),
+            Some(Goal::RatioAtLeast(3.6)),
             None,
         );
         rows.push(
@@ -273,12 +273,12 @@ mod tests {
             "msg/s",
             &[30.0, 10.0, 20.0],
             against(&[5.0, 6.0]),
-            Some(Bar::RatioAtLeast(3.7)),
+            Some(Goal::RatioAtLeast(3.7)),
             None,
         );
-        rows.push("f", "msg/s", &[], against(&[5.0]), Some(Bar::RatioAtLeast(3.0)), None);
-        rows.push("f", "msg/s", &[1.0], against(&[]), Some(Bar::RatioAtLeast(3.0)), None);
-        rows.push("f", "s", &[1.0, 3.0], None, Some(Bar::ValueAtMost(2.0)), None);
+        rows.push("f", "msg/s", &[], against(&[5.0]), Some(Goal::RatioAtLeast(3.0)), None);
+        rows.push("f", "msg/s", &[1.0], against(&[]), Some(Goal::RatioAtLeast(3.0)), None);
+        rows.push("f", "s", &[1.0, 3.0], None, Some(Goal::ValueAtMost(2.0)), None);
         rows.condition("late", 1);
         let rows = rows.done();
         let met: Vec<_> = rows.iter().map(|r| r.met).collect();
@@ -290,12 +290,12 @@ mod tests {
     }
 
     #[test]
-    fn a_report_keeps_the_other_figures() {
+    fn report_keeps_rows_of_other_benchmarks() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("bench-report.json");
-        let row = |figure: &str, value| {
-            let mut rows = Rows::new(figure, 1, BTreeMap::new());
-            rows.push(figure, "s", &[value], None, None, None);
+        let row = |benchmark: &str, value| {
+            let mut rows = Rows::new(benchmark, 1, BTreeMap::new());
+            rows.push(benchmark, "s", &[value], None, None, None);
             rows.done()
         };
         write(&path, &row("a", 1.0)).unwrap();
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_read_well() {
+    fn numbers_are_formatted_readably() {
         assert_eq!(number(0.256), "0.26");
         assert_eq!(number(1_234_567.0), "1,234,567");
         assert_eq!(number(123.44), "123.4");

@@ -12,13 +12,13 @@ pub type Measure<'a> = Box<dyn FnMut(usize) -> BoxFuture<'a, Result<f64>> + Send
 
 /// Returns the rates of Mainstem and of nats-server in each round, alternating which runs first. A system that is
 /// `None` is skipped.
-pub async fn take_turns<'a>(
+pub async fn run_alternating<'a>(
     lab: &Lab,
     unit: &str,
-    own: Option<Measure<'a>>,
-    its: Option<Measure<'a>>,
+    mainstem: Option<Measure<'a>>,
+    nats: Option<Measure<'a>>,
 ) -> Result<[Vec<f64>; 2]> {
-    let mut sides = [("mainstem", own), ("nats-default", its)];
+    let mut sides = [("mainstem", mainstem), ("nats-default", nats)];
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..lab.rounds {
         settle(lab.scratch()).await?;

@@ -9,8 +9,8 @@ use mainstem::client::{Client, Message};
 use crate::contest::settle;
 use crate::lab::{Lab, millis};
 use crate::mainstem::Server;
-use crate::nats::{NatsServer, missing};
-use crate::report::{Against, Bar, Row, Rows, median, number};
+use crate::nats::{NatsServer, unavailable_reason};
+use crate::report::{Baseline, Goal, Row, Rows, median, number};
 
 const NODES: usize = 3;
 
@@ -34,8 +34,8 @@ async fn create(client: &Client, name: String, dedicated: bool) -> Result<f64> {
 /// groups.
 pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (pooled, dedicated) = if lab.quick { (20, 3) } else { (200, 20) };
-    let nats_missing = missing(lab, false);
-    let (mut warm, mut first, mut own, mut its) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let nats_missing = unavailable_reason(lab, false);
+    let (mut warm, mut first, mut dedicated_medians, mut nats_medians) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..lab.rounds {
         settle(lab.scratch()).await?;
         let server = Server::cluster(lab, NODES, None).await?;
@@ -50,7 +50,7 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         for n in 0..dedicated {
             times.push(create(&client, format!("own-{n}"), true).await?);
         }
-        own.extend(median(&times));
+        dedicated_medians.extend(median(&times));
         eprintln!(
             "  round {}: {} ms, first stream {} ms, dedicated group {} ms",
             round + 1,
@@ -59,11 +59,11 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             number(own[round])
         );
         drop(server);
-        if nats_missing.is_none() && lab.takes_part("nats-default") {
+        if nats_missing.is_none() && lab.includes("nats-default") {
             settle(lab.scratch()).await?;
             let mut nats = NatsServer::start(lab, false, NODES).await?;
             let times: Vec<f64> = nats.create_streams(pooled / 4).await?.into_iter().map(millis).collect();
-            its.extend(median(&times));
+            nats_medians.extend(median(&times));
         }
     }
     let mut rows = Rows::new(name, lab.run, lab.conditions());
@@ -72,16 +72,16 @@ pub async fn streams(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "streams",
         format!("{pooled} pooled and {dedicated} dedicated per round, created sequentially"),
     );
-    let against = Some(Against {
+    let against = Some(Baseline {
         name: "nats-default",
-        rounds: &its,
+        rounds: &nats_medians,
     });
-    let (bar, stretch) = (Some(Bar::ValueBelow(50.0)), Some(Bar::ValueBelow(10.0)));
+    let (bar, stretch) = (Some(Goal::ValueBelow(50.0)), Some(Goal::ValueBelow(10.0)));
     rows.push(name, "ms", &warm, against, bar, stretch);
     rows.note("in an existing pool group; median of each round's streams");
     rows.push(&format!("{name}/first"), "ms", &first, None, bar, stretch);
     rows.note("the first stream of a new cluster");
-    rows.push(&format!("{name}/dedicated"), "ms", &own, None, bar, stretch);
+    rows.push(&format!("{name}/dedicated"), "ms", &dedicated_medians, None, bar, stretch);
     rows.note("in a new dedicated group; median of each round's streams");
     Ok(rows.done())
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::payload::Payloads;
-use crate::report::{Bar, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
@@ -30,7 +30,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let publisher = server.client().await?.publisher(STREAM).open().await?;
     let begun = Instant::now();
     let (warmup, all) = (lab.warmup, lab.warmup + lab.measure * 3);
-    let (acks, mut unanswered) = mpsc::channel(100_000);
+    let (acks, mut pending_acks) = mpsc::channel(100_000);
     // Use a dedicated thread, because the runtime's timers fire up to 2 ms late, which would count as latency.
     let runtime = tokio::runtime::Handle::current();
     let publishing = tokio::task::spawn_blocking(move || {
@@ -50,7 +50,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     });
     let acknowledged = tokio::spawn(async move {
         let mut times = Histogram::<u64>::new(3)?;
-        while let Some((due, ack)) = unanswered.recv().await {
+        while let Some((due, ack)) = pending_acks.recv().await {
             ack.await?;
             if due > warmup {
                 times.record(u64::try_from(begun.elapsed().saturating_sub(due).as_micros())?)?;
@@ -92,7 +92,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "ms",
         &at(0.5),
         None,
-        Some(Bar::ValueBelow(2.0)),
+        Some(Goal::ValueBelow(2.0)),
         None,
     );
     rows.push(
@@ -100,7 +100,7 @@ pub async fn latency(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "ms",
         &at(0.99),
         None,
-        Some(Bar::ValueBelow(15.0)),
+        Some(Goal::ValueBelow(15.0)),
         None,
     );
     let acknowledged = [acknowledged.await??];

@@ -10,7 +10,7 @@ use crate::contest::settle;
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::process::disk_held_bytes;
-use crate::report::{Against, Bar, Row, Rows, number};
+use crate::report::{Baseline, Goal, Row, Rows, number};
 
 const MESSAGE_BYTES: usize = 1_024;
 const PUBLISHERS: u64 = 2;
@@ -59,8 +59,8 @@ pub async fn write_amplification(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "bytes/byte",
         &factors,
         None,
-        Some(Bar::ValueAtMost(2.6)),
-        Some(Bar::ValueAtMost(2.2)),
+        Some(Goal::ValueAtMost(2.6)),
+        Some(Goal::ValueAtMost(2.2)),
     );
     Ok(rows.done())
 }
@@ -81,7 +81,7 @@ async fn wait_until_quiet(server: &Server) -> Result<()> {
 }
 
 /// A stream of the trim benchmark, with the units published to it and its retention.
-struct Kept {
+struct TrimmedStream {
     stream: &'static str,
     published: u64,
     retention: Retention,
@@ -99,31 +99,31 @@ enum Retention {
 }
 
 const AGE: Duration = Duration::from_secs(5);
-const TRIM_TIME: Duration = Duration::from_secs(60);
+const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// In units of 128 MiB, 36 are published and about 12 are retained.
-const MIX: [Kept; 5] = [
-    Kept {
+const MIX: [TrimmedStream; 5] = [
+    TrimmedStream {
         stream: "all",
         published: 4,
         retention: Retention::All,
     },
-    Kept {
+    TrimmedStream {
         stream: "bytes",
         published: 8,
         retention: Retention::Bytes(2),
     },
-    Kept {
+    TrimmedStream {
         stream: "messages",
         published: 8,
         retention: Retention::Messages(2),
     },
-    Kept {
+    TrimmedStream {
         stream: "age",
         published: 8,
         retention: Retention::Age(AGE),
     },
-    Kept {
+    TrimmedStream {
         stream: "purged",
         published: 8,
         retention: Retention::Purged(4),
@@ -175,7 +175,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let begin = Instant::now();
     while server.stored("age").await?.messages > 0 {
         ensure!(
-            begin.elapsed() < TRIM_TIME,
+            begin.elapsed() < TRIM_TIMEOUT,
             "messages with a max age of {AGE:?} have not expired after {:?}",
             begin.elapsed()
         );
@@ -195,7 +195,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         live += bytes;
     }
     let mut reached = None;
-    while trimmed.elapsed() < TRIM_TIME {
+    while trimmed.elapsed() < TRIM_TIMEOUT {
         let held = disk_held_bytes(&server.data_dir())?;
         if reached.is_none() && held as f64 <= 1.3 * live as f64 {
             reached = Some(trimmed.elapsed());
@@ -230,7 +230,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             format!("{:.1} s", after.as_secs_f64())
         }),
     );
-    let against = Against {
+    let against = Baseline {
         name: "live bytes",
         rounds: &[mebibytes(live)],
     };
@@ -239,7 +239,7 @@ pub async fn space_after_trim(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "MiB",
         &[mebibytes(held)],
         Some(against),
-        Some(Bar::RatioAtMost(1.3)),
+        Some(Goal::RatioAtMost(1.3)),
         None,
     );
     Ok(rows.done())

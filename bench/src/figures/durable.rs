@@ -9,21 +9,21 @@ use mainstem::client::proto::ConsumerSpec;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
-use crate::report::{Bar, Row, Rows};
+use crate::report::{Goal, Row, Rows};
 
 const NODES: usize = 3;
 /// Number of consumers that are created concurrently.
-const MAKERS: usize = 32;
+const CONCURRENCY: usize = 32;
 /// Number of consumers that are checked after the kill.
-const TRIED: usize = 20;
+const SAMPLED: usize = 20;
 
 fn consumer(n: usize) -> String {
     format!("c{n}")
 }
 
-async fn make(client: &Client, consumers: usize) -> Result<()> {
-    let makers = (0..MAKERS).map(|maker| async move {
-        for n in (maker..consumers).step_by(MAKERS) {
+async fn create_consumers(client: &Client, consumers: usize) -> Result<()> {
+    let makers = (0..CONCURRENCY).map(|maker| async move {
+        for n in (maker..consumers).step_by(CONCURRENCY) {
             let spec = ConsumerSpec {
                 name: consumer(n),
                 ..ConsumerSpec::default()
@@ -42,7 +42,7 @@ fn memory(server: &Server) -> Result<Vec<u64>> {
 }
 
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (consumers, settle, looked) = match lab.quick {
+    let (consumers, settle, window) = match lab.quick {
         true => (500, Duration::from_secs(2), Duration::from_secs(5)),
         false => (10_000, Duration::from_secs(20), Duration::from_secs(30)),
     };
@@ -51,11 +51,11 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let before = memory(&server)?;
     let client = server.client().await?;
     let begin = Instant::now();
-    make(&client, consumers).await?;
+    create_consumers(&client, consumers).await?;
     let making = begin.elapsed();
     tokio::time::sleep(settle).await;
     let (begin, used) = (Instant::now(), server.cpu()?);
-    tokio::time::sleep(looked).await;
+    tokio::time::sleep(window).await;
     let cores = (server.cpu()? - used).as_secs_f64() / begin.elapsed().as_secs_f64();
     let more = memory(&server)?.into_iter().zip(before);
     let more = more.map(|(after, before)| after.saturating_sub(before)).max();
@@ -64,8 +64,8 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let victim = server.leader(STREAM).await?;
     let begin = Instant::now();
     server.kill(victim)?;
-    let tried = (0..TRIED).map(|n| {
-        let (client, name) = (&client, consumer(n * (consumers / TRIED)));
+    let tried = (0..SAMPLED).map(|n| {
+        let (client, name) = (&client, consumer(n * (consumers / SAMPLED)));
         async move {
             let found = client
                 .consume(STREAM, &name, Vec::new(), 1, Duration::from_secs(20))
@@ -82,13 +82,13 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("replicas", NODES);
     rows.condition("consumers", consumers);
     rows.condition("made_in", format!("{:.1} s, {MAKERS} at a time", making.as_secs_f64()));
-    rows.push(name, "cores", &[cores], None, Some(Bar::ValueBelow(0.1)), None);
+    rows.push(name, "cores", &[cores], None, Some(Goal::ValueBelow(0.1)), None);
     rows.note("CPU time of all three nodes per second");
     let row = format!("{name}/memory");
-    rows.push(&row, "MiB", &[more], None, Some(Bar::ValueBelow(300.0)), None);
+    rows.push(&row, "MiB", &[more], None, Some(Goal::ValueBelow(300.0)), None);
     rows.note("largest increase in resident memory on any node");
     let row = format!("{name}/failover");
-    rows.push(&row, "s", &[failover], None, Some(Bar::ValueBelow(2.0)), None);
+    rows.push(&row, "s", &[failover], None, Some(Goal::ValueBelow(2.0)), None);
     rows.note(format!(
         "from kill -9 of the leader until {TRIED} sampled consumers have delivered a message"
     ));

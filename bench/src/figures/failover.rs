@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::lab::{Lab, millis};
 use crate::mainstem::{STREAM, Server};
 use crate::payload::Payloads;
-use crate::report::{Bar, Row, Rows, number};
+use crate::report::{Goal, Row, Rows, number};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 128;
@@ -27,13 +27,13 @@ struct Acked {
 }
 
 /// A task that publishes continuously, waiting for each ack.
-struct Loop {
+struct PublishLoop {
     acked: watch::Receiver<Acked>,
     stop: CancellationToken,
     task: JoinHandle<Result<u64>>,
 }
 
-impl Loop {
+impl PublishLoop {
     async fn start(client: &Client) -> Result<Self> {
         let publisher = client.publisher(STREAM).open().await?;
         let begin = Acked {
@@ -41,9 +41,9 @@ impl Loop {
             term: 0,
             at: Instant::now(),
         };
-        let (tell, acked) = watch::channel(begin);
+        let (latest, acked) = watch::channel(begin);
         let stop = CancellationToken::new();
-        let task = tokio::spawn(publish(publisher, tell, stop.clone()));
+        let task = tokio::spawn(publish(publisher, latest, stop.clone()));
         let mut started = Self { acked, stop, task };
         started.after(0).await?;
         Ok(started)
@@ -74,7 +74,7 @@ impl Loop {
     }
 }
 
-async fn publish(publisher: Publisher, tell: watch::Sender<Acked>, stop: CancellationToken) -> Result<u64> {
+async fn publish(publisher: Publisher, latest: watch::Sender<Acked>, stop: CancellationToken) -> Result<u64> {
     let payloads = Payloads::new(MESSAGE_BYTES, 0);
     let mut sent = 0;
     while !stop.is_cancelled() {
@@ -86,7 +86,7 @@ async fn publish(publisher: Publisher, tell: watch::Sender<Acked>, stop: Cancell
             "message {sent} was stored at {:?}",
             ack.sequence
         );
-        tell.send_replace(Acked {
+        latest.send_replace(Acked {
             sequence: sent,
             term: ack.term,
             at: Instant::now(),
@@ -120,7 +120,7 @@ fn rows_of(lab: &Lab, name: &str, times: usize) -> Rows {
 pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let kills = if lab.quick { 3 } else { 50 };
     let (mut server, client) = cluster(lab).await?;
-    let mut publishing = Loop::start(&client).await?;
+    let mut publishing = PublishLoop::start(&client).await?;
     let mut seconds = Vec::new();
     for kill in 0..kills {
         let leader = server.leader(STREAM).await?;
@@ -156,8 +156,8 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "s",
         &seconds,
         None,
-        Some(Bar::ValueBelow(0.6)),
-        Some(Bar::ValueBelow(0.25)),
+        Some(Goal::ValueBelow(0.6)),
+        Some(Goal::ValueBelow(0.25)),
     );
     rows.note(format!("the median of {kills} kills"));
     let worst = seconds.iter().copied().max_by(f64::total_cmp);
@@ -166,7 +166,7 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "s",
         worst.as_slice(),
         None,
-        Some(Bar::ValueBelow(2.0)),
+        Some(Goal::ValueBelow(2.0)),
         None,
     );
     Ok(rows.done())
@@ -176,8 +176,8 @@ pub async fn kills(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let times = if lab.quick { 5 } else { 50 };
     let (server, client) = cluster(lab).await?;
-    let mut publishing = Loop::start(&client).await?;
-    let (mut acked_ms, mut answered_ms) = (Vec::new(), Vec::new());
+    let mut publishing = PublishLoop::start(&client).await?;
+    let (mut acked_ms, mut response_ms) = (Vec::new(), Vec::new());
     for _ in 0..times {
         let before = publishing.last();
         let shard = Target::Shard {
@@ -186,7 +186,7 @@ pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         };
         let begin = Instant::now();
         client.step_down(shard, "").await?;
-        answered_ms.push(millis(begin.elapsed()));
+        response_ms.push(millis(begin.elapsed()));
         let acked = publishing.after(before.term).await?;
         acked_ms.push(millis(acked.at - begin));
         // Let the new leader get responses from its followers before the next transfer.
@@ -205,11 +205,11 @@ pub async fn step_downs(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "ms",
         &acked_ms,
         None,
-        Some(Bar::ValueBelow(100.0)),
-        Some(Bar::ValueBelow(30.0)),
+        Some(Goal::ValueBelow(100.0)),
+        Some(Goal::ValueBelow(30.0)),
     );
     rows.note("median time from the request to the new leader's first ack");
-    rows.push(&format!("{name}/answer"), "ms", &answered_ms, None, None, None);
+    rows.push(&format!("{name}/answer"), "ms", &response_ms, None, None, None);
     rows.note("time until the request returned");
     Ok(rows.done())
 }

@@ -7,10 +7,10 @@ use mainstem::client::Start;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
-use crate::nats::{NatsServer, missing};
+use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::{Payloads, Subjects};
-use crate::report::{Against, Bar, Row, Rows};
-use crate::turns::{Measure, take_turns};
+use crate::report::{Baseline, Goal, Row, Rows};
+use crate::turns::{Measure, run_alternating};
 
 const MESSAGE_BYTES: usize = 128;
 const SUBJECTS: usize = 1_000;
@@ -22,9 +22,9 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let messages: u64 = if lab.quick { 100_000 } else { 5_000_000 };
     let subjects = Subjects::new("s", SUBJECTS);
     let wanted = (0..messages).filter(|n| subjects.nth(*n) == WANTED).count() as u64;
-    let nats_missing = missing(lab, false);
+    let nats_missing = unavailable_reason(lab, false);
     let mut server = None;
-    if lab.takes_part("mainstem") {
+    if lab.includes("mainstem") {
         let started = Server::with_stream(lab, 1).await?;
         started
             .fill_subjects(STREAM, MESSAGE_BYTES, messages, 1, SUBJECTS)
@@ -32,19 +32,19 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         server = Some(started);
     }
     let mut nats = None;
-    if lab.takes_part("nats-default") && nats_missing.is_none() {
+    if lab.includes("nats-default") && nats_missing.is_none() {
         let mut started = NatsServer::start(lab, false, 1).await?;
         let payloads = Payloads::new(MESSAGE_BYTES, 0);
         started.fill_subjects(&payloads, messages, SUBJECTS).await?;
         nats = Some(started);
     }
-    let own = server
+    let mainstem_run = server
         .as_ref()
         .map(|server| -> Measure<'_> { Box::new(move |_| Box::pin(read(server, wanted))) });
-    let its = nats
+    let nats_run = nats
         .as_ref()
         .map(|nats| -> Measure<'_> { Box::new(move |_| Box::pin(nats.read_subject(WANTED, wanted))) });
-    let [own, its] = take_turns(lab, "msg/s", own, its).await?;
+    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
     let mut all = Vec::new();
     if let Some(server) = &server {
         let payloads = Payloads::new(MESSAGE_BYTES, 0);
@@ -55,20 +55,20 @@ pub async fn one_subject(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("messages", messages);
     rows.condition("subjects", SUBJECTS);
     rows.condition("of_the_subject_read", wanted);
-    let against = |name, rounds| Some(Against { name, rounds });
-    let bar = Some(Bar::RatioAtLeast(10.0));
+    let against = |name, rounds| Some(Baseline { name, rounds });
+    let bar = Some(Goal::RatioAtLeast(10.0));
     let its = against("nats-default", &its[..]);
     rows.push(name, "msg/s", &own, its, bar, None);
     if let Some(why) = nats_missing {
         rows.note(why);
     }
     // The rate at which the filtered read covers the whole stream, for comparison with an unfiltered read.
-    let sooner: Vec<f64> = own
+    let scan_rates: Vec<f64> = own
         .iter()
         .map(|rate| messages as f64 / wanted.max(1) as f64 * rate)
         .collect();
     let all = against("reading everything", &all[..]);
-    rows.push(&format!("{name}/skipping"), "msg/s", &sooner, all, None, None);
+    rows.push(&format!("{name}/skipping"), "msg/s", &scan_rates, all, None, None);
     rows.note("messages covered, whether read or skipped");
     Ok(rows.done())
 }

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 use crate::contest::Meter;
 use crate::lab::Lab;
 use crate::mainstem::Server;
-use crate::nats::{NatsServer, missing};
+use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::Payloads;
-use crate::report::{Against, Bar, Row, Rows};
-use crate::turns::{Measure, take_turns};
+use crate::report::{Baseline, Goal, Row, Rows};
+use crate::turns::{Measure, run_alternating};
 
 const NODES: usize = 3;
 const BUCKET: &str = "b";
@@ -56,7 +56,7 @@ async fn rate(lab: &Lab, call: Call) -> Result<f64> {
     Ok(rate)
 }
 
-async fn own_calls(server: &Server, puts: bool) -> Result<Call> {
+async fn mainstem_calls(server: &Server, puts: bool) -> Result<Call> {
     let mut buckets = Vec::new();
     for _ in 0..CONNECTIONS {
         buckets.push(server.client().await?.bucket(BUCKET));
@@ -76,7 +76,7 @@ async fn own_calls(server: &Server, puts: bool) -> Result<Call> {
     }))
 }
 
-async fn its_calls(nats: &NatsServer, puts: bool) -> Result<Call> {
+async fn nats_calls(nats: &NatsServer, puts: bool) -> Result<Call> {
     let mut stores = Vec::new();
     for _ in 0..CONNECTIONS {
         stores.push(nats.bucket(BUCKET).await?);
@@ -115,23 +115,23 @@ async fn fill(call: Call) -> Result<()> {
 }
 
 pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let nats_missing = missing(lab, false);
+    let nats_missing = unavailable_reason(lab, false);
     let mut server = None;
-    if lab.takes_part("mainstem") {
+    if lab.includes("mainstem") {
         let started = Server::cluster(lab, NODES, None).await?;
         let settings = BucketSettings {
             replicas: NODES as u32,
             ..BucketSettings::default()
         };
         started.client().await?.create_bucket(BUCKET, settings).await?;
-        fill(own_calls(&started, true).await?).await?;
+        fill(mainstem_calls(&started, true).await?).await?;
         server = Some(started);
     }
     let mut nats = None;
-    if lab.takes_part("nats-default") && nats_missing.is_none() {
+    if lab.includes("nats-default") && nats_missing.is_none() {
         let mut started = NatsServer::start(lab, false, NODES).await?;
         started.create_bucket(BUCKET).await?;
-        fill(its_calls(&started, true).await?).await?;
+        fill(nats_calls(&started, true).await?).await?;
         nats = Some(started);
     }
     let mut rows = Rows::new(name, lab.run, lab.conditions());
@@ -143,18 +143,18 @@ pub async fn put_and_get(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         format!("{CONNECTIONS} connections, {CALLS} calls at a time on each"),
     );
     for (what, puts) in [("put", true), ("get", false)] {
-        let own = server.as_ref().map(|server| -> Measure<'_> {
-            Box::new(move |_| Box::pin(async move { rate(lab, own_calls(server, puts).await?).await }))
+        let mainstem_run = server.as_ref().map(|server| -> Measure<'_> {
+            Box::new(move |_| Box::pin(async move { rate(lab, mainstem_calls(server, puts).await?).await }))
         });
-        let its = nats.as_ref().map(|nats| -> Measure<'_> {
-            Box::new(move |_| Box::pin(async move { rate(lab, its_calls(nats, puts).await?).await }))
+        let nats_run = nats.as_ref().map(|nats| -> Measure<'_> {
+            Box::new(move |_| Box::pin(async move { rate(lab, nats_calls(nats, puts).await?).await }))
         });
-        let [own, its] = take_turns(lab, &format!("{what}s/s"), own, its).await?;
-        let against = Some(Against {
+        let [own, its] = run_alternating(lab, &format!("{what}s/s"), mainstem_run, nats_run).await?;
+        let against = Some(Baseline {
             name: "nats-default",
             rounds: &its,
         });
-        let (bar, stretch) = (Bar::RatioAtLeast(2.0), Bar::RatioAtLeast(5.0));
+        let (bar, stretch) = (Goal::RatioAtLeast(2.0), Goal::RatioAtLeast(5.0));
         let row = format!("{name}/{what}");
         rows.push(&row, "calls/s", &own, against, Some(bar), Some(stretch));
         if let Some(why) = &nats_missing {

@@ -15,13 +15,13 @@ use crate::contest::{Meter, settle};
 use crate::lab::Lab;
 use crate::mainstem::Server;
 use crate::payload::Payloads;
-use crate::report::{Against, Bar, Row, Rows, number};
+use crate::report::{Baseline, Goal, Row, Rows, number};
 
 const NODES: usize = 3;
 /// Number of streams that are created concurrently.
-const MAKERS: usize = 32;
+const CONCURRENCY: usize = 32;
 /// Time for the flushes and purges that follow stream creation to finish.
-const SETTLE: Duration = Duration::from_secs(20);
+const SETTLE_DELAY: Duration = Duration::from_secs(20);
 const MESSAGE_BYTES: usize = 128;
 const YIELD_EVERY: u64 = 64;
 /// Memory per publisher. It is small because there is one publisher per stream, all in this process.
@@ -33,11 +33,11 @@ fn stream(n: usize) -> String {
 }
 
 /// Creates `streams` streams with three replicas and returns the time taken.
-pub(super) async fn make(client: &Client, streams: usize) -> Result<Duration> {
+pub(super) async fn create_streams(client: &Client, streams: usize) -> Result<Duration> {
     let begin = Instant::now();
     let next = Arc::new(AtomicUsize::new(0));
     let mut makers = JoinSet::new();
-    for _ in 0..MAKERS {
+    for _ in 0..CONCURRENCY {
         let (client, next) = (client.clone(), next.clone());
         makers.spawn(async move {
             loop {
@@ -87,19 +87,19 @@ async fn publish_to(client: &Client, streams: &[String]) -> Result<()> {
 
 /// Measures the nodes' idle CPU time and memory, then the failover time after a kill.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (streams, looked) = match lab.quick {
+    let (streams, window) = match lab.quick {
         true => (500, Duration::from_secs(5)),
         false => (10_000, Duration::from_secs(30)),
     };
     settle(lab.scratch()).await?;
     let mut server = Server::cluster(lab, NODES, None).await?;
     let client = server.client().await?;
-    let making = make(&client, streams).await?;
+    let making = create_streams(&client, streams).await?;
     let groups = one_of_each_group(&client).await?;
-    tokio::time::sleep(if lab.quick { SETTLE / 10 } else { SETTLE }).await;
+    tokio::time::sleep(if lab.quick { SETTLE_DELAY / 10 } else { SETTLE_DELAY }).await;
 
     let (begin, before) = (Instant::now(), server.cpu()?);
-    tokio::time::sleep(looked).await;
+    tokio::time::sleep(window).await;
     let cores = (server.cpu()? - before).as_secs_f64() / begin.elapsed().as_secs_f64();
     let memory = server.nodes().iter().map(|node| node.process().resident_bytes());
     let memory = memory.collect::<Result<Vec<u64>>>()?;
@@ -136,14 +136,14 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             .collect::<Vec<_>>()
             .join(", "),
     );
-    rows.push(name, "cores", &[cores], None, Some(Bar::ValueBelow(0.25)), None);
+    rows.push(name, "cores", &[cores], None, Some(Goal::ValueBelow(0.25)), None);
     rows.note("CPU time of all three nodes per second");
     rows.push(
         &format!("{name}/memory"),
         "MiB",
         &[most],
         None,
-        Some(Bar::ValueBelow(1_024.0)),
+        Some(Goal::ValueBelow(1_024.0)),
         None,
     );
     rows.note("highest resident memory of any node");
@@ -153,7 +153,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "s",
         &[led_again.as_secs_f64()],
         None,
-        Some(Bar::ValueBelow(5.0)),
+        Some(Goal::ValueBelow(5.0)),
         None,
     );
     rows.note(
@@ -163,7 +163,7 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 }
 
 /// Runs `publishers` publishers, each on the stream that `stream_of` selects. Returns the messages per second.
-async fn turn(lab: &Lab, server: &Server, publishers: usize, stream_of: impl Fn(usize) -> String) -> Result<f64> {
+async fn run(lab: &Lab, server: &Server, publishers: usize, stream_of: impl Fn(usize) -> String) -> Result<f64> {
     settle(lab.scratch()).await?;
     let meter = Meter::new(publishers);
     let client = server.client().await?;
@@ -211,14 +211,14 @@ pub async fn publishing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let (streams, publishers) = if lab.quick { (200, 100) } else { (10_000, 1_000) };
     let server = Server::cluster(lab, NODES, None).await?;
     let client = server.client().await?;
-    make(&client, streams).await?;
+    create_streams(&client, streams).await?;
     let (mut many, mut one) = (Vec::new(), Vec::new());
     for round in 0..lab.rounds {
         for place in 0..2 {
             let which = (round + place) % 2;
             let rate = match which {
-                0 => turn(lab, &server, publishers, |n| stream(n * (streams / publishers))).await?,
-                _ => turn(lab, &server, publishers, |_| stream(1)).await?,
+                0 => run(lab, &server, publishers, |n| stream(n * (streams / publishers))).await?,
+                _ => run(lab, &server, publishers, |_| stream(1)).await?,
             };
             eprintln!(
                 "  round {}: {:<12} {:>12} msg/s",
@@ -239,11 +239,11 @@ pub async fn publishing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "window",
         format!("{} KiB unacknowledged per publisher", PUBLISHER_BYTES >> 10),
     );
-    let against = Some(Against {
+    let against = Some(Baseline {
         name: "one stream",
         rounds: &one,
     });
-    let (bar, stretch) = (Some(Bar::RatioAtLeast(0.7)), Some(Bar::RatioAtLeast(1.0)));
+    let (bar, stretch) = (Some(Goal::RatioAtLeast(0.7)), Some(Goal::RatioAtLeast(1.0)));
     rows.push(name, "msg/s", &many, against, bar, stretch);
     Ok(rows.done())
 }

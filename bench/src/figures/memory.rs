@@ -7,7 +7,7 @@ use mainstem::client::proto::Limits;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
-use crate::report::{Against, Bar, Row, Rows, median};
+use crate::report::{Baseline, Goal, Row, Rows, median};
 
 const MESSAGE_BYTES: usize = 1_024;
 const PUBLISHERS: u64 = 2;
@@ -83,11 +83,11 @@ pub async fn while_ingesting(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "MiB",
         &[peak],
         None,
-        Some(Bar::ValueBelow(700.0)),
-        Some(Bar::ValueBelow(400.0)),
+        Some(Goal::ValueBelow(700.0)),
+        Some(Goal::ValueBelow(400.0)),
     );
     rows.note("the highest sample");
-    let against = Against {
+    let against = Baseline {
         name: "second quarter",
         rounds: &[second],
     };
@@ -96,7 +96,7 @@ pub async fn while_ingesting(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "MiB",
         &[last],
         Some(against),
-        Some(Bar::RatioAtMost(FLAT)),
+        Some(Goal::RatioAtMost(FLAT)),
         None,
     );
     rows.note("medians of the last and of the second quarter of the samples");

@@ -9,14 +9,14 @@ use hdrhistogram::Histogram;
 use mainstem::client::{Client, Start};
 use tokio_util::sync::CancellationToken;
 
-use crate::contest::{PublishLoad, Publishes, settle};
+use crate::contest::{PublishLoad, System, settle};
 use crate::lab::{Lab, millis};
 use crate::mainstem::{Mainstem, STREAM};
-use crate::nats::missing;
+use crate::nats::unavailable_reason;
 use crate::nats_regions::NatsRegions;
 use crate::payload::Payloads;
 use crate::regions::{MESSAGE_BYTES, NODES, Regions, rows_of, until};
-use crate::report::{Against, Bar, Row, number};
+use crate::report::{Baseline, Goal, Row, number};
 
 /// Messages per tick of the steady load.
 const PER_TICK: u64 = 100;
@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// Measures how fast a new mirror catches up with a full stream, and then how fast it follows a stream under full load.
 pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (own_messages, its_messages) = if lab.quick {
+    let (own_messages, nats_messages) = if lab.quick {
         (50_000, 5_000)
     } else {
         (2_000_000, 200_000)
@@ -33,8 +33,8 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         replicas: NODES as u32,
         ..PublishLoad::new(lab, MESSAGE_BYTES, 1)
     };
-    let nats_missing = missing(lab, false).filter(|_| lab.takes_part("nats-default"));
-    let (mut published, mut caught_up, mut following, mut its) = (vec![], vec![], vec![], vec![]);
+    let nats_missing = unavailable_reason(lab, false).filter(|_| lab.includes("nats-default"));
+    let (mut published, mut caught_up, mut following, mut nats_rates) = (vec![], vec![], vec![], vec![]);
     let rounds = lab.rounds.min(3);
     for round in 0..rounds {
         settle(lab.scratch()).await?;
@@ -50,9 +50,9 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         regions.us.read(&Payloads::new(MESSAGE_BYTES, 0), own_messages).await?;
         following.push(while_publishing(lab, &regions, own_messages).await?);
         drop(regions);
-        if lab.takes_part("nats-default") && nats_missing.is_none() {
+        if lab.includes("nats-default") && nats_missing.is_none() {
             settle(lab.scratch()).await?;
-            its.push(NatsRegions::mirror(lab, MESSAGE_BYTES, its_messages).await?);
+            nats_rates.push(NatsRegions::mirror(lab, MESSAGE_BYTES, nats_messages).await?);
         }
         let last = |rates: &[f64]| rates.last().copied().map_or_else(|| "-".to_owned(), number);
         eprintln!(
@@ -66,13 +66,13 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     }
     let mut rows = rows_of(lab, name, rounds);
     rows.condition("messages", own_messages);
-    rows.condition("nats-default.messages", its_messages);
-    let against = |name, rounds| Some(Against { name, rounds });
+    rows.condition("nats-default.messages", nats_messages);
+    let against = |name, rounds| Some(Baseline { name, rounds });
     for (row, against, bar, stretch) in [
         ("r3-pub-128", against("r3-pub-128", &published[..]), 0.7, 0.9),
-        ("nats-default", against("nats-default", &its[..]), 3.0, 6.0),
+        ("nats-default", against("nats-default", &nats_rates[..]), 3.0, 6.0),
     ] {
-        let (bar, stretch) = (Bar::RatioAtLeast(bar), Bar::RatioAtLeast(stretch));
+        let (bar, stretch) = (Goal::RatioAtLeast(bar), Goal::RatioAtLeast(stretch));
         rows.push(
             &format!("{name}/{row}"),
             "msg/s",
@@ -90,8 +90,8 @@ pub async fn throughput(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "msg/s",
         &following,
         against("r3-pub-128", &published),
-        Some(Bar::RatioAtLeast(0.4)),
-        Some(Bar::RatioAtLeast(0.5)),
+        Some(Goal::RatioAtLeast(0.4)),
+        Some(Goal::RatioAtLeast(0.5)),
     );
     Ok(rows.done())
 }
@@ -187,7 +187,7 @@ pub async fn lag(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let at = |quantile| [times.value_at_quantile(quantile) as f64 / 1e3];
     let mut rows = rows_of(lab, name, 1);
     rows.condition("load", "10,000 messages a second, 100 at a time");
-    let (bar, stretch) = (Bar::ValueBelow(150.0), Bar::ValueBelow(100.0));
+    let (bar, stretch) = (Goal::ValueBelow(150.0), Goal::ValueBelow(100.0));
     rows.push(&format!("{name}/p99"), "ms", &at(0.99), None, Some(bar), Some(stretch));
     rows.push(&format!("{name}/p50"), "ms", &at(0.5), None, None, None);
     Ok(rows.done())
@@ -235,7 +235,7 @@ pub async fn cut(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("cut", format!("{} s", cut.as_secs()));
     rows.condition("load", "10,000 messages a second, also after the cut");
     rows.condition("missing", format!("{missing} messages when the link was restored"));
-    let bar = Bar::ValueBelow(20.0);
+    let bar = Goal::ValueBelow(20.0);
     rows.push(name, "s", &[millis(took) / 1e3], None, Some(bar), None);
     Ok(rows.done())
 }

@@ -5,8 +5,8 @@ use anyhow::Result;
 use crate::contest::{PublishLoad, settle};
 use crate::lab::Lab;
 use crate::mainstem::Mainstem;
-use crate::nats::{Nats, missing};
-use crate::report::{Against, Bar, Row, Rows, number};
+use crate::nats::{Nats, unavailable_reason};
+use crate::report::{Baseline, Goal, Row, Rows, number};
 
 /// Reports the median, whose target is relative to nats-server, and the 99th percentile, which has no target.
 pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -> Result<Vec<Row>> {
@@ -15,15 +15,15 @@ pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -
         ..PublishLoad::new(lab, 128, 1)
     };
     let nats = Nats::new(true);
-    let nats_missing = missing(lab, true);
+    let nats_missing = unavailable_reason(lab, true);
     // Latencies in milliseconds, indexed as [Mainstem, nats-server].
     let mut p50: [Vec<f64>; 2] = Default::default();
     let mut p99: [Vec<f64>; 2] = Default::default();
     for round in 0..lab.rounds {
         for place in 0..2 {
             let which = (round + place) % 2;
-            let contestant = ["mainstem", "nats-always"][which];
-            if !lab.takes_part(contestant) || (which == 1 && nats_missing.is_some()) {
+            let system = ["mainstem", "nats-always"][which];
+            if !lab.includes(system) || (which == 1 && nats_missing.is_some()) {
                 continue;
             }
             settle(lab.scratch()).await?;
@@ -51,7 +51,7 @@ pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -
     rows.condition("mainstem.indexes", "all: subjects, message ids, time");
     rows.condition("nats-always.sync", "always: before each ack");
     let against = |rounds| {
-        Some(Against {
+        Some(Baseline {
             name: "nats-always",
             rounds,
         })
@@ -61,8 +61,8 @@ pub async fn one_at_a_time(lab: &Lab, name: &str, replicas: u32, stretch: f64) -
         "ms",
         &p50[0],
         against(&p50[1]),
-        Some(Bar::RatioAtMost(1.0)),
-        Some(Bar::RatioAtMost(stretch)),
+        Some(Goal::RatioAtMost(1.0)),
+        Some(Goal::RatioAtMost(stretch)),
     );
     if let Some(why) = nats_missing {
         rows.note(why);

@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 
-use crate::contest::{PublishLoad, Publishes, alternate};
+use crate::contest::{PublishLoad, System, alternate};
 use crate::lab::Lab;
-use crate::limit::Limit;
+use crate::limit::StorageLimit;
 use crate::mainstem::Mainstem;
-use crate::nats::{Nats, missing};
-use crate::report::{Against, Bar, Row, Rows};
+use crate::nats::{Nats, unavailable_reason};
+use crate::report::{Baseline, Goal, Row, Rows};
 
 const UNIT: &str = "msg/s";
 
@@ -15,42 +15,42 @@ const UNIT: &str = "msg/s";
 pub async fn small(lab: &Lab, name: &str, subjects: usize) -> Result<Vec<Row>> {
     let load = PublishLoad::new(lab, 128, subjects);
     let rivals = [
-        Rival::nats(lab, false, Some(Bar::RatioAtLeast(3.0)), Some(Bar::RatioAtLeast(6.0))),
-        Rival::limit(Bar::RatioAtLeast(0.4), Some(Bar::RatioAtLeast(0.6))),
+        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(6.0))),
+        Comparison::limit(Goal::RatioAtLeast(0.4), Some(Goal::RatioAtLeast(0.6))),
     ];
-    against_rivals(lab, name, &load, &rivals).await
+    compare(lab, name, &load, &rivals).await
 }
 
 /// Random messages of 1 KiB.
 pub async fn kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = PublishLoad::new(lab, 1_024, 1);
     let rivals = [
-        Rival::nats(lab, true, Some(Bar::RatioAtLeast(10.0)), None),
-        Rival::limit(Bar::RatioAtLeast(0.5), None),
-        Rival::nats(lab, false, None, Some(Bar::RatioAtLeast(1.2))),
+        Comparison::nats(lab, true, Some(Goal::RatioAtLeast(10.0)), None),
+        Comparison::limit(Goal::RatioAtLeast(0.5), None),
+        Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.2))),
     ];
-    against_rivals(lab, name, &load, &rivals).await
+    compare(lab, name, &load, &rivals).await
 }
 
 /// Random messages of 128 bytes on three replicas.
 pub async fn replicated_small(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = replicated(PublishLoad::new(lab, 128, 1));
     let rivals = [
-        Rival::nats(lab, false, Some(Bar::RatioAtLeast(3.0)), Some(Bar::RatioAtLeast(5.0))),
-        Rival::limit(Bar::RatioAtLeast(0.35), Some(Bar::RatioAtLeast(0.5))),
+        Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), Some(Goal::RatioAtLeast(5.0))),
+        Comparison::limit(Goal::RatioAtLeast(0.35), Some(Goal::RatioAtLeast(0.5))),
     ];
-    against_rivals(lab, name, &load, &rivals).await
+    compare(lab, name, &load, &rivals).await
 }
 
 /// Random messages of 1 KiB on three replicas.
 pub async fn replicated_kibibyte(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let load = replicated(PublishLoad::new(lab, 1_024, 1));
     let rivals = [
-        Rival::nats(lab, true, Some(Bar::RatioAtLeast(2.0)), None),
-        Rival::limit(Bar::RatioAtLeast(0.5), None),
-        Rival::nats(lab, false, None, Some(Bar::RatioAtLeast(1.5))),
+        Comparison::nats(lab, true, Some(Goal::RatioAtLeast(2.0)), None),
+        Comparison::limit(Goal::RatioAtLeast(0.5), None),
+        Comparison::nats(lab, false, None, Some(Goal::RatioAtLeast(1.5))),
     ];
-    against_rivals(lab, name, &load, &rivals).await
+    compare(lab, name, &load, &rivals).await
 }
 
 /// Random messages of 128 bytes, retaining only the last one per subject.
@@ -59,8 +59,8 @@ pub async fn keeping_one(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         max_per_subject: 1,
         ..PublishLoad::new(lab, 128, 100_000)
     };
-    let rivals = [Rival::nats(lab, false, Some(Bar::RatioAtLeast(3.0)), None)];
-    against_rivals(lab, name, &load, &rivals).await
+    let rivals = [Comparison::nats(lab, false, Some(Goal::RatioAtLeast(3.0)), None)];
+    compare(lab, name, &load, &rivals).await
 }
 
 fn replicated(load: PublishLoad) -> PublishLoad {
@@ -68,41 +68,41 @@ fn replicated(load: PublishLoad) -> PublishLoad {
 }
 
 /// A system that Mainstem is compared with, and the target for that comparison.
-struct Rival {
-    contestant: Box<dyn Publishes>,
-    bar: Option<Bar>,
-    stretch: Option<Bar>,
+struct Comparison {
+    system: Box<dyn System>,
+    target: Option<Goal>,
+    stretch: Option<Goal>,
     /// The reason why the system cannot be measured, if there is one.
-    missing: Option<String>,
+    unavailable: Option<String>,
 }
 
-impl Rival {
-    fn nats(lab: &Lab, sync_always: bool, bar: Option<Bar>, stretch: Option<Bar>) -> Self {
+impl Comparison {
+    fn nats(lab: &Lab, sync_always: bool, target: Option<Goal>, stretch: Option<Goal>) -> Self {
         Self {
-            contestant: Box::new(Nats::new(sync_always)),
-            bar,
+            system: Box::new(Nats::new(sync_always)),
+            target,
             stretch,
-            missing: missing(lab, sync_always),
+            unavailable: unavailable_reason(lab, sync_always),
         }
     }
 
-    fn limit(bar: Bar, stretch: Option<Bar>) -> Self {
+    fn limit(target: Goal, stretch: Option<Goal>) -> Self {
         Self {
-            contestant: Box::new(Limit),
-            bar: Some(bar),
+            system: Box::new(StorageLimit),
+            target: Some(target),
             stretch,
-            missing: None,
+            unavailable: None,
         }
     }
 }
 
 /// Runs the load and returns one row per comparison.
-async fn against_rivals(lab: &Lab, name: &str, load: &PublishLoad, rivals: &[Rival]) -> Result<Vec<Row>> {
-    let mut contestants: Vec<&dyn Publishes> = vec![&Mainstem];
-    contestants.extend(rivals.iter().filter(|r| r.missing.is_none()).map(|r| &*r.contestant));
-    let outcome = alternate(lab, load, &contestants).await?;
-    let rates_of = |contestant: &str| {
-        let which = contestants.iter().position(|c| c.name() == contestant);
+async fn compare(lab: &Lab, name: &str, load: &PublishLoad, comparisons: &[Comparison]) -> Result<Vec<Row>> {
+    let mut systems: Vec<&dyn System> = vec![&Mainstem];
+    systems.extend(comparisons.iter().filter(|r| r.missing.is_none()).map(|r| &*r.contestant));
+    let outcome = alternate(lab, load, &systems).await?;
+    let rates_of = |system: &str| {
+        let which = systems.iter().position(|c| c.name() == system);
         which.map_or(&[][..], |n| &outcome.rates[n])
     };
 
@@ -114,21 +114,21 @@ async fn against_rivals(lab: &Lab, name: &str, load: &PublishLoad, rivals: &[Riv
         rows.condition(what, value);
     }
     let own = rates_of(Mainstem.name());
-    for rival in rivals {
-        let rival_name = rival.contestant.name();
-        let against = Against {
-            name: rival_name,
-            rounds: rates_of(rival_name),
+    for comparison in comparisons {
+        let system_name = comparison.system.name();
+        let against = Baseline {
+            name: system_name,
+            rounds: rates_of(system_name),
         };
         rows.push(
             &format!("{name}/{rival_name}"),
             UNIT,
             own,
             Some(against),
-            rival.bar,
-            rival.stretch,
+            comparison.target,
+            comparison.stretch,
         );
-        if let Some(why) = &rival.missing {
+        if let Some(why) = &comparison.unavailable {
             rows.note(why);
         }
     }

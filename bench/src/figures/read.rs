@@ -4,10 +4,10 @@ use anyhow::Result;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
-use crate::nats::{NatsServer, missing};
+use crate::nats::{NatsServer, unavailable_reason};
 use crate::payload::Payloads;
-use crate::report::{Against, Bar, Row, Rows};
-use crate::turns::{Measure, take_turns};
+use crate::report::{Baseline, Goal, Row, Rows};
+use crate::turns::{Measure, run_alternating};
 
 const MESSAGE_BYTES: usize = 128;
 
@@ -16,9 +16,9 @@ const MESSAGE_BYTES: usize = 128;
 pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<Vec<Row>> {
     let messages: u64 = if lab.quick { 100_000 } else { 2_000_000 };
     let payloads = Payloads::new(MESSAGE_BYTES, 0);
-    let own_part = lab.takes_part("mainstem");
-    let nats_missing = missing(lab, false);
-    let nats_part = lab.takes_part("nats-default") && nats_missing.is_none();
+    let own_part = lab.includes("mainstem");
+    let nats_missing = unavailable_reason(lab, false);
+    let nats_part = lab.includes("nats-default") && nats_missing.is_none();
 
     let mut server = None;
     if own_part {
@@ -38,13 +38,13 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
     }
 
     let payloads = &payloads;
-    let own = server
+    let mainstem_run = server
         .as_ref()
         .map(|server| -> Measure<'_> { Box::new(move |_| Box::pin(server.read(payloads, messages))) });
-    let its = nats
+    let nats_run = nats
         .as_ref()
         .map(|nats| -> Measure<'_> { Box::new(move |_| Box::pin(nats.read(payloads, messages, pull))) });
-    let [own, its] = take_turns(lab, "msg/s", own, its).await?;
+    let [own, its] = run_alternating(lab, "msg/s", mainstem_run, nats_run).await?;
 
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
@@ -58,7 +58,7 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
         if pull { "ordered, pulled" } else { "ordered, pushed" },
     );
     rows.condition("mainstem.credit", "the reader's default: 16 MiB");
-    let against = Some(Against {
+    let against = Some(Baseline {
         name: "nats-default",
         rounds: &its,
     });
@@ -67,8 +67,8 @@ pub async fn from_the_beginning(lab: &Lab, name: &str, nodes: usize) -> Result<V
         "msg/s",
         &own,
         against,
-        Some(Bar::RatioAtLeast(5.0)),
-        Some(Bar::RatioAtLeast(10.0)),
+        Some(Goal::RatioAtLeast(5.0)),
+        Some(Goal::RatioAtLeast(10.0)),
     );
     if let Some(why) = nats_missing {
         rows.note(why);

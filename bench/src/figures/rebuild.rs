@@ -11,7 +11,7 @@ use crate::contest::{Meter, settle};
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
 use crate::payload::Payloads;
-use crate::report::{Against, Bar, Row, Rows, number};
+use crate::report::{Baseline, Goal, Row, Rows, number};
 
 /// One more than the replica count, so that there is a node for the new replica.
 const NODES: usize = 4;
@@ -19,7 +19,7 @@ const REPLICAS: u32 = 3;
 const MESSAGE_BYTES: usize = 1_024;
 const PUBLISHERS: usize = 2;
 const YIELD_EVERY: u64 = 64;
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(300);
 const MIB: f64 = 1_048_576.0;
 
@@ -30,7 +30,7 @@ async fn group(client: &Client) -> Result<GroupReport> {
 
 /// Waits until the planner is idle and the stream's replicas are stable. A cluster rebalances its groups when it is new
 /// and after a replica has moved.
-async fn spread(client: &Client) -> Result<()> {
+async fn wait_until_balanced(client: &Client) -> Result<()> {
     let begin = Instant::now();
     loop {
         let plan = client.plan().await?;
@@ -42,7 +42,7 @@ async fn spread(client: &Client) -> Result<()> {
             begin.elapsed() < TIMEOUT,
             "replicas are still moving after {TIMEOUT:?}: {plan:?}"
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -77,7 +77,7 @@ async fn replace(client: &Client) -> Result<Duration> {
             "no replica on {to} after {TIMEOUT:?}: {:?}",
             now.change
         );
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -115,7 +115,7 @@ fn rate(meter: &Meter, before: u64, elapsed: Duration) -> f64 {
 
 pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let bytes: u64 = if lab.quick { 64 << 20 } else { 1 << 30 };
-    let (mut idle, mut loaded, mut alone, mut beside) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut idle, mut loaded, mut alone, mut during) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..lab.rounds {
         // A new cluster for each round: the stream grows under load.
         settle(lab.scratch()).await?;
@@ -128,15 +128,15 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         };
         server.create_as(spec).await?;
         let client = server.client().await?;
-        spread(&client).await?;
+        wait_until_balanced(&client).await?;
         server
             .fill(STREAM, MESSAGE_BYTES, bytes / MESSAGE_BYTES as u64, 2)
             .await?;
         let stored = server.stored(STREAM).await?.bytes as f64 / MIB;
-        spread(&client).await?;
+        wait_until_balanced(&client).await?;
         let took = replace(&client).await?;
         idle.push(stored / took.as_secs_f64());
-        spread(&client).await?;
+        wait_until_balanced(&client).await?;
 
         let meter = Meter::new(PUBLISHERS);
         let mut tasks = publish(&client, &meter).await?;
@@ -147,7 +147,7 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         let stored = server.stored(STREAM).await?.bytes as f64 / MIB;
         let before = meter.total();
         let took = replace(&client).await?;
-        beside.push(rate(&meter, before, took));
+        during.push(rate(&meter, before, took));
         loaded.push(stored / took.as_secs_f64());
         meter.stop();
         while let Some(done) = tasks.join_next().await {
@@ -169,9 +169,9 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("message_bytes", format!("{MESSAGE_BYTES} (random payload)"));
     rows.condition("publishers", format!("{PUBLISHERS}, at full speed, to the same stream"));
     rows.condition("raft.snapshot_rate", "the default");
-    rows.push(name, "MiB/s", &idle, None, Some(Bar::ValueAtLeast(100.0)), None);
+    rows.push(name, "MiB/s", &idle, None, Some(Goal::ValueAtLeast(100.0)), None);
     rows.note("stream size divided by the time from the request until the new replica votes and the old one is gone");
-    let against = Some(Against {
+    let against = Some(Baseline {
         name: "without",
         rounds: &alone,
     });
@@ -179,9 +179,9 @@ pub async fn from_scratch(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.push(
         &publishing,
         "msg/s",
-        &beside,
+        &during,
         against,
-        Some(Bar::RatioAtLeast(0.7)),
+        Some(Goal::RatioAtLeast(0.7)),
         None,
     );
     rows.note("publish rate during a rebuild, compared with just before it");

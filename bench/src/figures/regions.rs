@@ -9,13 +9,13 @@ use mainstem::client::{Client, Message};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::many::make;
+use super::many::create_streams;
 use crate::contest::PublishLoad;
 use crate::lab::{Lab, millis};
 use crate::mainstem::{STREAM, Server, one_at_a_time};
 use crate::payload::Payloads;
 use crate::regions::{MESSAGE_BYTES, NODES, Regions, measured_round_trip, rows_of};
-use crate::report::{Against, Bar, Row, number};
+use crate::report::{Baseline, Goal, Row, number};
 
 /// Returns a sequential publish load that lasts `time`, including the warm-up.
 fn load_of(lab: &Lab, time: Duration) -> PublishLoad {
@@ -40,14 +40,14 @@ pub async fn remote_publish(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "counted",
         "median time to the ack, less the round trip between the regions",
     );
-    let (bar, stretch) = (Bar::ValueBelow(5.0), Bar::ValueBelow(2.0));
+    let (bar, stretch) = (Goal::ValueBelow(5.0), Goal::ValueBelow(2.0));
     rows.push(name, "ms", &[beyond], None, Some(bar), Some(stretch));
     Ok(rows.done())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Other {
-    Well,
+enum RemoteState {
+    Healthy,
     /// The processes are paused, and their connections stay open.
     Stopped,
     /// The region is unreachable.
@@ -55,7 +55,7 @@ enum Other {
 }
 
 /// Publishes in one region while the other, which mirrors the stream, is healthy, paused or unreachable.
-pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
+pub async fn remote_offline(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let turns = if lab.quick { 1 } else { 7 };
     let regions = Regions::start(lab).await?;
     regions.create().await?;
@@ -64,12 +64,12 @@ pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let pause = |paused| regions.us.nodes().iter().for_each(|node| node.process().pause(paused));
     // Latencies indexed as [healthy, stopped, cut].
     let (mut p50, mut p99) = ([const { Vec::new() }; 3], [const { Vec::new() }; 3]);
-    for turn in 0..turns {
+    for round in 0..turns {
         for place in 0..3 {
-            let which = (turn + place) % 3;
-            let other = [Other::Well, Other::Stopped, Other::Cut][which];
-            pause(other == Other::Stopped);
-            regions.gate.send_replace(other != Other::Cut);
+            let which = (round + place) % 3;
+            let other = [RemoteState::Healthy, RemoteState::Stopped, RemoteState::Cut][which];
+            pause(other == RemoteState::Stopped);
+            regions.gate.send_replace(other != RemoteState::Cut);
             let times = one_at_a_time(&client, &load_of(lab, lab.measure / 2)).await;
             pause(false);
             regions.gate.send_replace(true);
@@ -83,11 +83,11 @@ pub async fn away(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = rows_of(lab, name, turns);
     for (which, other) in [(1, "stopped"), (2, "cut")] {
         for (what, times, bar) in [("p50", &p50, 1.05), ("p99", &p99, 1.25)] {
-            let against = Some(Against {
+            let against = Some(Baseline {
                 name: "region well",
                 rounds: &times[0],
             });
-            let bar = Some(Bar::RatioAtMost(bar));
+            let bar = Some(Goal::RatioAtMost(bar));
             rows.push(
                 &format!("{name}/{other}-{what}"),
                 "ms",
@@ -150,7 +150,7 @@ pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     regions.mirrored(sent).await?;
     let mut rows = rows_of(lab, name, times);
     rows.condition("publisher", "one message at a time, from a client of the first region");
-    let (bar, stretch) = (Bar::ValueBelow(1.0), Bar::ValueBelow(0.3));
+    let (bar, stretch) = (Goal::ValueBelow(1.0), Goal::ValueBelow(0.3));
     rows.push(name, "s", &pauses, None, Some(bar), Some(stretch));
     let worst = pauses
         .iter()
@@ -163,12 +163,12 @@ pub async fn promote(lab: &Lab, name: &str) -> Result<Vec<Row>> {
 
 /// Measures the CPU time of two linked regions with many idle streams.
 pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
-    let (streams, settle, looked) = match lab.quick {
+    let (streams, settle, window) = match lab.quick {
         true => (50, Duration::from_secs(2), Duration::from_secs(3)),
         false => (1_000, Duration::from_secs(20), Duration::from_secs(30)),
     };
     let regions = Regions::start(lab).await?;
-    make(&regions.eu.client().await?, streams).await?;
+    create_streams(&regions.eu.client().await?, streams).await?;
     let client = regions.us.client().await?;
     for n in 0..streams {
         let spec = StreamSpec {
@@ -181,10 +181,10 @@ pub async fn idle(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     tokio::time::sleep(settle).await;
     let cpu = || anyhow::Ok(regions.eu.cpu()? + regions.us.cpu()?);
     let (begin, before) = (Instant::now(), cpu()?);
-    tokio::time::sleep(looked).await;
+    tokio::time::sleep(window).await;
     let cores = (cpu()? - before).as_secs_f64() / begin.elapsed().as_secs_f64();
     let mut rows = rows_of(lab, name, 1);
     rows.condition("streams", format!("{streams} in each region"));
-    rows.push(name, "cores", &[cores], None, Some(Bar::ValueBelow(0.5)), None);
+    rows.push(name, "cores", &[cores], None, Some(Goal::ValueBelow(0.5)), None);
     Ok(rows.done())
 }

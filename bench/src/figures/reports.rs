@@ -7,13 +7,13 @@ use mainstem::client::proto::Limits;
 
 use crate::lab::{Lab, millis};
 use crate::mainstem::Server;
-use crate::report::{Against, Bar, Row, Rows, median};
+use crate::report::{Baseline, Goal, Row, Rows, median};
 
 const SHARDS_OF_A_STREAM: u32 = 1_000;
 const TIMES: usize = 5;
 
 /// Returns the median latency of a health check and of a full report, in milliseconds.
-async fn ask(server: &Server) -> Result<(f64, f64)> {
+async fn measure(server: &Server) -> Result<(f64, f64)> {
     let client = server.client().await?;
     let (mut health, mut report) = (Vec::new(), Vec::new());
     for _ in 0..TIMES {
@@ -31,20 +31,20 @@ async fn ask(server: &Server) -> Result<(f64, f64)> {
 pub async fn by_size(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let streams = if lab.quick { 10 } else { 100 };
     let server = Server::start(lab, None).await?;
-    let mut asked = Vec::new();
+    let mut results = Vec::new();
     for n in 1..=streams {
         server
             .create(&format!("s{n}"), SHARDS_OF_A_STREAM, Limits::default())
             .await?;
         if n == streams / 10 || n == streams {
-            asked.push(ask(&server).await?);
+            results.push(measure(&server).await?);
         }
     }
-    let (few, all) = (asked[0], asked[1]);
+    let (few, all) = (results[0], results[1]);
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("shards", streams * SHARDS_OF_A_STREAM);
     rows.condition("nodes", 1);
-    let against = |rounds| Against {
+    let against = |rounds| Baseline {
         name: "a tenth of the shards",
         rounds,
     };
@@ -54,11 +54,11 @@ pub async fn by_size(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "ms",
         &[all.0],
         Some(against(&few_health)),
-        Some(Bar::ValueBelow(1000.0)),
+        Some(Goal::ValueBelow(1000.0)),
         None,
     );
     rows.note("`cluster health`, the median of 5");
-    let bar = Some(Bar::RatioAtMost(13.0));
+    let bar = Some(Goal::RatioAtMost(13.0));
     rows.push(
         &format!("{name}/report"),
         "ms",

@@ -7,7 +7,7 @@ use mainstem::client::proto::Limits;
 
 use crate::lab::Lab;
 use crate::mainstem::{STREAM, Server};
-use crate::report::{Bar, Row, Rows, number};
+use crate::report::{Goal, Row, Rows, number};
 
 const MESSAGE_BYTES: usize = 1_024;
 /// Data published before each further kill, so that there is something to recover.
@@ -52,7 +52,7 @@ pub async fn with_data(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     rows.condition("subjects", 1);
     rows.condition("shards", 1);
     rows.condition("killed", "with SIGKILL, right after the last ack of a burst");
-    rows.push(name, "s", &acked, None, Some(Bar::ValueBelow(2.0)), None);
+    rows.push(name, "s", &acked, None, Some(Goal::ValueBelow(2.0)), None);
     rows.note("from starting the process to the first ack of a new client");
     rows.push(&format!("{name}/ready"), "s", &ready, None, None, None);
     rows.note("from starting the process until it writes its ports file, which means it is ready");

@@ -12,18 +12,18 @@ use tokio_util::sync::CancellationToken;
 use crate::lab::{Lab, millis};
 use crate::mainstem::{STREAM, Server, node_name};
 use crate::payload::Payloads;
-use crate::report::{Bar, Row, Rows, number};
+use crate::report::{Goal, Row, Rows, number};
 
 const NODES: usize = 3;
 const MESSAGE_BYTES: usize = 1024;
 /// Maximum number of outstanding acks.
-const ON_THEIR_WAY: usize = 100_000;
+const IN_FLIGHT_MAX: usize = 100_000;
 
 /// Publishes at full speed until stopped, and records the longest gap between acks. Returns the number of acknowledged
 /// messages.
 async fn publish(client: Client, stop: CancellationToken, longest_us: Arc<AtomicU64>) -> Result<u64> {
     let publisher = client.publisher(STREAM).open().await?;
-    let (sent, mut waiting) = mpsc::channel(ON_THEIR_WAY);
+    let (sent, mut waiting) = mpsc::channel(IN_FLIGHT_MAX);
     let count = tokio::spawn(async move {
         let (mut acknowledged, mut last) = (0, Instant::now());
         while let Some(ack) = waiting.recv().await {
@@ -95,7 +95,7 @@ pub async fn restart(lab: &Lab, name: &str) -> Result<Vec<Row>> {
         "all messages stored once, in order, and every publish succeeds",
     );
     let worst = longest.iter().copied().max_by(f64::total_cmp);
-    rows.push(name, "ms", worst.as_slice(), None, Some(Bar::ValueBelow(1000.0)), None);
+    rows.push(name, "ms", worst.as_slice(), None, Some(Goal::ValueBelow(1000.0)), None);
     rows.note(format!(
         "the longest time between two acknowledgements, of {} restarts",
         longest.len()

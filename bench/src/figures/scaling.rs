@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use crate::lab::{Lab, millis};
 use crate::mainstem::{STREAM, Server};
 use crate::payload::Subjects;
-use crate::report::{Against, Bar, Row, Rows};
+use crate::report::{Baseline, Goal, Row, Rows};
 
 /// Enough streams that each pooled Raft group holds one.
 const BYSTANDERS: usize = 8;
@@ -59,13 +59,13 @@ async fn cpu_ms(server: &Server, workload: impl Future<Output = Result<()>>) -> 
 
 fn push_stall(rows: &mut Rows, name: &str, stalls: &[f64]) {
     let longest = stalls.iter().copied().fold(0.0, f64::max);
-    let bar = Some(Bar::ValueAtMost(STALL_MAX_MS));
+    let bar = Some(Goal::ValueAtMost(STALL_MAX_MS));
     rows.push(&format!("{name}/stall"), "ms", &[longest], None, bar, None);
     rows.note("longest publish latency of an unrelated stream");
 }
 
 fn push_ratio(rows: &mut Rows, name: &str, large: &[f64], (against, small): (&str, &[f64]), ratio_max: f64) {
-    let against = Against {
+    let against = Baseline {
         name: against,
         rounds: small,
     };
@@ -74,7 +74,7 @@ fn push_ratio(rows: &mut Rows, name: &str, large: &[f64], (against, small): (&st
         "ms CPU",
         large,
         Some(against),
-        Some(Bar::RatioAtMost(ratio_max)),
+        Some(Goal::RatioAtMost(ratio_max)),
         None,
     );
 }
@@ -150,7 +150,7 @@ pub async fn fan_out(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let mut rows = Rows::new(name, lab.run, lab.conditions());
     rows.condition("consumers", consumers);
     push_ratio(&mut rows, name, &many, ("one consumer", &one), 3.0);
-    let bar = Some(Bar::ValueAtMost(4.0));
+    let bar = Some(Goal::ValueAtMost(4.0));
     rows.push(&format!("{name}/entries"), "entries", &entries, None, bar, None);
     push_stall(&mut rows, name, &stalls);
     Ok(rows.done())
@@ -232,7 +232,7 @@ pub async fn message_ids(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let bar = Some(Bar::ValueAtLeast(50_000.0));
     rows.push(name, "msg/s", &[run.messages_per_second], None, bar, None);
     rows.note("offered at 51,000 a second; ids up to 110 s old were detected as duplicates");
-    let (extra, bar) = (run.growth_mib - baseline.growth_mib, Some(Bar::ValueBelow(256.0)));
+    let (extra, bar) = (run.growth_mib - baseline.growth_mib, Some(Goal::ValueBelow(256.0)));
     rows.push(&format!("{name}/memory"), "MiB", &[extra], None, bar, None);
     rows.note("peak resident memory above that of the same workload without ids");
     rows.push(&format!("{name}/total"), "MiB", &[run.growth_mib], None, None, None);

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 
-use crate::contest::{PublishLoad, Publishes, settle};
+use crate::contest::{PublishLoad, System, settle};
 use crate::lab::{Lab, millis};
 use crate::mainstem::Mainstem;
-use crate::report::{Against, Bar, Row, Rows, number};
+use crate::report::{Baseline, Goal, Row, Rows, number};
 
 const SYNC_MS: u64 = 5;
 const SHARDS: [u32; 3] = [1, 100, 1_000];
@@ -30,18 +30,18 @@ pub async fn sharing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
             load.shards = SHARDS[which];
             load.sync_ms = Some(SYNC_MS);
             settle(lab.scratch()).await?;
-            let turn = Mainstem.publish(lab, &load).await?;
+            let result = Mainstem.publish(lab, &load).await?;
             eprintln!(
                 "  round {}: {:>5} shards {:>12} msg/s",
                 round + 1,
                 load.shards,
                 number(turn.rate)
             );
-            rates[which].push(turn.rate);
+            rates[which].push(result.rate);
             for (what, value) in load.conditions().into_iter().filter(|(what, _)| what != "shards") {
                 rows.condition(&what, value);
             }
-            for (what, value) in turn.details {
+            for (what, value) in result.details {
                 rows.condition(&format!("mainstem-{}.{what}", load.shards), value);
             }
         }
@@ -49,11 +49,11 @@ pub async fn sharing(lab: &Lab, name: &str) -> Result<Vec<Row>> {
     let alone = format!("{name}-{}", SHARDS[0]);
     for (shards, own) in SHARDS.iter().zip(&rates) {
         let first = *shards == SHARDS[0];
-        let against = (!first).then_some(Against {
+        let against = (!first).then_some(Baseline {
             name: &alone,
             rounds: &rates[0],
         });
-        let bar = (!first).then_some(Bar::RatioAtLeast(NOISE));
+        let bar = (!first).then_some(Goal::RatioAtLeast(NOISE));
         rows.push(&format!("{name}-{shards}"), "msg/s", own, against, bar, None);
     }
     Ok(rows.done())
