@@ -11,19 +11,19 @@ use crate::service::Refusal;
 use crate::wire::code_name;
 
 /// Adds error details to the status in headers or trailers, if it has none.
-pub fn explain(headers: &mut HeaderMap) {
+pub fn add_error_details(headers: &mut HeaderMap) {
     let Some(status) = Status::from_header_map(headers) else {
         return;
     };
     if status.code() != Code::Ok && status.details().is_empty() {
         // If the details cannot be encoded as a header, omit them.
-        let _ = Refusal::of_library(&status).into_status().add_header(headers);
+        let _ = Refusal::from_transport(&status).into_status().add_header(headers);
     }
 }
 
 impl Refusal {
     /// Classifies an error from the gRPC library. Most can be told apart only by their message.
-    pub fn of_library(status: &Status) -> Self {
+    pub fn from_transport(status: &Status) -> Self {
         let text = status.message();
         let is = |part: &str| text.contains(part);
         let (reason, message) = if is("decoded message length too large") || is("while decompressing message") {
@@ -43,14 +43,14 @@ impl Refusal {
             let what = "unknown method; the server may be older than the client";
             (reason::METHOD_UNKNOWN, what.to_owned())
         } else {
-            (of_code(status.code()), text.to_owned())
+            (reason_for_code(status.code()), text.to_owned())
         };
         Self::new(reason, message)
     }
 }
 
 /// Returns the reason for an error that has only a status code.
-fn of_code(code: Code) -> Reason {
+fn reason_for_code(code: Code) -> Reason {
     Reason {
         word: code_name(code),
         code,
@@ -67,11 +67,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_errors_without_details_are_explained() {
+    fn details_are_added_only_if_missing() {
         let explained = |status: Status| {
             let mut headers = HeaderMap::new();
             assert!(status.add_header(&mut headers).is_ok());
-            explain(&mut headers);
+            add_error_details(&mut headers);
             Status::from_header_map(&headers).expect("a status")
         };
         let reason = |status: &Status| status.get_details_error_info().map(|info| info.reason);

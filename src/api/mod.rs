@@ -37,12 +37,12 @@ fn frames<T>(session: impl Stream<Item = Result<T, Refusal>> + Send + 'static) -
 
 fn input<T: Send + 'static>(request: Request<Streaming<T>>) -> Input<T> {
     let frames = request.into_inner();
-    Input::new(frames.map(|frame| frame.map_err(|status| Refusal::of_library(&status))))
+    Input::new(frames.map(|frame| frame.map_err(|status| Refusal::from_transport(&status))))
 }
 
 /// Builds a response that holds `memory` until it has been sent.
-fn holding<T>(answer: T, memory: Option<BytePermit>) -> Response<T> {
-    let mut response = Response::new(answer);
+fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T> {
+    let mut response = Response::new(message);
     if let Some(memory) = memory {
         response.extensions_mut().insert(Held::from(memory));
     }
@@ -155,18 +155,18 @@ grpc!(ReadService {
     list_subjects: ListSubjectsRequest -> ListSubjectsResponse;
 }
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (answer, memory) = self.0.get(request.into_inner()).await?;
-        Ok(holding(answer, Some(memory)))
+        let (response, memory) = self.0.get(request.into_inner()).await?;
+        Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn get_many(&self, request: Request<v1::GetManyRequest>) -> Result<Response<v1::GetManyResponse>, Status> {
-        let (answer, memory) = self.0.get_many(request.into_inner()).await?;
-        Ok(holding(answer, Some(memory)))
+        let (response, memory) = self.0.get_many(request.into_inner()).await?;
+        Ok(response_with_permit(response, Some(memory)))
     }
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<v1::FetchResponse>, Status> {
-        let (answer, memory) = self.0.fetch(request.into_inner()).await?;
-        Ok(holding(answer, memory))
+        let (response, memory) = self.0.fetch(request.into_inner()).await?;
+        Ok(response_with_permit(response, memory))
     }
 
     type ReadSessionStream = Frames<v1::ReadSessionResponse>;
@@ -191,8 +191,8 @@ grpc!(ConsumerService {
     settle_dead_letters: SettleDeadLettersRequest -> SettleDeadLettersResponse;
 }
     async fn consume(&self, request: Request<v1::ConsumeRequest>) -> Result<Response<v1::ConsumeResponse>, Status> {
-        let (answer, memory) = self.0.consume(request.into_inner()).await?;
-        Ok(holding(answer, memory))
+        let (response, memory) = self.0.consume(request.into_inner()).await?;
+        Ok(response_with_permit(response, memory))
     }
 
     type ConsumeSessionStream = Frames<v1::ConsumeSessionResponse>;
@@ -248,9 +248,9 @@ pub fn routes(service: Arc<Service>) -> tonic::service::Routes {
 /// A client that learned this address from its cluster sends that cluster's ID, because an advertised address may lead
 /// to a different server from the client's network.
 #[derive(Clone)]
-struct ForCluster(Arc<Service>);
+struct ClusterIdCheck(Arc<Service>);
 
-impl Interceptor for ForCluster {
+impl Interceptor for ClusterIdCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(wanted) = request.metadata().get(CLUSTER_ID_HEADER) {
             // A node that does not know its cluster yet fails the request later with its own error.

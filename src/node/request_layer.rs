@@ -200,7 +200,7 @@ where
                     () = deadline => Refusal::expired().into_status().into_http(),
                 },
             };
-            library::explain(response.headers_mut());
+            library::add_error_details(response.headers_mut());
             observed.answered();
             if let Some(code) = code_of(response.headers()) {
                 observed.end(code);
@@ -278,7 +278,7 @@ impl HttpBody for Counted {
         match &mut polled {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
-                    library::explain(trailers);
+                    library::add_error_details(trailers);
                     if let Some(code) = code_of(trailers) {
                         self.observed.end(code);
                     }
