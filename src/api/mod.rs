@@ -11,7 +11,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Interceptor;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::base::budget::{BytePermit, Held};
+use crate::base::budget::{BytePermit, ResponsePermit};
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;
 use crate::service::{Input, Refusal, Service};
 use crate::wire::{CLUSTER_ID_HEADER, v1};
@@ -44,7 +44,7 @@ fn input<T: Send + 'static>(request: Request<Streaming<T>>) -> Input<T> {
 fn response_with_permit<T>(message: T, memory: Option<BytePermit>) -> Response<T> {
     let mut response = Response::new(message);
     if let Some(memory) = memory {
-        response.extensions_mut().insert(Held::from(memory));
+        response.extensions_mut().insert(ResponsePermit::from(memory));
     }
     response
 }

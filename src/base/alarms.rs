@@ -264,12 +264,12 @@ mod tests {
 
     #[tokio::test]
     async fn raised_kept_changed_and_cleared() {
-        let hands = ManualClock::new(1_000);
-        let alarms = Alarms::new(hands.clock());
+        let manual = ManualClock::new(1_000);
+        let alarms = Alarms::new(manual.clock());
         let mut changes = alarms.watch();
         alarms.raise(AlarmKind::DiskLow, "3 MiB left");
         assert!(changes.changed().await);
-        hands.advance(Duration::from_secs(1));
+        manual.advance(Duration::from_secs(1));
         alarms.raise(AlarmKind::DiskLow, "2 MiB left");
         let [alarm] = &alarms.active()[..] else {
             panic!("one alarm")
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_kind_about_two_things() {
+    async fn same_kind_is_tracked_per_subject() {
         let alarms = Alarms::new(ManualClock::new(1).clock());
         let mut watch = alarms.watch();
         alarms.raise_for(AlarmKind::Damaged, "group g1", "checksum");

@@ -36,7 +36,7 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 
 /// Awaits a future that is completed by another thread. In a simulation this blocks the current thread instead of
 /// yielding, so that the other thread's timing cannot affect the result.
-pub async fn settled<F: Future>(work: F) -> F::Output {
+pub async fn await_thread<F: Future>(work: F) -> F::Output {
     if !runs_in_place() {
         return work.await;
     }

@@ -29,10 +29,10 @@ struct Inner {
     name: &'static str,
     limit: usize,
     bytes: Arc<Semaphore>,
-    refused: AtomicU64,
+    rejected: AtomicU64,
     waiting: AtomicUsize,
     used_gauge: metrics::Gauge,
-    refused_counter: metrics::Counter,
+    rejected_counter: metrics::Counter,
 }
 
 impl ByteBudget {
@@ -46,10 +46,10 @@ impl ByteBudget {
                 name,
                 limit,
                 bytes: Arc::new(Semaphore::new(limit)),
-                refused: AtomicU64::new(0),
+                rejected: AtomicU64::new(0),
                 waiting: AtomicUsize::new(0),
                 used_gauge: metrics::gauge!(names::BASE_BUDGET_USED_BYTES, "budget" => name),
-                refused_counter: metrics::counter!(names::BASE_BUDGET_REFUSALS_TOTAL, "budget" => name),
+                rejected_counter: metrics::counter!(names::BASE_BUDGET_REFUSALS_TOTAL, "budget" => name),
             }),
         }
     }
@@ -77,7 +77,7 @@ impl ByteBudget {
             return Err(over);
         }
         let count = u32::try_from(bytes).map_err(|_| over)?;
-        let _waiting = Waiting::new(&self.inner.waiting);
+        let _waiting = WaiterGuard::new(&self.inner.waiting);
         let permit = Arc::clone(&self.inner.bytes).acquire_many_owned(count).await;
         Ok(self.permit(permit.expect("the semaphore of a budget is never closed")))
     }
@@ -108,7 +108,7 @@ impl ByteBudget {
     }
 
     /// Returns how many times [`ByteBudget::try_acquire`] has failed.
-    pub fn refusals(&self) -> u64 {
+    pub fn rejections(&self) -> u64 {
         self.inner.refused.load(Ordering::Relaxed)
     }
 
@@ -132,16 +132,16 @@ impl fmt::Debug for ByteBudget {
 }
 
 /// Counts a caller as waiting until it is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaiterGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -149,15 +149,15 @@ impl Drop for Waiting<'_> {
 
 /// A permit that is attached to a response's extensions. It is released when the response has been sent or dropped.
 #[derive(Debug, Clone)]
-pub struct Held(Arc<BytePermit>);
+pub struct ResponsePermit(Arc<BytePermit>);
 
-impl From<BytePermit> for Held {
+impl From<BytePermit> for ResponsePermit {
     fn from(permit: BytePermit) -> Self {
         Self(Arc::new(permit))
     }
 }
 
-impl Held {
+impl ResponsePermit {
     /// Returns the number of bytes reserved.
     pub fn bytes(&self) -> usize {
         self.0.bytes()
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_exactly_the_limit_and_refuses_one_byte_more() {
+    fn grants_up_to_the_limit() {
         let budget = ByteBudget::new("test", 100);
         let whole = budget.try_acquire(100).unwrap();
         assert_eq!((budget.used(), whole.bytes()), (100, 100));
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waits_for_room_but_not_for_the_impossible() {
+    async fn acquire_waits_unless_request_exceeds_limit() {
         let budget = ByteBudget::new("test", 10);
         assert_eq!(
             budget.acquire(11).await.unwrap_err(),

@@ -33,9 +33,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use manual::ManualClock;
-pub use others::{Judgement, Standing, Voice};
-pub use past::{Past, Shift};
-use standstill::Standstill;
+pub use others::{ClockVerdict, Agreement, ClockSample};
+pub use past::{Corrections, Correction};
+use standstill::PauseDetector;
 pub use state::ClockState;
 pub use system::since_boot_us;
 
@@ -47,16 +47,16 @@ pub const DISAGREEMENT_US_MAX: u64 = 30_000_000;
 pub const SLEW_PPM: u64 = 1_000;
 
 /// How often [`Clock::check`] should be called.
-pub const CHECK_EVERY: Duration = Duration::from_secs(1);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for the first comparison with peers before issuing timestamps.
-const SETTLE_MAX: Duration = Duration::from_secs(2);
+const FIRST_COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backward steps up to this size are hidden by repeating the last timestamp. Larger steps happen only when the node
 /// starts or stops following its peers' time.
-const BACK_MAX_US: u64 = 1_000_000;
+const BACKSTEP_MAX_US: u64 = 1_000_000;
 
 /// Maximum amount by which the previous run's timestamps can be later than the last one recorded on disk.
-const RECORDED_MAX_US: u64 = 60_000_000;
+const RECORDING_LAG_MAX_US: u64 = 60_000_000;
 
 /// The wall and monotonic time that a [`Clock`] is based on.
 pub trait TimeSource: Send + Sync + 'static {
@@ -79,69 +79,69 @@ struct Inner {
     /// The last timestamp issued. Keeps timestamps from decreasing while the offset is slewed down.
     last_us: AtomicU64,
     /// The lock also serializes checks.
-    checked: Mutex<Checked>,
+    checked: Mutex<Calibration>,
     state: watch::Sender<ClockState>,
-    standstill: Standstill,
+    pauses: PauseDetector,
     /// Whether the first comparison with peers has completed or timed out.
     settled: watch::Sender<bool>,
 }
 
-struct Checked {
+struct Calibration {
     /// Monotonic time of the last check.
     at_us: u64,
     /// Difference between this node's own time and monotonic time.
     offset_us: i64,
     /// Set while the wall clock is distrusted because it was out of bounds at startup.
-    doubt: Option<Doubt>,
+    distrust: Option<Distrust>,
     /// Result of the last comparison with peers.
-    judgement: Judgement,
+    verdict: ClockVerdict,
     /// Whether the node has no peers, or a peer with a confirmed clock agreed with its timestamps in the last
     /// comparison.
     is_vouched_for: bool,
     /// Value of the pause counter when a majority last responded.
-    heard_after: u64,
+    pauses_at_last_quorum: u64,
     /// The first timestamp that was issued with the current offset.
     began_us: u64,
-    past: Past,
+    corrections: Corrections,
 }
 
 /// The bounds that the wall clock violated at startup.
 #[derive(Clone, Copy)]
-struct Doubt {
+struct Distrust {
     /// When the node last ran.
     last_us: u64,
     ahead_max_us: u64,
 }
 
-impl Checked {
+impl Calibration {
     fn time_at(&self, monotonic: u64) -> u64 {
         monotonic.saturating_add_signed(self.offset_us)
     }
 
     /// Accepts the wall clock and steps the node's time by `by`. Timestamps issued while the wall clock was distrusted
     /// are recorded as too early, except to the extent that they followed the peers' time.
-    fn believe_wall(&mut self, monotonic: u64, by: i64) {
-        let too_early = u64::try_from(by.saturating_sub(self.judgement.ahead_us())).unwrap_or(0);
-        self.past.found(Shift {
-            from_us: self.past.doubt.map_or(self.began_us, |doubt| doubt.from_us),
+    fn trust_wall_clock(&mut self, monotonic: u64, by: i64) {
+        let too_early = u64::try_from(by.saturating_sub(self.verdict.ahead_us())).unwrap_or(0);
+        self.corrections.confirm(Correction {
+            from_us: self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us),
             until_us: self.stamp_at(monotonic),
             by_us: too_early,
         });
-        self.doubt = None;
+        self.distrust = None;
         self.jump(by);
     }
 
     /// Adopts a new verdict. If it moves timestamps far forward, the timestamps issued with the old offset are recorded
     /// as too early.
-    fn take(&mut self, judgement: Judgement, monotonic: u64) {
+    fn apply_verdict(&mut self, verdict: ClockVerdict, monotonic: u64) {
         let before = self.stamp_at(monotonic);
-        self.judgement = judgement;
+        self.verdict = verdict;
         let now = self.stamp_at(monotonic);
         if now.abs_diff(before) < DISAGREEMENT_US_MAX {
             return;
         }
         if now > before {
-            self.past.add(Shift {
+            self.corrections.add(Correction {
                 from_us: self.began_us,
                 until_us: before,
                 by_us: now - before,
@@ -151,20 +151,20 @@ impl Checked {
     }
 
     fn stamp_at(&self, monotonic: u64) -> u64 {
-        self.time_at(monotonic).saturating_add_signed(self.judgement.ahead_us())
+        self.time_at(monotonic).saturating_add_signed(self.verdict.ahead_us())
     }
 
     /// Records how much too early the timestamps would be if the wall clock turned out to be right.
-    fn record_doubt(&mut self, monotonic: u64, state: ClockState) {
+    fn record_suspected_error(&mut self, monotonic: u64, state: ClockState) {
         let from_us = match state {
             ClockState::Agree { .. } => None,
             // The wall clock may have been wrong before the jump, including in earlier runs.
             ClockState::Jumped { .. } => Some(0),
-            ClockState::Unconfirmed { .. } => Some(self.past.doubt.map_or(self.began_us, |doubt| doubt.from_us)),
+            ClockState::Unconfirmed { .. } => Some(self.corrections.suspected.map_or(self.began_us, |doubt| doubt.from_us)),
         };
-        let too_early = state.behind_us().saturating_sub(self.judgement.ahead_us());
+        let too_early = state.behind_us().saturating_sub(self.verdict.ahead_us());
         let too_early = u64::try_from(too_early).ok().filter(|by| *by >= DISAGREEMENT_US_MAX);
-        self.past.doubt = from_us.zip(too_early).map(|(from_us, by_us)| Shift {
+        self.corrections.suspected = from_us.zip(too_early).map(|(from_us, by_us)| Correction {
             from_us,
             until_us: self.stamp_at(monotonic),
             by_us,
@@ -174,20 +174,20 @@ impl Checked {
     /// Steps the node's own time, and adjusts the peers' relative offsets so that their time is unchanged.
     fn jump(&mut self, by: i64) {
         self.offset_us = self.offset_us.saturating_add(by);
-        match &mut self.judgement.standing {
-            Standing::Off { ahead_us } => *ahead_us = ahead_us.saturating_sub(by),
-            Standing::Split { ahead_us, earliest_us } => {
+        match &mut self.verdict.agreement {
+            Agreement::Off { ahead_us } => *ahead_us = ahead_us.saturating_sub(by),
+            Agreement::Split { ahead_us, earliest_us } => {
                 *ahead_us = ahead_us.saturating_sub(by);
                 *earliest_us = earliest_us.saturating_sub(by);
             }
-            Standing::Agrees | Standing::Unheard => {}
+            Agreement::Agrees | Agreement::Unknown => {}
         }
     }
 }
 
 /// A clock reading reported by a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heard {
+pub struct PeerReading {
     /// The peer's own time.
     pub time_us: u64,
     /// This node's [monotonic time](Clock::monotonic_us) at the moment of the reading.
@@ -200,14 +200,14 @@ pub struct Heard {
 #[derive(Debug, Clone)]
 pub struct Expiry {
     now_us: u64,
-    past: Past,
+    corrections: Corrections,
 }
 
 impl Expiry {
     /// Returns the current time to use for an age limit. Anything whose timestamp plus `max_age_us` is at or before the
     /// result is really at least that old.
-    pub fn of_age_us(&self, max_age_us: u64) -> u64 {
-        self.past.expiry_us(self.now_us, max_age_us)
+    pub fn now_for_age_us(&self, max_age_us: u64) -> u64 {
+        self.corrections.expiry_us(self.now_us, max_age_us)
     }
 
     /// Returns the current time. A deadline computed from a timestamp that was [too early](Self::too_early) may appear
@@ -217,8 +217,8 @@ impl Expiry {
     }
 
     /// Returns the ranges of timestamps that are too early, from all nodes. The ranges are sorted and disjoint.
-    pub fn too_early(&self) -> Vec<Shift> {
-        self.past.too_early()
+    pub fn too_early(&self) -> Vec<Correction> {
+        self.corrections.too_early()
     }
 }
 
@@ -230,7 +230,7 @@ pub struct OwnTime {
     /// Whether a majority has agreed with this clock since the node started.
     pub confirmed: bool,
     /// Whether the node distrusts its own wall clock, because it was out of bounds at startup.
-    pub doubtful: bool,
+    pub distrusted: bool,
 }
 
 impl Clock {
@@ -257,15 +257,15 @@ impl Clock {
     pub fn resume(source: Arc<dyn TimeSource>, last_us: u64, offline_max: Duration) -> Self {
         let ahead_max_us = u64::try_from(offline_max.as_micros()).unwrap_or(u64::MAX);
         let wall = source.wall_us();
-        if is_believable(difference(wall, last_us), ahead_max_us) {
+        if is_plausible(difference(wall, last_us), ahead_max_us) {
             return Self::at(source, wall, None);
         }
-        let clock = Self::at(source, last_us, Some(Doubt { last_us, ahead_max_us }));
+        let clock = Self::at(source, last_us, Some(Distrust { last_us, ahead_max_us }));
         clock.check();
         clock
     }
 
-    fn at(source: Arc<dyn TimeSource>, start_us: u64, doubt: Option<Doubt>) -> Self {
+    fn at(source: Arc<dyn TimeSource>, start_us: u64, doubt: Option<Distrust>) -> Self {
         let monotonic = source.monotonic_us();
         let offset = difference(start_us, monotonic);
         Self {
@@ -273,18 +273,18 @@ impl Clock {
                 source,
                 offset_us: AtomicI64::new(offset),
                 last_us: AtomicU64::new(0),
-                checked: Mutex::new(Checked {
+                checked: Mutex::new(Calibration {
                     at_us: monotonic,
                     offset_us: offset,
-                    doubt,
-                    judgement: Judgement::ALONE,
+                    distrust: doubt,
+                    verdict: ClockVerdict::ALONE,
                     is_vouched_for: true,
-                    heard_after: 0,
+                    pauses_at_last_quorum: 0,
                     began_us: start_us,
-                    past: Past::default(),
+                    corrections: Corrections::default(),
                 }),
                 state: watch::Sender::new(ClockState::Agree { behind_us: 0 }),
-                standstill: Standstill::default(),
+                pauses: PauseDetector::default(),
                 settled: watch::Sender::new(true),
             }),
         }
@@ -293,19 +293,19 @@ impl Clock {
     /// Configures the clock for a cluster node. Nothing expires until the clock has been
     /// [compared](Self::compare_with_peers) with those of its peers.
     #[must_use]
-    pub fn among_others(self) -> Self {
-        self.inner.checked.lock().judgement = Judgement::UNHEARD;
+    pub fn with_peers(self) -> Self {
+        self.inner.checked.lock().judgement = ClockVerdict::UNKNOWN;
         self.inner.settled.send_replace(false);
         self
     }
 
     /// Restores the timestamp corrections that earlier runs recorded.
     #[must_use]
-    pub fn with_past(self, past: Past) -> Self {
+    pub fn with_corrections(self, past: Corrections) -> Self {
         let mut checked = self.inner.checked.lock();
-        checked.past.shifts = past.shifts;
-        checked.past.others = past.others;
-        if let Some(doubt) = past.doubt {
+        checked.past.shifts = past.own;
+        checked.past.others = past.peers;
+        if let Some(doubt) = past.suspected {
             let now = checked.time_at(self.inner.source.monotonic_us());
             let right = doubt.until_us.saturating_add(doubt.by_us);
             if checked.doubt.is_some() {
@@ -314,9 +314,9 @@ impl Clock {
                 // The previous run may have issued timestamps after the last recorded one.
                 let until_us = doubt
                     .until_us
-                    .saturating_add(RECORDED_MAX_US)
+                    .saturating_add(RECORDING_LAG_MAX_US)
                     .min(now.saturating_sub(1));
-                checked.past.found(Shift { until_us, ..doubt });
+                checked.past.found(Correction { until_us, ..doubt });
             }
         }
         drop(checked);
@@ -324,12 +324,12 @@ impl Clock {
     }
 
     /// Returns the timestamp corrections, which must be persisted for the next start.
-    pub fn past(&self) -> Past {
+    pub fn corrections(&self) -> Corrections {
         self.inner.checked.lock().past.clone()
     }
 
     /// Records the corrections that node `from` reports for node `of`, which may be the same node.
-    pub fn hear_past(&self, from: u64, of: u64, shifts: Vec<Shift>) {
+    pub fn add_peer_corrections(&self, from: u64, of: u64, shifts: Vec<Correction>) {
         self.inner.checked.lock().past.add_report(from, of, shifts);
     }
 
@@ -340,7 +340,7 @@ impl Clock {
         let offset = inner.offset_us.load(Ordering::Acquire);
         let stamp = inner.source.monotonic_us().saturating_add_signed(offset);
         let last = inner.last_us.fetch_max(stamp, Ordering::AcqRel);
-        if last.saturating_sub(stamp) <= BACK_MAX_US {
+        if last.saturating_sub(stamp) <= BACKSTEP_MAX_US {
             return last.max(stamp);
         }
         inner.last_us.store(stamp, Ordering::Release);
@@ -350,23 +350,23 @@ impl Clock {
     /// Returns the current time according to the slowest clock that may be right. Message IDs and producers expire by
     /// this time, because forgetting one too early would let a duplicate be stored.
     pub fn window_us(&self) -> u64 {
-        self.now_us().saturating_sub(self.judgement().spread_us())
+        self.now_us().saturating_sub(self.verdict().spread_us())
     }
 
     /// Like [`window_us`](Self::window_us), but also allows for timestamps that were too early, given a deduplication
     /// window of `remembered_us`.
     ///
     /// Returns 1 while the clock is unconfirmed, so that nothing expires. (A time of 0 means "not set".)
-    pub fn window_of_us(&self, remembered_us: u64) -> u64 {
-        let (now, judgement) = (self.now_us(), self.judgement());
-        if judgement.standing == Standing::Unheard || judgement.is_split_among_few || self.has_slept() {
+    pub fn dedup_now_us(&self, remembered_us: u64) -> u64 {
+        let (now, verdict) = (self.now_us(), self.verdict());
+        if verdict.agreement == Agreement::Unknown || verdict.is_split_without_quorum || self.paused_since_quorum() {
             return 1;
         }
         let checked = self.inner.checked.lock();
         // With a distrusted wall clock, time continues from the last timestamp, which may have come from a fast clock.
         let doubt = checked.doubt.filter(|_| !checked.is_vouched_for);
         let wall = doubt.map_or(u64::MAX, |_| self.inner.source.wall_us());
-        let window = now.saturating_sub(judgement.spread_us());
+        let window = now.saturating_sub(verdict.spread_us());
         window.min(wall).min(checked.past.expiry_us(now, remembered_us))
     }
 
@@ -378,86 +378,86 @@ impl Clock {
     /// Returns the time to use for expiry, or `None` if the clocks disagree or too few nodes have confirmed this one.
     /// Runs a [check](Self::check) first, so that a jump since the last periodic check is not missed.
     pub fn expiry(&self) -> Option<Expiry> {
-        let agrees = self.check().agrees() && self.judgement().agrees();
+        let agrees = self.check().agrees() && self.verdict().agrees();
         let expiry = agrees.then(|| Expiry {
             // Use the slowest clock, because messages that it timestamped appear older than they are.
             now_us: self.window_us(),
-            past: self.past(),
+            corrections: self.corrections(),
         });
-        expiry.filter(|_| !self.has_slept())
+        expiry.filter(|_| !self.paused_since_quorum())
     }
 
     /// Returns whether the process has been paused since a majority last responded. After a system suspend, both clocks
     /// are advanced from the hardware clock, which may be wrong.
-    fn has_slept(&self) -> bool {
-        let standstills = self.standstills();
+    fn paused_since_quorum(&self) -> bool {
+        let pauses = self.pause_count();
         let checked = self.inner.checked.lock();
         let is_alone = checked.judgement.agrees() && !checked.judgement.confirmed;
-        !is_alone && checked.heard_after != standstills
+        !is_alone && checked.heard_after != pauses
     }
 
     /// Compares the wall clock with the node's own time, slews away a small difference, and returns the result. Call
     /// this at least every [`CHECK_INTERVAL`].
     pub fn check(&self) -> ClockState {
-        self.standstills();
+        self.pause_count();
         let mut checked = self.inner.checked.lock();
         self.check_locked(&mut checked)
     }
 
     /// Returns how many times the process has been paused for more than ten seconds. Input that arrived before such a
     /// pause may be too old to act on.
-    pub fn standstills(&self) -> u64 {
+    pub fn pause_count(&self) -> u64 {
         self.inner.standstill.count(self.inner.source.monotonic_us())
     }
 
     /// Returns when the last pause was detected.
-    pub fn last_standstill(&self) -> Option<std::time::Instant> {
-        self.standstills();
+    pub fn last_pause(&self) -> Option<std::time::Instant> {
+        self.pause_count();
         self.inner.standstill.last()
     }
 
     /// Returns whether a pause ended within the last 500 ms. Requests read now may have been waiting in a socket for
     /// the whole pause.
     pub fn has_just_resumed(&self) -> bool {
-        self.last_standstill()
+        self.last_pause()
             .is_some_and(|at| at.elapsed() < Duration::from_millis(500))
     }
 
     /// Returns whether a pause was detected after `at`.
-    pub fn stood_still_since(&self, at: std::time::Instant) -> bool {
-        self.last_standstill().is_some_and(|found| found > at)
+    pub fn paused_since(&self, at: std::time::Instant) -> bool {
+        self.last_pause().is_some_and(|found| found > at)
     }
 
-    fn check_locked(&self, checked: &mut Checked) -> ClockState {
+    fn check_locked(&self, checked: &mut Calibration) -> ClockState {
         let inner = &*self.inner;
         let monotonic = inner.source.monotonic_us();
         let elapsed = monotonic.saturating_sub(checked.at_us);
         let mut behind = difference(inner.source.wall_us(), checked.time_at(monotonic));
         if checked
-            .doubt
-            .is_some_and(|doubt| is_believable(behind, doubt.ahead_max_us))
+            .distrust
+            .is_some_and(|doubt| is_plausible(behind, doubt.ahead_max_us))
         {
             // The wall clock has been corrected. Treat this like a fresh start, but never step backwards.
-            checked.believe_wall(monotonic, behind.max(0));
+            checked.trust_wall_clock(monotonic, behind.max(0));
             behind = behind.min(0);
         }
-        let state = if checked.doubt.is_some() {
+        let state = if checked.distrust.is_some() {
             checked.at_us = monotonic;
             ClockState::Unconfirmed { behind_us: behind }
         } else if behind.unsigned_abs() >= DISAGREEMENT_US_MAX {
             checked.at_us = monotonic;
             ClockState::Jumped { behind_us: behind }
         } else {
-            let room = i64::try_from(elapsed.saturating_mul(SLEW_PPM) / 1_000_000).unwrap_or(i64::MAX);
+            let slew_max = i64::try_from(elapsed.saturating_mul(SLEW_PPM) / 1_000_000).unwrap_or(i64::MAX);
             // If the elapsed time is too short to slew by a microsecond, let it accumulate.
-            if room > 0 || behind == 0 {
+            if slew_max > 0 || behind == 0 {
                 checked.at_us = monotonic;
-                checked.offset_us += behind.clamp(-room, room);
+                checked.offset_us += behind.clamp(-slew_max, slew_max);
             }
             ClockState::Agree { behind_us: behind }
         };
-        checked.record_doubt(monotonic, state);
-        self.stamp_by(checked);
+        checked.record_suspected_error(monotonic, state);
+        self.publish_offset(checked);
         inner.state.send_if_modified(|old| {
             let turned = old.agrees() != state.agrees();
             *old = state;
@@ -466,16 +466,16 @@ impl Clock {
         state
     }
 
-    fn stamp_by(&self, checked: &Checked) {
-        let offset = checked.offset_us.saturating_add(checked.judgement.ahead_us());
+    fn publish_offset(&self, checked: &Calibration) {
+        let offset = checked.offset_us.saturating_add(checked.verdict.ahead_us());
         self.inner.offset_us.store(offset, Ordering::Release);
     }
 
     /// Returns the reading that this node reports to its peers.
     pub fn own_time(&self) -> OwnTime {
-        let has_slept = self.has_slept();
+        let was_paused = self.paused_since_quorum();
         let checked = self.inner.checked.lock();
-        let confirmed = checked.judgement.confirmed && checked.doubt.is_none() && !has_slept;
+        let confirmed = checked.judgement.confirmed && checked.doubt.is_none() && !was_paused;
         let kept = checked.time_at(self.inner.source.monotonic_us());
         let wall = self.inner.source.wall_us();
         let agree = difference(wall, kept).unsigned_abs() < DISAGREEMENT_US_MAX;
@@ -485,8 +485,8 @@ impl Clock {
             time_us: if confirmed || agree { kept } else { wall },
             confirmed,
             // Apply the same test as a restart would.
-            doubtful: (checked.doubt)
-                .is_some_and(|doubt| !is_believable(difference(wall, doubt.last_us), doubt.ahead_max_us)),
+            distrusted: (checked.doubt)
+                .is_some_and(|doubt| !is_plausible(difference(wall, doubt.last_us), doubt.ahead_max_us)),
         }
     }
 
@@ -494,68 +494,68 @@ impl Clock {
     /// [`ClockVerdict::update`].
     ///
     /// A distrusted wall clock becomes trusted if a majority agrees with it.
-    pub fn hear(&self, members: usize, reports: &[Heard]) -> Judgement {
-        let standstills = self.standstills();
+    pub fn compare_with_peers(&self, members: usize, reports: &[PeerReading]) -> ClockVerdict {
+        let pauses = self.pause_count();
         let mut checked = self.inner.checked.lock();
-        let was_confirmed = checked.judgement.confirmed && checked.heard_after != standstills;
+        let was_confirmed = checked.judgement.confirmed && checked.heard_after != pauses;
         if was_confirmed {
-            (checked.judgement.standing, checked.judgement.confirmed) = (Standing::Unheard, false);
+            (checked.judgement.standing, checked.judgement.confirmed) = (Agreement::Unknown, false);
         }
         if was_confirmed || (reports.len() + 1) * 2 > members {
-            checked.heard_after = standstills;
+            checked.heard_after = pauses;
         }
         let state = self.check_locked(&mut checked);
-        let voices = |own_ahead: i64| -> Vec<Voice> {
-            let voice = |report: &Heard| Voice {
+        let samples = |own_ahead: i64| -> Vec<ClockSample> {
+            let voice = |report: &PeerReading| ClockSample {
                 ahead_us: difference(report.time_us, checked.time_at(report.at_us)).saturating_sub(own_ahead),
                 confirmed: report.confirmed,
             };
             reports.iter().map(voice).collect()
         };
-        let before = checked.judgement;
-        let mut judgement = before.after(members, &voices(0));
-        let aheads = voices(0).into_iter().map(|voice| voice.ahead_us);
+        let before = checked.verdict;
+        let mut verdict = before.update(members, &samples(0));
+        let aheads = samples(0).into_iter().map(|voice| voice.ahead_us);
         let slowest_us = aheads.filter(|ahead| ahead.unsigned_abs() < DISAGREEMENT_US_MAX).min();
         if !state.agrees() {
-            let wall = Judgement::UNHEARD.after(members, &voices(state.behind_us()));
+            let wall = ClockVerdict::UNKNOWN.update(members, &samples(state.behind_us()));
             if wall.agrees() && wall.confirmed {
-                checked.believe_wall(self.inner.source.monotonic_us(), state.behind_us());
-                judgement = wall;
+                checked.trust_wall_clock(self.inner.source.monotonic_us(), state.behind_us());
+                verdict = wall;
             }
         }
         // Peers ignore a node that distrusts its wall clock, so they would not allow for it being the slowest. Catch up
         // to the slowest peer.
-        if checked.doubt.is_some() && judgement.agrees() {
-            checked.jump(slowest_us.filter(|ahead| *ahead > BACK_MAX_US as i64).unwrap_or(0));
+        if checked.distrust.is_some() && verdict.agrees() {
+            checked.jump(slowest_us.filter(|ahead| *ahead > BACKSTEP_MAX_US as i64).unwrap_or(0));
         }
         // Ignore small changes, which come from varying latency and should not make timestamps jump.
-        let is_as_before = std::mem::discriminant(&before.standing) == std::mem::discriminant(&judgement.standing);
-        if is_as_before && judgement.ahead_us().abs_diff(before.ahead_us()) <= BACK_MAX_US {
-            judgement.standing = match (before.standing, judgement.standing) {
-                (Standing::Split { ahead_us, .. }, Standing::Split { earliest_us, .. }) => {
-                    Standing::Split { ahead_us, earliest_us }
+        let is_as_before = std::mem::discriminant(&before.agreement) == std::mem::discriminant(&verdict.agreement);
+        if is_as_before && verdict.ahead_us().abs_diff(before.ahead_us()) <= BACKSTEP_MAX_US {
+            verdict.agreement = match (before.agreement, verdict.agreement) {
+                (Agreement::Split { ahead_us, .. }, Agreement::Split { earliest_us, .. }) => {
+                    Agreement::Split { ahead_us, earliest_us }
                 }
                 (standing, _) => standing,
             };
         }
-        checked.take(judgement, self.inner.source.monotonic_us());
+        checked.apply_verdict(verdict, self.inner.source.monotonic_us());
         self.check_locked(&mut checked);
-        let agrees = |report: &Heard| report.time_us.abs_diff(checked.stamp_at(report.at_us)) < DISAGREEMENT_US_MAX;
+        let agrees = |report: &PeerReading| report.time_us.abs_diff(checked.stamp_at(report.at_us)) < DISAGREEMENT_US_MAX;
         checked.is_vouched_for = members <= 1 || reports.iter().any(|report| report.confirmed && agrees(report));
         drop(checked);
-        let is_sure = match judgement.standing {
-            Standing::Agrees | Standing::Off { .. } => true,
-            Standing::Split { .. } => reports.len() + 1 >= members,
-            Standing::Unheard => false,
+        let is_sure = match verdict.agreement {
+            Agreement::Agrees | Agreement::Off { .. } => true,
+            Agreement::Split { .. } => reports.len() + 1 >= members,
+            Agreement::Unknown => false,
         };
         if is_sure {
             self.settle();
         }
-        judgement
+        verdict
     }
 
     /// Returns the result of the last comparison with peers.
-    pub fn judgement(&self) -> Judgement {
+    pub fn verdict(&self) -> ClockVerdict {
         self.inner.checked.lock().judgement
     }
 
@@ -566,7 +566,7 @@ impl Clock {
         if *settled.borrow_and_update() {
             return;
         }
-        if tokio::time::timeout(SETTLE_MAX, settled.wait_for(|settled| *settled))
+        if tokio::time::timeout(FIRST_COMPARISON_TIMEOUT, settled.wait_for(|settled| *settled))
             .await
             .is_err()
         {
@@ -596,7 +596,7 @@ impl std::fmt::Debug for Clock {
 }
 
 /// Returns whether a wall clock that is `ahead_us` ahead of the last timestamp is plausible. Negative means behind.
-fn is_believable(ahead_us: i64, ahead_max_us: u64) -> bool {
+fn is_plausible(ahead_us: i64, ahead_max_us: u64) -> bool {
     match u64::try_from(ahead_us) {
         Ok(ahead) => ahead <= ahead_max_us,
         Err(_) => ahead_us.unsigned_abs() < DISAGREEMENT_US_MAX,

@@ -18,7 +18,7 @@ pub fn mailbox<T>(name: &'static str, capacity: usize) -> (Sender<T>, Receiver<T
         name,
         depth: AtomicUsize::new(0),
         depth_gauge: metrics::gauge!(names::BASE_MAILBOX_DEPTH_ITEMS, "mailbox" => name),
-        refused_counter: metrics::counter!(names::BASE_MAILBOX_REFUSALS_TOTAL, "mailbox" => name),
+        rejected_counter: metrics::counter!(names::BASE_MAILBOX_REFUSALS_TOTAL, "mailbox" => name),
     });
     (
         Sender {
@@ -71,7 +71,7 @@ struct Shared {
     name: &'static str,
     depth: AtomicUsize,
     depth_gauge: metrics::Gauge,
-    refused_counter: metrics::Counter,
+    rejected_counter: metrics::Counter,
 }
 
 /// An item that counts towards the depth until it is received or dropped.
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn refuses_when_full_and_gives_the_item_back() {
+    async fn full_mailbox_returns_the_item() {
         let (tx, mut rx) = mailbox("test", 2);
         tx.try_send(1).unwrap();
         let slot = tx.try_reserve().unwrap();
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waits_for_room_in_order() {
+    async fn send_waits_for_capacity() {
         let (tx, mut rx) = mailbox("test", 1);
         tx.send(1).await.unwrap();
         let second = tx.send(2);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_lost_with_the_mailbox_is_not_counted_for_ever() {
+    async fn dropping_receiver_resets_depth() {
         let (tx, mut rx) = mailbox("test", 4);
         tx.try_send(1).unwrap();
         tx.try_send(2).unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reservation_not_used_gives_its_place_back() {
+    async fn unused_slot_releases_capacity() {
         let (tx, _rx) = mailbox("test", 1);
         drop(tx.try_reserve().unwrap());
         tx.try_send(1).unwrap();

@@ -22,5 +22,5 @@ pub use mailbox::mailbox;
 pub use mainstem_client::retry::{self, RetryClass};
 pub use principal::Principal;
 pub use reason::Reason;
-pub use some_of::some_of;
+pub use some_of::abbreviate_list;
 pub use tasks::Tasks;

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 
 /// Minimum interval between log messages about rejected connections.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A listener that limits the number of open connections.
 ///
@@ -28,11 +28,11 @@ pub struct BoundedListener {
     bound: &'static str,
     /// When a rejected connection was last logged.
     logged_at: Mutex<Option<Instant>>,
-    places: Arc<Semaphore>,
-    surplus: Option<(Arc<Semaphore>, Duration)>,
-    silence_max: Option<Duration>,
+    slots: Arc<Semaphore>,
+    overflow: Option<(Arc<Semaphore>, Duration)>,
+    idle_timeout: Option<Duration>,
     open_gauge: metrics::Gauge,
-    refused_counter: metrics::Counter,
+    rejected_counter: metrics::Counter,
 }
 
 impl BoundedListener {
@@ -45,17 +45,17 @@ impl BoundedListener {
             connections_max,
             bound: "the limit",
             logged_at: Mutex::new(None),
-            places,
-            surplus: None,
-            silence_max: None,
+            slots: places,
+            overflow: None,
+            idle_timeout: None,
             open_gauge: metrics::Gauge::noop(),
-            refused_counter: metrics::Counter::noop(),
+            rejected_counter: metrics::Counter::noop(),
         })
     }
 
     /// Closes connections that have had no traffic in either direction for this long.
-    pub fn silence_max(mut self, silence_max: Duration) -> Self {
-        self.silence_max = Some(silence_max);
+    pub fn idle_timeout(mut self, silence_max: Duration) -> Self {
+        self.idle_timeout = Some(silence_max);
         self
     }
 
@@ -67,16 +67,16 @@ impl BoundedListener {
 
     /// Accepts up to this many connections beyond the limit, each for at most `time`, so that the server can reject
     /// their requests with an explanation.
-    pub fn surplus(mut self, places: usize, time: Duration) -> Self {
-        self.surplus = Some((Arc::new(Semaphore::new(places)), time));
+    pub fn overflow(mut self, slots: usize, time: Duration) -> Self {
+        self.overflow = Some((Arc::new(Semaphore::new(slots)), time));
         self
     }
 
     /// Sets the metrics for open connections and for connections rejected at the limit.
-    pub fn metrics(mut self, open: metrics::Gauge, refused: metrics::Counter) -> Self {
+    pub fn metrics(mut self, open: metrics::Gauge, rejected: metrics::Counter) -> Self {
         open.set(0.0);
         self.open_gauge = open;
-        self.refused_counter = refused;
+        self.rejected_counter = rejected;
         self
     }
 
@@ -91,11 +91,11 @@ impl BoundedListener {
         loop {
             match self.listener.accept().await {
                 Ok((stream, peer)) => {
-                    let (place, surplus_for) = match Arc::clone(&self.places).try_acquire_owned() {
+                    let (place, surplus_for) = match Arc::clone(&self.slots).try_acquire_owned() {
                         Ok(place) => (place, None),
                         Err(_) => {
-                            self.refused(peer);
-                            let Some((places, time)) = &self.surplus else { continue };
+                            self.record_rejection(peer);
+                            let Some((places, time)) = &self.overflow else { continue };
                             let Ok(place) = Arc::clone(places).try_acquire_owned() else {
                                 continue;
                             };
@@ -105,7 +105,7 @@ impl BoundedListener {
                     if let Err(error) = stream.set_nodelay(true) {
                         tracing::debug!(%error, %peer, "cannot disable Nagle's algorithm");
                     }
-                    let silence = surplus_for.or(self.silence_max).map(|max| Silence {
+                    let silence = surplus_for.or(self.idle_timeout).map(|max| IdleTimer {
                         max,
                         sleep: Box::pin(tokio::time::sleep(max)),
                     });
@@ -114,21 +114,21 @@ impl BoundedListener {
                         None => self.open_gauge.clone(),
                     };
                     open_gauge.increment(1.0);
-                    let held = Held {
-                        _place: place,
+                    let held = SlotGuard {
+                        _permit: place,
                         open_gauge,
                     };
                     return (
                         Connection {
                             stream,
-                            silence,
-                            surplus_to: surplus_for.map(|_| self.connections_max),
-                            _held: held,
+                            idle: silence,
+                            exceeded_limit: surplus_for.map(|_| self.connections_max),
+                            _slot: held,
                         },
                         peer,
                     );
                 }
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_per_connection_error(&error) => {}
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -139,10 +139,10 @@ impl BoundedListener {
 }
 
 impl BoundedListener {
-    fn refused(&self, peer: SocketAddr) {
-        self.refused_counter.increment(1);
+    fn record_rejection(&self, peer: SocketAddr) {
+        self.rejected_counter.increment(1);
         let mut logged_at = self.logged_at.lock();
-        if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
+        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             let (open, bound) = (self.connections_max, self.bound);
             tracing::warn!(%peer, "connection refused: {open} connections are open, the maximum that {bound} allows");
@@ -150,7 +150,7 @@ impl BoundedListener {
     }
 }
 
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_per_connection_error(error: &io::Error) -> bool {
     [
         io::ErrorKind::ConnectionAborted,
         io::ErrorKind::ConnectionReset,
@@ -163,24 +163,24 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 #[derive(Debug)]
 pub struct Connection {
     stream: TcpStream,
-    silence: Option<Silence>,
-    surplus_to: Option<usize>,
-    _held: Held,
+    idle: Option<IdleTimer>,
+    exceeded_limit: Option<usize>,
+    _slot: SlotGuard,
 }
 
 #[derive(Debug)]
-struct Silence {
+struct IdleTimer {
     max: Duration,
     sleep: Pin<Box<Sleep>>,
 }
 
 #[derive(Debug)]
-struct Held {
-    _place: OwnedSemaphorePermit,
+struct SlotGuard {
+    _permit: OwnedSemaphorePermit,
     open_gauge: metrics::Gauge,
 }
 
-impl Drop for Held {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         self.open_gauge.decrement(1.0);
     }
@@ -198,8 +198,8 @@ impl Connection {
     }
 
     /// If this is an overflow connection, returns the limit that it exceeded. The server should only send it an error.
-    pub fn surplus_to(&self) -> Option<usize> {
-        self.surplus_to
+    pub fn exceeded_limit(&self) -> Option<usize> {
+        self.exceeded_limit
     }
 
     /// Reads the first bytes without consuming them. Returns 0 if the peer has closed the connection.
@@ -210,11 +210,11 @@ impl Connection {
     /// Resets the idle timer on traffic, and fails the operation once the timer expires. Traffic does not extend an
     /// overflow connection.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        let Some(silence) = &mut self.silence else {
+        let Some(silence) = &mut self.idle else {
             return polled;
         };
         if polled.is_ready() {
-            if self.surplus_to.is_none() {
+            if self.exceeded_limit.is_none() {
                 silence.sleep.as_mut().reset(Instant::now() + silence.max);
             }
             return polled;
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_more_connections_than_places() {
+    async fn excess_connection_is_closed() {
         let listener = BoundedListener::bind(any(), 1).await.unwrap();
         let address = listener.local_addr().unwrap();
         let _one = TcpStream::connect(address).await.unwrap();
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn surplus_connections_are_marked_and_end() {
+    async fn overflow_connection_is_flagged_and_times_out() {
         let listener = BoundedListener::bind(any(), 1).await.unwrap();
         let listener = listener.surplus(1, Duration::from_secs(1));
         let address = listener.local_addr().unwrap();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_is_given_up() {
+    async fn idle_connection_times_out() {
         let listener = BoundedListener::bind(any(), 1)
             .await
             .unwrap()

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 /// Joins the first `max` items and counts the rest, as in "a, b and 7 more".
-pub fn some_of<T: Display>(all: impl ExactSizeIterator<Item = T>, max: usize) -> String {
+pub fn abbreviate_list<T: Display>(all: impl ExactSizeIterator<Item = T>, max: usize) -> String {
     let more = all.len().saturating_sub(max);
     let first: Vec<String> = all.take(max).map(|one| one.to_string()).collect();
     match more {
@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_are_counted() {
+    fn excess_items_are_counted() {
         let all: Vec<_> = (1..=10).map(|n| format!("g{n}")).collect();
         assert_eq!(some_of(all[..2].iter(), 8), "g1, g2");
         assert_eq!(some_of(all[..8].iter(), 8), "g1, g2, g3, g4, g5, g6, g7, g8");

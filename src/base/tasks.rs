@@ -60,8 +60,8 @@ struct Live {
 
 /// Whether a task may exit before its group is cancelled.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ending {
-    Free,
+enum ExitPolicy {
+    MayExit,
     Vital,
 }
 
@@ -94,7 +94,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.start(name.into(), Ending::Free, task);
+        self.start(name.into(), ExitPolicy::MayExit, task);
     }
 
     /// Spawns a task that must run until the group is cancelled. An earlier exit is reported as a failure.
@@ -102,10 +102,10 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.start(name.into(), Ending::Vital, task);
+        self.start(name.into(), ExitPolicy::Vital, task);
     }
 
-    fn start<F>(&self, name: Cow<'static, str>, ending: Ending, task: F)
+    fn start<F>(&self, name: Cow<'static, str>, policy: ExitPolicy, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -114,7 +114,7 @@ impl Tasks {
         let (id, token, failures) = (entry.id, inner.token.clone(), inner.failures.clone());
         let handle = inner.tracker.spawn(async move {
             let reason = match AssertUnwindSafe(task).catch_unwind().await {
-                Ok(()) if ending == Ending::Vital && !token.is_cancelled() => Some("exited unexpectedly".to_owned()),
+                Ok(()) if policy == ExitPolicy::Vital && !token.is_cancelled() => Some("exited unexpectedly".to_owned()),
                 Ok(()) => None,
                 Err(panic) => Some(format!("panicked: {}", panic_text(&*panic))),
             };
@@ -299,7 +299,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn a_panic_is_reported_to_the_whole_tree_and_the_others_go_on() {
+    async fn panic_is_reported_to_root_group() {
         let root = Tasks::new("node");
         let child = root.child("broker");
         let (done_tx, done_rx) = oneshot::channel();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vital_task_may_end_only_when_asked_to() {
+    async fn vital_task_must_not_exit_early() {
         let tasks = Tasks::new("node");
         let token = tasks.token();
         tasks.spawn_vital("obedient", async move { token.cancelled().await });
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn drain_names_and_aborts_what_does_not_end() {
+    async fn drain_aborts_and_names_stuck_tasks() {
         struct EndSignal(Option<oneshot::Sender<()>>);
         impl Drop for EndSignal {
             fn drop(&mut self) {
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dropping_the_group_tells_its_tasks_to_stop() {
+    async fn dropping_group_cancels_tasks() {
         let tasks = Tasks::new("node");
         let (tx, rx) = oneshot::channel();
         let token = tasks.token();
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_child_stops_with_its_parent_but_not_the_other_way_round() {
+    async fn cancellation_propagates_only_to_children() {
         let root = Tasks::new("node");
         let one = root.child("one");
         let two = root.child("two");
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blocking_work_gives_its_result_or_is_reported() {
+    async fn blocking_work_returns_result_or_reports_panic() {
         let tasks = Tasks::new("node");
         assert_eq!(tasks.run_blocking("sum", || 1 + 1).await, Some(2));
         let none: Option<()> = tasks.run_blocking("bad", || panic!("disk on fire")).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Broker;
-use crate::base::clock::{Expiry, Shift};
+use crate::base::clock::{Expiry, Correction};
 use crate::machine::GroupOutcome;
 use crate::model::TimeUs;
 use crate::raft::{Applied, Group, ShardHandle};
@@ -69,7 +69,7 @@ where
 /// Returns the shard's group if this node leads it and the shard has something to expire.
 fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Option<Group> {
     let at = shard.positions();
-    let is_over = |due: Option<TimeUs>, age_us: u64| due.is_some_and(|due| due.get() <= expiry.of_age_us(age_us));
+    let is_over = |due: Option<TimeUs>, age_us: u64| due.is_some_and(|due| due.get() <= expiry.now_for_age_us(age_us));
     let is_due = is_over(at.due.messages, at.max_age_us.unwrap_or(0))
         || is_timed(shard, expiry)
         || is_over(at.due.ids, at.duplicate_window_us)
@@ -95,7 +95,7 @@ fn has_its_settings(broker: &Broker, shard: &ShardHandle) -> bool {
     wanted.is_some_and(|wanted| shard.positions().revision >= wanted)
 }
 
-fn early(shift: Shift) -> pb::EarlyStamp {
+fn early(shift: Correction) -> pb::EarlyStamp {
     pb::EarlyStamp {
         from_us: shift.from_us,
         until_us: shift.until_us,
@@ -108,11 +108,11 @@ async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bo
     let (at, shard) = (shard.positions(), shard.shard);
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
-        time_us: expiry.of_age_us(at.max_age_us.unwrap_or(0)),
+        time_us: expiry.now_for_age_us(at.max_age_us.unwrap_or(0)),
         // The shard skips age-based retention if it does not have this revision.
         revision: if ages { at.revision.get() } else { u64::MAX },
-        ids_us: expiry.of_age_us(at.duplicate_window_us),
-        producers_us: expiry.of_age_us(at.producer_idle_us),
+        ids_us: expiry.now_for_age_us(at.duplicate_window_us),
+        producers_us: expiry.now_for_age_us(at.producer_idle_us),
         due_us: at.due.timed.map_or(0, |_| expiry.now_us()),
         early: match at.due.timed {
             Some(_) => expiry.too_early().into_iter().map(early).collect(),

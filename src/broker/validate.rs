@@ -7,7 +7,7 @@ use super::error::PublishError;
 use super::instructions::Asked;
 use super::renaming::{check_stored_subject, slot_of};
 use crate::base::clock::Clock;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::control::view::StreamView;
 use crate::model::batch::{BatchError, BatchHeader, BatchView, RecordError, RecordView};
 use crate::model::limits::{MESSAGE_BYTES_MAX, PUBLISH_MESSAGES_MAX};
@@ -165,7 +165,7 @@ pub fn check_subject(stream: &StreamView, subject: &str) -> Result<(), PublishEr
         return Err(PublishError::SubjectNotInStream {
             subject: subject.to_owned(),
             stream: stream.spec.name.clone(),
-            subjects: some_of(stream.spec.subjects.iter(), SUBJECTS_NAMED),
+            subjects: abbreviate_list(stream.spec.subjects.iter(), SUBJECTS_NAMED),
         });
     }
     Ok(())

@@ -381,7 +381,7 @@ impl Worker {
                 shard_id: self.shard.get(),
                 time_us: self.clock.now_us(),
                 items,
-                window_us: self.clock.window_of_us(remembered),
+                window_us: self.clock.dedup_now_us(remembered),
             })),
         };
         let bytes: Bytes = command.encode_to_vec().into();

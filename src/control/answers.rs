@@ -16,7 +16,7 @@ fn unreadable(error: impl std::fmt::Display) -> AdminError {
 impl Control {
     /// Returns the timestamp that is used to expire cached responses.
     pub(super) fn answers_window_us(&self) -> u64 {
-        self.clock.window_of_us(crate::model::limits::REQUEST_MEMORY_US)
+        self.clock.dedup_now_us(crate::model::limits::REQUEST_MEMORY_US)
     }
 
     /// Returns the cached response to an earlier update of this stream with the same request id.

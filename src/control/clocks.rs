@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Control;
 use crate::base::alarms::AlarmKind;
-use crate::base::clock::{DISAGREEMENT_US_MAX, Heard, Shift, Standing};
+use crate::base::clock::{DISAGREEMENT_US_MAX, PeerReading, Correction, Agreement};
 use crate::model::NodeId;
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
@@ -47,8 +47,8 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
         let round = control.compare_once(&peers, &mut silent, begun);
         let pause = match token.run_until_cancelled(round).await {
             None => return,
-            Some(Standing::Unheard) => SOON,
-            Some(Standing::Agrees | Standing::Off { .. } | Standing::Split { .. }) => EVERY,
+            Some(Agreement::Unknown) => SOON,
+            Some(Agreement::Agrees | Agreement::Off { .. } | Agreement::Split { .. }) => EVERY,
         };
         let wait = async {
             // Poll early when a node connects. The delay batches several connections into one round.
@@ -67,15 +67,15 @@ impl Control {
         pb::NodeClock {
             time_us: own.time_us,
             confirmed: own.confirmed,
-            doubtful: own.doubtful,
+            doubtful: own.distrusted,
             early: self.early_stamps(),
         }
     }
 
     fn early_stamps(&self) -> Vec<pb::EarlyStamps> {
-        let past = self.clock.past();
-        let own = Some((self.facts.node.get(), past.shifts)).filter(|(_, shifts)| !shifts.is_empty());
-        let all = past.others.into_iter().chain(own);
+        let past = self.clock.corrections();
+        let own = Some((self.facts.node.get(), past.own)).filter(|(_, shifts)| !shifts.is_empty());
+        let all = past.peers.into_iter().chain(own);
         all.map(|(node_id, shifts)| pb::EarlyStamps {
             node_id,
             stamps: shifts.iter().map(early_stamp).collect(),
@@ -85,24 +85,24 @@ impl Control {
 
     fn hear_past(&self, from: NodeId, reports: Vec<pb::EarlyStamps>) {
         for of in reports.into_iter().filter(|of| of.node_id != self.facts.node.get()) {
-            let shifts = of.stamps.iter().map(|stamp| Shift {
+            let shifts = of.stamps.iter().map(|stamp| Correction {
                 from_us: stamp.from_us,
                 until_us: stamp.until_us,
                 by_us: stamp.by_us,
             });
-            self.clock.hear_past(from.get(), of.node_id, shifts.collect());
+            self.clock.add_peer_corrections(from.get(), of.node_id, shifts.collect());
         }
     }
 
-    async fn compare_once(&self, peers: &Peers, silent: &mut BTreeSet<NodeId>, begun: Instant) -> Standing {
+    async fn compare_once(&self, peers: &Peers, silent: &mut BTreeSet<NodeId>, begun: Instant) -> Agreement {
         let others = self.others(peers);
         let requests = others
             .iter()
             .map(|node| self.ask_clock(peers, *node, silent.contains(node)));
-        let standstills = self.clock.standstills();
+        let standstills = self.clock.pause_count();
         let answers = join_all(requests).await;
-        if self.clock.standstills() != standstills {
-            return Standing::Unheard;
+        if self.clock.pause_count() != standstills {
+            return Agreement::Unknown;
         }
         let mut heard = BTreeMap::new();
         for (node, answer) in others.iter().zip(answers) {
@@ -112,8 +112,8 @@ impl Control {
                 ClockAnswer::Nothing => drop(silent.remove(node)),
             }
         }
-        let readings: Vec<Heard> = heard.values().copied().collect();
-        let standing = self.clock.hear(others.len() + 1, &readings).standing;
+        let readings: Vec<PeerReading> = heard.values().copied().collect();
+        let standing = self.clock.compare_with_peers(others.len() + 1, &readings).agreement;
         match self.complaint(standing, &heard, begun.elapsed()) {
             // The skew changes constantly. Keep the alarm's original text.
             Some(_) if self.alarms.is_on(AlarmKind::ClockOff) => {}
@@ -180,7 +180,7 @@ impl Control {
                 if clock.doubtful {
                     return ClockAnswer::Nothing;
                 }
-                ClockAnswer::Reading(Heard {
+                ClockAnswer::Reading(PeerReading {
                     time_us: clock.time_us,
                     at_us: asked_us + answered_us.saturating_sub(asked_us) / 2,
                     confirmed: clock.confirmed,
@@ -192,8 +192,8 @@ impl Control {
     }
 
     /// Returns the text of the clock alarm, or `None` if no alarm is needed.
-    fn complaint(&self, standing: Standing, heard: &BTreeMap<NodeId, Heard>, waited: Duration) -> Option<String> {
-        let difference = |node: &NodeId, reading: &Heard| {
+    fn complaint(&self, standing: Agreement, heard: &BTreeMap<NodeId, PeerReading>, waited: Duration) -> Option<String> {
+        let difference = |node: &NodeId, reading: &PeerReading| {
             let record = self.view.node(*node);
             let name = record.map_or_else(|| node.to_string(), |record| record.name);
             let own = self.clock.own_time().time_us;
@@ -214,8 +214,8 @@ impl Control {
         };
         let name = &self.facts.name;
         match standing {
-            Standing::Agrees => None,
-            Standing::Off { ahead_us } => {
+            Agreement::Agrees => None,
+            Agreement::Off { ahead_us } => {
                 let by = rounded(ahead_us.unsigned_abs());
                 let way = if ahead_us < 0 { "ahead of" } else { "behind" };
                 Some(format!(
@@ -225,12 +225,12 @@ impl Control {
                     others()
                 ))
             }
-            Standing::Split { .. } => Some(format!(
+            Agreement::Split { .. } => Some(format!(
                 "the node clocks differ, and no majority agrees: relative to this node, {name}, {}; expiry is \
                  suspended for the shards it leads; correct the clocks, and expiry resumes automatically",
                 others()
             )),
-            Standing::Unheard => (waited >= UNHEARD_MAX).then(|| {
+            Agreement::Unknown => (waited >= UNHEARD_MAX).then(|| {
                 format!(
                     "this node, {name}, has not compared its clock with a majority of the nodes since it started: \
                      expiry is suspended for the shards it leads; restart the offline nodes, or remove those that \
@@ -245,7 +245,7 @@ fn rounded(us: u64) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs((us + 500_000) / 1_000_000))
 }
 
-fn early_stamp(shift: &Shift) -> pb::EarlyStamp {
+fn early_stamp(shift: &Correction) -> pb::EarlyStamp {
     pb::EarlyStamp {
         from_us: shift.from_us,
         until_us: shift.until_us,
@@ -254,7 +254,7 @@ fn early_stamp(shift: &Shift) -> pb::EarlyStamp {
 }
 
 enum ClockAnswer {
-    Reading(Heard),
+    Reading(PeerReading),
     /// The node runs a version that does not report its clock in pings.
     NotKnown,
     /// The node is unreachable or does not trust its own clock.

@@ -61,7 +61,7 @@ impl Control {
         let repeats = make_repeatable(&mut command);
         let (begun, mut may_have_happened) = (Instant::now(), false);
         loop {
-            if self.clock.stood_still_since(begun) {
+            if self.clock.paused_since(begun) {
                 // The process was paused, so the client may have retried on another node long ago.
                 return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
             }

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::machine::{MetaOutcome, MetaRefusal};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;

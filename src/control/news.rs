@@ -8,7 +8,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;
 
 use super::view::View;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::{GroupEvent, Groups};
 
@@ -71,9 +71,9 @@ fn log_changes(news: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
         .map(|(g, _)| called(*g))
         .collect();
     if !led.is_empty() {
-        tracing::info!("new leaders: {}", some_of(led.iter(), NAMED_MAX));
+        tracing::info!("new leaders: {}", abbreviate_list(led.iter(), NAMED_MAX));
     }
     if !unled.is_empty() {
-        tracing::warn!("no leader known: {}", some_of(unled.iter(), NAMED_MAX));
+        tracing::warn!("no leader known: {}", abbreviate_list(unled.iter(), NAMED_MAX));
     }
 }

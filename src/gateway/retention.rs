@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 
 use super::Gateway;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::broker::ShardAccess;
 use crate::control::view::StreamView;
 use crate::model::limits::GRPC_MESSAGE_BYTES_MAX;

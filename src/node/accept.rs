@@ -243,7 +243,7 @@ impl Connected for Accepted {
         Caller {
             certificates,
             surplus_to: connection
-                .surplus_to()
+                .exceeded_limit()
                 .map(|max| u32::try_from(max).unwrap_or(u32::MAX)),
         }
     }

@@ -19,7 +19,7 @@ use super::accept::Caller;
 use super::tls;
 use crate::api::library;
 use crate::base::Principal;
-use crate::base::budget::Held;
+use crate::base::budget::ResponsePermit;
 use crate::base::metric_names as names;
 use crate::service::Refusal;
 use crate::wire::code_name;
@@ -205,7 +205,7 @@ where
             if let Some(code) = code_of(response.headers()) {
                 observed.end(code);
             }
-            let held = response.extensions_mut().remove::<Held>();
+            let held = response.extensions_mut().remove::<ResponsePermit>();
             Ok(response.map(|body| Counted {
                 body,
                 observed,
@@ -266,7 +266,7 @@ pub struct Counted {
     body: Body,
     observed: Observed,
     /// Memory reserved for the response. It is released when the transport drops the body after sending it.
-    _held: Option<Held>,
+    _held: Option<ResponsePermit>,
 }
 
 impl HttpBody for Counted {

@@ -404,16 +404,16 @@ fn node_clock(config: &Config) -> Clock {
         Some(last_us) if !config.clock.accept => Clock::system_after(last_us, config.clock.max_offline),
         Some(_) | None => Clock::system(),
     };
-    let clock = clock.with_past(load_past(&config.node.data_dir));
+    let clock = clock.with_corrections(load_past(&config.node.data_dir));
     match config.listen.peer {
-        Some(_) => clock.among_others(),
+        Some(_) => clock.with_peers(),
         None => clock,
     }
 }
 
 /// Raises and clears the clock alarm.
 async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
-    let mut ticks = interval(clock::CHECK_EVERY);
+    let mut ticks = interval(clock::CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         tokio::select! {

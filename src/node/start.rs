@@ -14,7 +14,7 @@ use super::engine::{Context, Engine, StartError};
 use super::gateway::{self, ClusterDial, with_other_clusters};
 use super::rebuild;
 use crate::api;
-use crate::base::clock::Past;
+use crate::base::clock::Corrections;
 use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
 use crate::control::operations::Operations;
@@ -415,7 +415,7 @@ fn note_time(
     let dir = store.options().dir.clone();
     let mut file = ClockFile::open(&dir).map_err(unwritten)?;
     let mut written = load_past(&dir);
-    let mut record = move |time_us: u64, past: Past| -> std::io::Result<()> {
+    let mut record = move |time_us: u64, past: Corrections| -> std::io::Result<()> {
         file.note(time_us)?;
         if past != written {
             store_past(&dir, &past)?;
@@ -423,7 +423,7 @@ fn note_time(
         }
         Ok(())
     };
-    record(clock.now_us(), clock.past()).map_err(unwritten)?;
+    record(clock.now_us(), clock.corrections()).map_err(unwritten)?;
     Ok(async move {
         let mut tick = tokio::time::interval(NOTE_EVERY);
         let mut states = clock.watch();
@@ -433,7 +433,7 @@ fn note_time(
                 _ = tick.tick() => {}
                 _ = states.changed() => {}
             }
-            let (time_us, past) = (clock.now_us(), clock.past());
+            let (time_us, past) = (clock.now_us(), clock.corrections());
             let recorded = tokio::task::spawn_blocking(move || {
                 let result = record(time_us, past);
                 (record, result)
@@ -449,7 +449,7 @@ fn note_time(
                 Err(_) => return,
             }
         }
-        let _ = record(clock.now_us(), clock.past());
+        let _ = record(clock.now_us(), clock.corrections());
     })
 }
 

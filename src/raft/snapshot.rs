@@ -11,7 +11,7 @@ use tokio::task::JoinError;
 
 use super::codec::Marker;
 use super::shard::ShardDirectory;
-use crate::base::blocking::{BlockingWorker, settled};
+use crate::base::blocking::{BlockingWorker, await_thread};
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ShardId};
 use crate::storage::{Exported, ExportedShards, GroupView, Piece, StagedGroup, StateDb, StorageError, Stretch};
@@ -117,7 +117,7 @@ impl Pin {
             })
         });
         let may_leave = |(shard, move_id): &(ShardId, u64)| !directory.get(*shard).is_some_and(|at| at.stays(*move_id));
-        match settled(taken_rx).await {
+        match await_thread(taken_rx).await {
             Ok(Some((raw, shards, sealed))) => Ok(Some(Self {
                 group,
                 marker: Marker::decode(&raw)?,
@@ -184,7 +184,7 @@ impl Pin {
                 None => Err("the copy of the state is incomplete".into()),
             })
         });
-        settled(writing)
+        await_thread(writing)
             .await
             .map_err(io::Error::other)?
             .map_err(io::Error::other)

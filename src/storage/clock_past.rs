@@ -6,14 +6,14 @@
 use std::path::Path;
 
 use super::identity::{self, TextFault};
-use crate::base::clock::{Past, Shift};
+use crate::base::clock::{Corrections, Correction};
 
 const NAME: &str = "clock-past";
 
 /// Loads the file. Returns an empty value if the file is missing or corrupt; corruption is logged.
-pub fn load_past(dir: &Path) -> Past {
+pub fn load_past(dir: &Path) -> Corrections {
     let parsed = match identity::read_text(dir, NAME) {
-        Ok(None) => return Past::default(),
+        Ok(None) => return Corrections::default(),
         Ok(Some(text)) => text.and_then(|text| parse(&text)).map_err(|fault| format!("{fault:?}")),
         Err(error) => Err(error.to_string()),
     };
@@ -22,20 +22,20 @@ pub fn load_past(dir: &Path) -> Past {
             error,
             "cannot read the clock-past file; message ages will be computed from uncorrected timestamps"
         );
-        Past::default()
+        Corrections::default()
     })
 }
 
 /// Replaces the file atomically. Blocks on disk I/O.
-pub fn store_past(dir: &Path, past: &Past) -> std::io::Result<()> {
+pub fn store_past(dir: &Path, past: &Corrections) -> std::io::Result<()> {
     identity::write_atomically(dir, NAME, &to_text(past))
 }
 
-fn to_text(past: &Past) -> String {
+fn to_text(past: &Corrections) -> String {
     let mut text = "mainstem-clock-past 1\n".to_owned();
-    let doubt = past.doubt.iter().map(|shift| ("doubt".to_owned(), shift));
-    let own = past.shifts.iter().map(|shift| ("shift".to_owned(), shift));
-    let others = past.others.iter();
+    let doubt = past.suspected.iter().map(|shift| ("doubt".to_owned(), shift));
+    let own = past.own.iter().map(|shift| ("shift".to_owned(), shift));
+    let others = past.peers.iter();
     let others = others.flat_map(|(node, shifts)| shifts.iter().map(move |shift| (format!("node-{node}"), shift)));
     for (name, shift) in doubt.chain(own).chain(others) {
         text.push_str(&format!(
@@ -46,7 +46,7 @@ fn to_text(past: &Past) -> String {
     identity::seal(text)
 }
 
-fn parse(text: &str) -> Result<Past, TextFault> {
+fn parse(text: &str) -> Result<Corrections, TextFault> {
     let body = identity::unseal(text)?;
     let bad = || TextFault::Bad("unexpected file format".into());
     let mut lines = body.lines();
@@ -55,14 +55,14 @@ fn parse(text: &str) -> Result<Past, TextFault> {
     if version > 1 {
         return Err(TextFault::Newer(version));
     }
-    let mut past = Past::default();
+    let mut past = Corrections::default();
     for line in lines {
         let (name, numbers) = line.split_once(' ').ok_or_else(bad)?;
         let numbers: Result<Vec<u64>, _> = numbers.split(' ').map(str::parse).collect();
         let &[from_us, until_us, by_us] = numbers.map_err(|_| bad())?.as_slice() else {
             return Err(bad());
         };
-        let shift = Shift {
+        let shift = Correction {
             from_us,
             until_us,
             by_us,
@@ -87,17 +87,17 @@ mod tests {
     fn what_is_written_is_read_and_damage_is_no_past() {
         let dir = tempfile::tempdir().expect("a directory");
         assert_eq!(load_past(dir.path()), Past::default());
-        let shift = |n| Shift {
+        let shift = |n| Correction {
             from_us: n,
             until_us: n + 1,
             by_us: u64::MAX - n,
         };
         for past in [
-            Past::default(),
-            Past {
-                doubt: Some(shift(7)),
-                shifts: vec![shift(0), shift(3)],
-                others: [(3, vec![shift(1)]), (4, vec![shift(9), shift(2)])].into(),
+            Corrections::default(),
+            Corrections {
+                suspected: Some(shift(7)),
+                own: vec![shift(0), shift(3)],
+                peers: [(3, vec![shift(1)]), (4, vec![shift(9), shift(2)])].into(),
             },
         ] {
             store_past(dir.path(), &past).expect("written");

@@ -9,11 +9,11 @@ use super::DISAGREEMENT_US_MAX;
 
 /// Maximum decrease of [`ClockVerdict::lag_us`] per comparison, which is 0.1% at one comparison every 5 s. The lag must
 /// decay slowly, because data timestamped by the slower clock is retained for minutes or hours.
-const LAG_LESS_US: u64 = 5_000;
+const LAG_DECAY_US: u64 = 5_000;
 
 /// A peer's clock, relative to this node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Voice {
+pub struct ClockSample {
     /// Offset from this node's own time in microseconds. Positive if the peer is ahead.
     pub ahead_us: i64,
     /// Whether a majority has agreed with the peer's clock since the peer started.
@@ -22,9 +22,9 @@ pub struct Voice {
 
 /// How this node's clock compares with those of its peers. Offsets are relative to this node's own time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum Agreement {
     /// Too few nodes have responded since startup.
-    Unheard,
+    Unknown,
     /// A majority agreed with this clock, and no later comparison has contradicted that.
     Agrees,
     /// The peers agree with each other on a time that differs by `ahead_us`.
@@ -36,8 +36,8 @@ pub enum Standing {
 
 /// The result of comparing this node's clock with those of its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Judgement {
-    pub standing: Standing,
+pub struct ClockVerdict {
+    pub agreement: Agreement,
     /// Whether a majority that includes at least one peer has agreed with this clock, and nothing has contradicted that
     /// since.
     pub confirmed: bool,
@@ -45,50 +45,50 @@ pub struct Judgement {
     /// [`DISAGREEMENT_US_MAX`], if both clocks agree with a third one between them.
     pub lag_us: u64,
     /// Whether the clocks are split and less than a majority has responded. Even the earliest clock may then be wrong.
-    pub is_split_among_few: bool,
+    pub is_split_without_quorum: bool,
 }
 
-impl Judgement {
+impl ClockVerdict {
     /// The initial verdict of a cluster node.
-    pub const UNHEARD: Self = Self {
-        standing: Standing::Unheard,
+    pub const UNKNOWN: Self = Self {
+        agreement: Agreement::Unknown,
         confirmed: false,
         lag_us: 0,
-        is_split_among_few: false,
+        is_split_without_quorum: false,
     };
     /// The verdict of a node without peers.
     pub const ALONE: Self = Self {
-        standing: Standing::Agrees,
+        agreement: Agreement::Agrees,
         confirmed: false,
         lag_us: 0,
-        is_split_among_few: false,
+        is_split_without_quorum: false,
     };
 
     /// Computes the next verdict from this one and the peers' samples. `members` is the cluster size, including this
     /// node. Nodes without a sample do not vote.
-    pub fn after(self, members: usize, voices: &[Voice]) -> Self {
-        let (standing, confirmed) = self.standing_after(members, voices);
-        let followed = match standing {
-            Standing::Off { ahead_us } => ahead_us,
-            Standing::Agrees | Standing::Unheard | Standing::Split { .. } => 0,
+    pub fn update(self, members: usize, samples: &[ClockSample]) -> Self {
+        let (agreement, confirmed) = self.next_agreement(members, samples);
+        let followed = match agreement {
+            Agreement::Off { ahead_us } => ahead_us,
+            Agreement::Agrees | Agreement::Unknown | Agreement::Split { .. } => 0,
         };
-        let behind = voices.iter().filter(|voice| voice.ahead_us < followed);
+        let behind = samples.iter().filter(|voice| voice.ahead_us < followed);
         let behind = behind.map(|voice| voice.ahead_us.abs_diff(followed));
         let lag_us = behind.filter(|lag| *lag < 2 * DISAGREEMENT_US_MAX).max().unwrap_or(0);
         Self {
-            standing,
+            agreement,
             confirmed,
-            lag_us: lag_us.max(self.lag_us.saturating_sub(LAG_LESS_US)),
-            is_split_among_few: matches!(standing, Standing::Split { .. }) && (voices.len() + 1) * 2 <= members,
+            lag_us: lag_us.max(self.lag_us.saturating_sub(LAG_DECAY_US)),
+            is_split_without_quorum: matches!(standing, Standing::Split { .. }) && (samples.len() + 1) * 2 <= members,
         }
     }
 
-    fn standing_after(self, members: usize, voices: &[Voice]) -> (Standing, bool) {
-        let own = Voice {
+    fn next_agreement(self, members: usize, samples: &[ClockSample]) -> (Agreement, bool) {
+        let own = ClockSample {
             ahead_us: 0,
             confirmed: self.confirmed,
         };
-        let all = || voices.iter().chain([&own]);
+        let all = || samples.iter().chain([&own]);
         let any_confirmed = all().any(|voice| voice.confirmed);
         let mut electors: Vec<i64> = all()
             .filter(|voice| voice.confirmed == any_confirmed)
@@ -109,46 +109,46 @@ impl Judgement {
         if close_to(most) * 2 <= electors.len() || is_outvoted_by_few {
             let ahead_us = middle(&electors);
             let earliest_us = electors.first().copied().unwrap_or(0);
-            return (Standing::Split { ahead_us, earliest_us }, false);
+            return (Agreement::Split { ahead_us, earliest_us }, false);
         }
         let with_most: Vec<i64> = electors.iter().copied().filter(|at| agree(*at, most)).collect();
         let ahead_us = middle(&with_most);
         if !agree(ahead_us, 0) {
-            return (Standing::Off { ahead_us }, false);
+            return (Agreement::Off { ahead_us }, false);
         }
         let agreeing = all().filter(|voice| agree(voice.ahead_us, 0)).count();
         if agreeing * 2 > members {
-            return (Standing::Agrees, self.confirmed || agreeing > 1);
+            return (Agreement::Agrees, self.confirmed || agreeing > 1);
         }
         // Too few responses for a new verdict. If the node was alone before, it now has peers and needs confirmation.
-        match (self.standing, self.confirmed) {
-            (Standing::Agrees, false) => (Standing::Unheard, false),
+        match (self.agreement, self.confirmed) {
+            (Agreement::Agrees, false) => (Agreement::Unknown, false),
             (standing, confirmed) => (standing, confirmed),
         }
     }
 
     /// Returns whether this node's clock may be used for expiry.
     pub fn agrees(self) -> bool {
-        match self.standing {
-            Standing::Agrees => true,
-            Standing::Unheard | Standing::Off { .. } | Standing::Split { .. } => false,
+        match self.agreement {
+            Agreement::Agrees => true,
+            Agreement::Unknown | Agreement::Off { .. } | Agreement::Split { .. } => false,
         }
     }
 
     /// Returns how far timestamps are ahead of the earliest clock that may be right.
     pub fn spread_us(self) -> u64 {
-        match self.standing {
-            Standing::Split { ahead_us, earliest_us } => ahead_us.abs_diff(earliest_us),
-            Standing::Agrees | Standing::Off { .. } => self.lag_us,
-            Standing::Unheard => 0,
+        match self.agreement {
+            Agreement::Split { ahead_us, earliest_us } => ahead_us.abs_diff(earliest_us),
+            Agreement::Agrees | Agreement::Off { .. } => self.lag_us,
+            Agreement::Unknown => 0,
         }
     }
 
     /// Returns how far timestamps are ahead of this node's own time.
     pub fn ahead_us(self) -> i64 {
-        match self.standing {
-            Standing::Off { ahead_us } | Standing::Split { ahead_us, .. } => ahead_us,
-            Standing::Agrees | Standing::Unheard => 0,
+        match self.agreement {
+            Agreement::Off { ahead_us } | Agreement::Split { ahead_us, .. } => ahead_us,
+            Agreement::Agrees | Agreement::Unknown => 0,
         }
     }
 }
@@ -163,21 +163,21 @@ mod tests {
 
     const HOUR: i64 = 3_600_000_000;
 
-    fn voice(ahead_us: i64, confirmed: bool) -> Voice {
-        Voice { ahead_us, confirmed }
+    fn sample(ahead_us: i64, confirmed: bool) -> ClockSample {
+        ClockSample { ahead_us, confirmed }
     }
 
-    fn judged(before: Judgement, members: usize, voices: &[Voice]) -> (Standing, bool) {
-        let Judgement {
-            standing, confirmed, ..
-        } = before.after(members, voices);
+    fn judged(before: ClockVerdict, members: usize, voices: &[ClockSample]) -> (Agreement, bool) {
+        let ClockVerdict {
+            agreement: standing, confirmed, ..
+        } = before.update(members, voices);
         (standing, confirmed)
     }
 
     #[test]
-    fn a_clock_that_is_off_allows_for_the_slowest_of_the_others() {
-        let voices = [voice(-HOUR, true), voice(-HOUR - 25_000_000, true)];
-        let judgement = Judgement::UNHEARD.after(3, &voices);
+    fn wrong_clock_allows_for_slowest_peer() {
+        let voices = [sample(-HOUR, true), sample(-HOUR - 25_000_000, true)];
+        let judgement = ClockVerdict::UNKNOWN.update(3, &voices);
         assert_eq!((judgement.ahead_us(), judgement.spread_us()), (-HOUR, 25_000_000));
     }
 
@@ -185,22 +185,22 @@ mod tests {
     #[test]
     fn clocks_that_agree_may_be_far_apart() {
         const APART: i64 = 29_000_000;
-        let fast = [voice(-APART, true), voice(-2 * APART, true)];
-        let judged = Judgement::UNHEARD.after(3, &fast);
+        let fast = [sample(-APART, true), sample(-2 * APART, true)];
+        let judged = ClockVerdict::UNKNOWN.update(3, &fast);
         assert!(judged.agrees());
         assert_eq!(judged.spread_us(), 58_000_000);
         // The slow node dies, but its timestamps remain, so the lag decays only slowly.
         let later = (0..100).fold(judged, |judged, _| judged.after(3, &fast[..1]));
         assert_eq!(later.spread_us(), 58_000_000 - 100 * LAG_LESS_US);
         // A node that is hours behind uses its peers' time, so it adds no lag.
-        let wrong = Judgement::UNHEARD.after(3, &[voice(-HOUR, false), voice(100, true)]);
+        let wrong = ClockVerdict::UNKNOWN.update(3, &[sample(-HOUR, false), sample(100, true)]);
         assert_eq!((wrong.agrees(), wrong.spread_us()), (true, 0));
     }
 
     #[test]
-    fn a_clock_counts_once_a_majority_agrees_with_it() {
-        let (unheard, agrees) = (Standing::Unheard, Standing::Agrees);
-        let (same, confirmed) = (voice(1_000, false), voice(-1_000, true));
+    fn clock_is_confirmed_by_majority() {
+        let (unheard, agrees) = (Agreement::Unknown, Agreement::Agrees);
+        let (same, confirmed) = (sample(1_000, false), sample(-1_000, true));
         for (members, voices, expected) in [
             // A standalone node.
             (1, vec![], (agrees, false)),
@@ -222,46 +222,46 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_clock_is_found_out_on_every_node() {
+    fn single_wrong_clock_is_detected_by_every_node() {
         for by in [2 * HOUR, -2 * HOUR, 31_000_000, -31_000_000] {
-            let off = Standing::Off { ahead_us: by };
-            let (right, wrong) = (voice(by, false), voice(by, false));
+            let off = Agreement::Off { ahead_us: by };
+            let (right, wrong) = (sample(by, false), sample(by, false));
             // The wrong clock is compared with two correct ones.
             assert_eq!(judged(Judgement::UNHEARD, 3, &[right, right]), (off, false));
             // With two of five nodes offline, the two peers could be the wrong ones, so expiry uses the earliest clock.
-            let few = Judgement::UNHEARD.after(5, &[right, right]);
+            let few = ClockVerdict::UNKNOWN.update(5, &[right, right]);
             assert!(!few.agrees());
             assert_eq!((few.ahead_us(), few.spread_us()), (by, by.max(0).unsigned_abs()));
             // A single confirmed peer is enough.
             assert_eq!(judged(Judgement::UNHEARD, 2, &[voice(by, true)]), (off, false));
             assert_eq!(judged(Judgement::UNHEARD, 3, &[voice(by, true)]), (off, false));
             // A right clock compared with the wrong one.
-            let judgement = judged(Judgement::UNHEARD, 3, &[voice(0, false), wrong]);
+            let judgement = judged(ClockVerdict::UNKNOWN, 3, &[sample(0, false), wrong]);
             assert_eq!(judgement, (Standing::Agrees, true));
         }
     }
 
     #[test]
-    fn who_went_on_is_not_outvoted_by_those_who_just_started() {
-        let confirmed = Judgement::UNHEARD.after(2, &[voice(0, false)]);
+    fn confirmed_clock_outvotes_unconfirmed_clocks() {
+        let confirmed = ClockVerdict::UNKNOWN.update(2, &[sample(0, false)]);
         assert!(confirmed.agrees() && confirmed.confirmed);
-        let new = voice(2 * HOUR, false);
+        let new = sample(2 * HOUR, false);
         for (members, voices) in [(2, vec![]), (2, vec![new]), (3, vec![new, new]), (5, vec![new; 4])] {
             assert_eq!(confirmed.after(members, &voices), confirmed, "{members} {voices:?}");
         }
         // Two confirmed clocks disagree, so neither can be trusted.
-        let standing = confirmed.after(2, &[voice(HOUR, true)]).standing;
-        let split = Standing::Split {
+        let standing = confirmed.update(2, &[sample(HOUR, true)]).agreement;
+        let split = Agreement::Split {
             ahead_us: HOUR,
             earliest_us: 0,
         };
         assert_eq!(standing, split);
-        let most = confirmed.after(3, &[voice(HOUR, true), voice(HOUR, true)]).standing;
+        let most = confirmed.update(3, &[sample(HOUR, true), sample(HOUR, true)]).agreement;
         assert_eq!(most, Standing::Off { ahead_us: HOUR });
     }
 
     #[test]
-    fn clocks_without_a_majority_go_by_the_middle_one() {
+    fn split_clocks_use_the_median() {
         for (voices, ahead_us, earliest_us) in [
             // With two clocks, timestamps use the later one, so that no message appears older than it is. Expiry uses
             // the earlier one.
@@ -270,16 +270,16 @@ mod tests {
             (vec![voice(HOUR, false), voice(-HOUR, false)], 0, -HOUR),
             (vec![voice(HOUR, false), voice(3 * HOUR, false)], HOUR, 0),
         ] {
-            let judged = Judgement::UNHEARD.after(voices.len() + 1, &voices);
-            let split = Standing::Split { ahead_us, earliest_us };
+            let judged = ClockVerdict::UNKNOWN.update(voices.len() + 1, &voices);
+            let split = Agreement::Split { ahead_us, earliest_us };
             assert_eq!(judged.standing, split, "{voices:?}");
             assert_eq!(judged.spread_us(), ahead_us.abs_diff(earliest_us));
         }
     }
 
     #[test]
-    fn what_was_found_holds_while_nobody_says_otherwise() {
-        let off = Judgement::UNHEARD.after(3, &[voice(HOUR, false); 2]);
+    fn verdict_persists_until_contradicted() {
+        let off = ClockVerdict::UNKNOWN.update(3, &[sample(HOUR, false); 2]);
         assert_eq!(off.standing, Standing::Off { ahead_us: HOUR });
         assert_eq!(off.after(3, &[]), off);
         assert_eq!(off.after(3, &[voice(0, false); 2]).standing, Standing::Agrees);

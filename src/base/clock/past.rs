@@ -12,7 +12,7 @@ const SHIFTS_MAX: usize = 8;
 
 /// A correction: timestamps in `from_us..=until_us` are too early by `by_us`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shift {
+pub struct Correction {
     pub from_us: u64,
     pub until_us: u64,
     pub by_us: u64,
@@ -20,78 +20,78 @@ pub struct Shift {
 
 /// The known timestamp errors of this node and its peers. Persisted across restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Past {
+pub struct Corrections {
     /// A correction that applies if the distrusted wall clock is right. Its `until_us` is the time when it was
     /// recorded.
-    pub doubt: Option<Shift>,
+    pub suspected: Option<Correction>,
     /// This node's confirmed corrections, oldest first.
-    pub shifts: Vec<Shift>,
+    pub own: Vec<Correction>,
     /// The corrections of other nodes, by node ID. They matter because this node can lead shards that another node
     /// wrote.
-    pub others: BTreeMap<u64, Vec<Shift>>,
+    pub peers: BTreeMap<u64, Vec<Correction>>,
 }
 
-impl Past {
+impl Corrections {
     /// Replaces the suspected correction with a confirmed one, after the wall clock has proved to be right.
-    pub(super) fn found(&mut self, shift: Shift) {
-        self.doubt = None;
+    pub(super) fn confirm(&mut self, shift: Correction) {
+        self.suspected = None;
         self.add(shift);
     }
 
     /// Adds a confirmed correction, unless it is negligible.
-    pub(super) fn add(&mut self, shift: Shift) {
+    pub(super) fn add(&mut self, shift: Correction) {
         if shift.by_us < DISAGREEMENT_US_MAX {
             return;
         }
-        if let [first, second, ..] = self.shifts[..]
-            && self.shifts.len() >= SHIFTS_MAX
+        if let [first, second, ..] = self.own[..]
+            && self.own.len() >= SHIFTS_MAX
         {
             // Merging treats the timestamps in between as younger than they are, which only delays expiry.
-            self.shifts[1] = Shift {
+            self.own[1] = Correction {
                 from_us: first.from_us.min(second.from_us),
                 until_us: first.until_us.max(second.until_us),
                 by_us: first.by_us.saturating_add(second.by_us),
             };
-            self.shifts.remove(0);
+            self.own.remove(0);
         }
-        self.shifts.push(shift);
+        self.own.push(shift);
     }
 
     /// Stores the corrections that node `from` reports for node `of`. A second-hand report is accepted only if nothing
     /// is known about `of` yet, or if it extends the known list.
-    pub(super) fn add_report(&mut self, from: u64, of: u64, shifts: Vec<Shift>) {
-        let last = self.others.get(&of).and_then(|known| known.last());
+    pub(super) fn add_report(&mut self, from: u64, of: u64, shifts: Vec<Correction>) {
+        let last = self.peers.get(&of).and_then(|known| known.last());
         let is_newer = last.is_none_or(|last| shifts.contains(last) && shifts.last() != Some(last));
         if !shifts.is_empty() && (from == of || is_newer) {
-            self.others.insert(of, shifts);
+            self.peers.insert(of, shifts);
         }
     }
 
     /// Returns the time to use for expiry with the age limit `max_age_us`. Comparing timestamps against it never
     /// expires a message early, regardless of which node wrote the message.
     pub fn expiry_us(&self, now_us: u64, max_age_us: u64) -> u64 {
-        let all = self.others.values().chain([&self.shifts]);
+        let all = self.peers.values().chain([&self.own]);
         let times = all.map(|shifts| Self::expiry_by(shifts, now_us, max_age_us));
         times.min().unwrap_or(now_us)
     }
 
     /// Returns the ranges of timestamps that are too early, each with the largest error of any node. The ranges are
     /// sorted and disjoint.
-    pub fn too_early(&self) -> Vec<Shift> {
-        let lists: Vec<&Vec<Shift>> = self.others.values().chain([&self.shifts]).collect();
+    pub fn too_early(&self) -> Vec<Correction> {
+        let lists: Vec<&Vec<Correction>> = self.peers.values().chain([&self.own]).collect();
         let ends = lists.iter().copied().flatten();
         let mut bounds: Vec<u64> = ends
             .flat_map(|shift| [shift.from_us, shift.until_us.saturating_add(1)])
             .collect();
         bounds.sort_unstable();
         bounds.dedup();
-        let by = |shifts: &Vec<Shift>, at: u64| {
+        let by = |shifts: &Vec<Correction>, at: u64| {
             let holds = shifts
                 .iter()
                 .filter(|shift| (shift.from_us..=shift.until_us).contains(&at));
             holds.fold(0, |sum: u64, shift| sum.saturating_add(shift.by_us))
         };
-        let between = bounds.windows(2).map(|pair| Shift {
+        let between = bounds.windows(2).map(|pair| Correction {
             from_us: pair[0],
             until_us: pair[1] - 1,
             by_us: lists.iter().map(|shifts| by(shifts, pair[0])).max().unwrap_or(0),
@@ -99,7 +99,7 @@ impl Past {
         between.filter(|shift| shift.by_us > 0).collect()
     }
 
-    fn expiry_by(shifts: &[Shift], now_us: u64, max_age_us: u64) -> u64 {
+    fn expiry_by(shifts: &[Correction], now_us: u64, max_age_us: u64) -> u64 {
         let mut bounds: Vec<u64> = shifts
             .iter()
             .flat_map(|shift| [shift.from_us, shift.until_us.saturating_add(1)])
@@ -109,7 +109,7 @@ impl Past {
         bounds.dedup();
         // Find the first timestamp that has not expired. The error is constant between adjacent bounds.
         let first_young = bounds.iter().enumerate().filter_map(|(at, from)| {
-            let holds = |shift: &&Shift| shift.from_us <= *from && *from <= shift.until_us;
+            let holds = |shift: &&Correction| shift.from_us <= *from && *from <= shift.until_us;
             let too_early = shifts
                 .iter()
                 .filter(holds)
@@ -133,8 +133,8 @@ mod tests {
     const DAY: u64 = 24 * HOUR;
     const START: u64 = 20_000 * DAY;
 
-    fn shift(from_us: u64, until_us: u64, by_us: u64) -> Shift {
-        Shift {
+    fn shift(from_us: u64, until_us: u64, by_us: u64) -> Correction {
+        Correction {
             from_us,
             until_us,
             by_us,
@@ -142,23 +142,23 @@ mod tests {
     }
 
     /// Counts how many of these timestamps have expired.
-    fn expired(past: &Past, now_us: u64, max_age_us: u64, stamps: &[u64]) -> usize {
+    fn expired(past: &Corrections, now_us: u64, max_age_us: u64, stamps: &[u64]) -> usize {
         let by = past.expiry_us(now_us, max_age_us);
         assert!(by <= now_us);
         stamps.iter().filter(|stamp| **stamp + max_age_us <= by).count()
     }
 
     #[test]
-    fn without_shifts_a_stamp_is_what_it_says() {
+    fn no_corrections_leave_time_unchanged() {
         for age in [0, 1, HOUR, 2 * START] {
             assert_eq!(Past::default().expiry_us(START, age), START, "{age}");
         }
     }
 
     #[test]
-    fn what_was_stamped_while_the_clock_was_doubted_has_its_real_age() {
+    fn early_timestamps_expire_at_real_age() {
         // The node was offline for 30 days, then ran for an hour on its old time.
-        let mut past = Past::default();
+        let mut past = Corrections::default();
         past.found(shift(START, START + HOUR, 30 * DAY));
         let stamps = [
             START - DAY,
@@ -183,9 +183,9 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_stamped_has_its_real_age() {
+    fn peer_corrections_are_applied() {
         let found = vec![shift(START, START + HOUR, 30 * DAY)];
-        let mut past = Past::default();
+        let mut past = Corrections::default();
         past.add_report(2, 1, found.clone());
         past.add_report(3, 1, vec![shift(0, 1, HOUR)]);
         past.add_report(1, 1, Vec::new());
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn the_largest_error_of_a_timestamp_counts() {
-        let mut past = Past::default();
+        let mut past = Corrections::default();
         assert!(past.too_early().is_empty());
         past.found(shift(START, START + 4 * HOUR, DAY));
         past.found(shift(START + HOUR, START + 2 * HOUR, 2 * DAY));
@@ -222,8 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn small_differences_are_none_and_many_shifts_become_fewer() {
-        let mut past = Past::default();
+    fn small_corrections_are_ignored_and_many_are_merged() {
+        let mut past = Corrections::default();
         past.found(shift(START, START + HOUR, DISAGREEMENT_US_MAX - 1));
         assert!(past.shifts.is_empty());
         for n in 0..20 {

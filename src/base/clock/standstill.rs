@@ -9,24 +9,24 @@ use parking_lot::Mutex;
 
 /// Minimum gap between two [checks](PauseDetector::count) that counts as a pause. Checks run every second, and load
 /// alone does not delay them this long.
-const LONG_US: u64 = 10_000_000;
+const PAUSE_THRESHOLD_US: u64 = 10_000_000;
 
 #[derive(Default)]
-pub(super) struct Standstill(Mutex<Seen>);
+pub(super) struct PauseDetector(Mutex<DetectorState>);
 
 #[derive(Default)]
-struct Seen {
+struct DetectorState {
     last_us: Option<u64>,
     count: u64,
     found: Option<Instant>,
 }
 
-impl Standstill {
+impl PauseDetector {
     /// Returns the number of pauses so far. A pause is detected by the first call after it.
     pub(super) fn count(&self, monotonic_us: u64) -> u64 {
         let mut seen = self.0.lock();
         let before = seen.last_us.replace(monotonic_us);
-        if before.is_some_and(|before| monotonic_us.saturating_sub(before) > LONG_US) {
+        if before.is_some_and(|before| monotonic_us.saturating_sub(before) > PAUSE_THRESHOLD_US) {
             seen.count += 1;
             seen.found = Some(Instant::now());
         }
@@ -44,15 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_looks_first_finds_it() {
-        let standstill = Standstill::default();
+    fn first_check_after_pause_detects_it() {
+        let detector = PauseDetector::default();
         let second = 1_000_000;
-        let counts = [1, 2, 11, 22, 23, 300, 300].map(|at| standstill.count(at * second));
+        let counts = [1, 2, 11, 22, 23, 300, 300].map(|at| detector.count(at * second));
         assert_eq!(counts, [0, 0, 0, 1, 1, 2, 2]);
         let now = Instant::now();
-        let is_since = |at: Instant| standstill.last().is_some_and(|found| found > at);
+        let is_since = |at: Instant| detector.last().is_some_and(|found| found > at);
         assert!(!is_since(now));
-        standstill.count(400 * second);
+        detector.count(400 * second);
         assert!(is_since(now) && !is_since(Instant::now()));
     }
 }

@@ -11,7 +11,7 @@ fn expires(clock: &Clock) -> Option<u64> {
 }
 
 #[test]
-fn stamps_follow_the_monotonic_clock_through_a_jump_of_a_year_either_way() {
+fn wall_clock_jump_does_not_affect_timestamps() {
     for jump in [YEAR_US, -YEAR_US] {
         let hands = ManualClock::new(START);
         let clock = hands.clock();
@@ -43,7 +43,7 @@ fn stamps_follow_the_monotonic_clock_through_a_jump_of_a_year_either_way() {
 }
 
 #[test]
-fn a_restart_believes_the_wall_clock_only_within_bounds() {
+fn restart_trusts_wall_clock_only_within_bounds() {
     const DAY_US: i64 = 24 * 3_600 * 1_000_000;
     let week = Duration::from_secs(7 * 24 * 3_600);
     // How far the wall clock is ahead of the time when the node last ran.
@@ -82,7 +82,7 @@ fn a_restart_believes_the_wall_clock_only_within_bounds() {
 
 /// Accepting a wall clock that is a month ahead must not make new messages a month old.
 #[test]
-fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
+fn accepting_wall_clock_preserves_real_age() {
     const HOUR_US: u64 = 3_600_000_000;
     let month = Duration::from_secs(30 * 24 * 3_600);
     let gone = |clock: &Clock, stamp: u64, age: u64| {
@@ -109,10 +109,10 @@ fn what_was_stamped_while_the_wall_clock_was_not_believed_keeps_its_real_age() {
         let stamp = clock.now_us();
         assert_eq!(stamp, START + 60_000_000);
         // Restart once with the wall clock still distrusted, then again with the operator accepting it.
-        let (mut past, last_us) = (clock.past(), stamp);
+        let (mut past, last_us) = (clock.corrections(), stamp);
         hands.advance(Duration::from_secs(5));
-        past = hands.resume(last_us, Duration::from_secs(3_600)).with_past(past).past();
-        let clock = hands.clock().with_past(past);
+        past = hands.resume(last_us, Duration::from_secs(3_600)).with_corrections(past).corrections();
+        let clock = hands.clock().with_corrections(past);
         assert!(!gone(&clock, stamp, HOUR_US), "down {was_down}");
         assert_eq!(
             gone(&clock, before - 1, HOUR_US),
@@ -138,7 +138,7 @@ fn the_threshold_is_thirty_seconds() {
 }
 
 #[test]
-fn a_small_disagreement_is_followed_slowly_and_stamps_never_go_back() {
+fn small_difference_is_slewed_monotonically() {
     for jump in [5_000_000_i64, -5_000_000] {
         let hands = ManualClock::new(START);
         let clock = hands.clock();
@@ -189,91 +189,91 @@ fn the_system_clock_runs() {
 }
 
 #[test]
-fn what_was_stamped_before_the_others_were_heard_keeps_its_real_age() {
+fn following_peers_preserves_real_age() {
     const HOUR: u64 = 3_600_000_000;
     let slow = ManualClock::new(START);
-    let clock = slow.clock().among_others();
+    let clock = slow.clock().with_peers();
     slow.advance(Duration::from_secs(60));
     let early = clock.now_us();
-    let heard = |confirmed| Heard {
+    let heard = |confirmed| PeerReading {
         time_us: slow.clock().now_us() + 24 * HOUR,
         at_us: clock.monotonic_us(),
         confirmed,
     };
-    clock.hear(3, &[heard(true), heard(true)]);
+    clock.compare_with_peers(3, &[heard(true), heard(true)]);
     assert_eq!(clock.now_us(), early + 24 * HOUR);
-    let past = clock.past();
-    let [shift] = past.shifts[..] else { panic!("{past:?}") };
+    let past = clock.corrections();
+    let [shift] = past.own[..] else { panic!("{past:?}") };
     assert_eq!((shift.by_us, shift.until_us), (24 * HOUR, early));
     // The correction prevents the next leader from treating a minute-old message as a day old.
     assert!(past.expiry_us(clock.now_us(), HOUR) < early + HOUR);
-    clock.hear(3, &[heard(true), heard(true)]);
+    clock.compare_with_peers(3, &[heard(true), heard(true)]);
     assert_eq!(clock.past().shifts.len(), 1, "the correction is recorded once");
 }
 
 #[test]
-fn no_id_is_forgotten_by_a_clock_that_nobody_has_confirmed() {
+fn unconfirmed_clock_expires_no_message_ids() {
     let manual = ManualClock::new(START);
-    let clock = manual.clock().among_others();
-    let same = Heard {
+    let clock = manual.clock().with_peers();
+    let same = PeerReading {
         time_us: manual.clock().now_us(),
         at_us: clock.monotonic_us(),
         confirmed: false,
     };
-    clock.hear(5, &[same]);
+    clock.compare_with_peers(5, &[same]);
     assert_eq!(clock.window_of_us(1_000), 1, "two of five may both be fast");
-    clock.hear(5, &[same, same]);
+    clock.compare_with_peers(5, &[same, same]);
     assert_eq!(clock.window_of_us(1_000), clock.now_us());
 }
 
 /// Compares the clock with two confirmed peers that both report `time_us`.
-fn hear(clock: &Clock, time_us: u64) {
-    let heard = Heard {
+fn compare_with_two_peers(clock: &Clock, time_us: u64) {
+    let heard = PeerReading {
         time_us,
         at_us: clock.monotonic_us(),
         confirmed: true,
     };
-    clock.hear(3, &[heard, heard]);
+    clock.compare_with_peers(3, &[heard, heard]);
 }
 
 #[test]
-fn a_node_that_doubts_its_wall_clock_does_not_stamp_earlier_than_the_others() {
+fn distrusted_clock_catches_up_with_peers() {
     let clock = ManualClock::new(0)
         .resume(START, Duration::from_secs(3_600))
-        .among_others();
-    hear(&clock, START + 25_000_000);
+        .with_peers();
+    compare_with_two_peers(&clock, START + 25_000_000);
     assert_eq!(clock.now_us(), START + 25_000_000);
 }
 
 #[test]
-fn nothing_expires_after_a_standstill_until_the_others_have_answered() {
+fn pause_suspends_expiry_until_peers_respond() {
     let manual = ManualClock::new(START);
-    let clock = manual.clock().among_others();
-    hear(&clock, START);
+    let clock = manual.clock().with_peers();
+    compare_with_two_peers(&clock, START);
     assert!(expires(&clock).is_some());
     manual.advance(Duration::from_secs(7_200));
     assert_eq!((expires(&clock), clock.window_of_us(1_000)), (None, 1));
     assert!(!clock.own_time().confirmed);
     // Only one peer responds, and its clock is correct.
-    let right = Heard {
+    let right = PeerReading {
         time_us: START + 20_000_000,
         at_us: clock.monotonic_us(),
         confirmed: false,
     };
-    clock.hear(3, &[right]);
+    clock.compare_with_peers(3, &[right]);
     assert_eq!(expires(&clock), None);
-    hear(&clock, clock.now_us());
+    compare_with_two_peers(&clock, clock.now_us());
     assert!(expires(&clock).is_some());
 }
 
 /// Otherwise its shards would never expire message IDs, and would eventually reject new ones.
 #[test]
-fn a_node_whose_wall_clock_is_in_1970_forgets_ids_by_the_time_of_the_others() {
+fn clock_in_1970_expires_ids_by_peer_time() {
     let resumed = || ManualClock::new(0).resume(START, Duration::from_secs(3_600));
     assert_eq!(resumed().window_of_us(1_000), START, "it has no peers");
     for down_us in [5_000_000, 600_000_000] {
-        let clock = resumed().among_others();
-        hear(&clock, START + down_us);
+        let clock = resumed().with_peers();
+        compare_with_two_peers(&clock, START + down_us);
         assert!(clock.window_of_us(1_000) >= START);
     }
 }

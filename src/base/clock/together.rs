@@ -28,7 +28,7 @@ impl Random {
 }
 
 struct Node {
-    hands: ManualClock,
+    source: ManualClock,
     /// Error of the node's wall clock.
     off_us: i64,
     /// `None` while the node is stopped.
@@ -50,7 +50,7 @@ impl World {
         let mut random = Random(seed);
         let count = 2 + random.below(4) as usize;
         let node = |_| Node {
-            hands: ManualClock::new(TRUE_START_US),
+            source: ManualClock::new(TRUE_START_US),
             off_us: 0,
             clock: None,
             noted_us: None,
@@ -107,7 +107,7 @@ impl World {
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             let own_time = self.nodes[other].clock.as_ref().map(Clock::own_time);
             let own_time = own_time.filter(|own_time| !own_time.doubtful && (lost == 0 || self.random.below(lost) > 0));
-            reports.extend(own_time.map(|own_time| Heard {
+            reports.extend(own_time.map(|own_time| PeerReading {
                 time_us: own_time.time_us + self.random.below(500_000),
                 at_us: clock.monotonic_us(),
                 confirmed: own_time.confirmed,
@@ -133,7 +133,7 @@ impl World {
         wrong.count()
     }
 
-    fn accident(&mut self) {
+    fn random_fault(&mut self) {
         let at = self.random.below(self.nodes.len() as u64) as usize;
         let most_wrong = ((self.nodes.len() - 1) / 2).max(1);
         match self.random.below(10) {
@@ -160,9 +160,9 @@ impl World {
         self.advance(Duration::from_millis(by));
     }
 
-    fn states(&self) -> Vec<(ClockState, Judgement, OwnTime)> {
+    fn states(&self) -> Vec<(ClockState, ClockVerdict, OwnTime)> {
         let clocks = self.nodes.iter().filter_map(|node| node.clock.as_ref());
-        let state = |clock: &Clock| (clock.check(), clock.judgement(), clock.own_time());
+        let state = |clock: &Clock| (clock.check(), clock.verdict(), clock.own_time());
         clocks.map(state).collect()
     }
 
@@ -197,7 +197,7 @@ fn nothing_expires_early_while_a_minority_of_clocks_is_wrong() {
             world.start(at);
         }
         for _ in 0..100 {
-            world.accident();
+            world.random_fault();
             world.check();
         }
         // Once all clocks are corrected and every node is running, expiry must resume automatically.

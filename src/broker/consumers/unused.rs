@@ -18,7 +18,7 @@ impl Broker {
     /// unknown.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
         let last = self.dispatchers.used.lock().get(&consumer).copied();
-        let since = self.clock().last_standstill();
+        let since = self.clock().last_pause();
         let last = last.max(since).max(Some(group.watch_leader().borrow().at));
         let since_request = last.map_or(Duration::ZERO, |last| last.elapsed());
         let Some(until) = shared.consumer(consumer).and_then(|status| status.in_use_until()) else {

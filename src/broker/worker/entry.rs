@@ -32,7 +32,7 @@ impl Worker {
         let (mut bytes, mut body_bytes, mut entry_work) = (0, 0, 0u32);
         let stream = self.router.view.stream_of(self.shard);
         let mut gathered = Vec::new();
-        let resumed = self.clock.last_standstill();
+        let resumed = self.clock.last_pause();
         let mut next = first.or_else(|| self.next());
         while let Some(mut waiting) = next {
             if waiting.is_abandoned() {

@@ -16,7 +16,7 @@ use prost::Message;
 
 use super::TRANSFER;
 use crate::base::alarms::AlarmKind;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::control::Control;
 use crate::machine::GroupOutcome;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, ShardId};
@@ -131,7 +131,7 @@ fn unequal(compared: &[ShardId], answers: &Digests) -> String {
         digests.len() > 1
     };
     let found: Vec<ShardId> = (0..compared.len()).filter(differs).map(|at| compared[at]).collect();
-    some_of(found.iter(), NAMED_MAX)
+    abbreviate_list(found.iter(), NAMED_MAX)
 }
 
 impl Control {

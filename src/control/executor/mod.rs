@@ -133,7 +133,7 @@ impl Control {
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
         for action in unblocked.take(PROPOSALS_MAX) {
             // Stop if leadership may have been lost. The next leader plans from its own observations.
-            if !meta.leads_quorum(QUORUM_AGE) || self.clock.stood_still_since(begun) {
+            if !meta.leads_quorum(QUORUM_AGE) || self.clock.paused_since(begun) {
                 break;
             }
             self.carry_out(meta, action).await;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Gathered;
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::model::{GroupId, NodeId};
 use crate::wire::v1::{self, ProblemKind, ReplicaState};
 
@@ -173,7 +173,7 @@ impl Spare {
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
         let mut found = Vec::new();
         if !self.unled.is_empty() {
-            let (count, groups) = (self.unled.len(), some_of(self.unled.iter(), NAMED_MAX));
+            let (count, groups) = (self.unled.len(), abbreviate_list(self.unled.iter(), NAMED_MAX));
             found.push((
                 ProblemKind::NoQuorum,
                 format!("{count} groups without shards have no leader or no quorum: {groups}"),
@@ -181,7 +181,7 @@ impl Spare {
             ));
         }
         if !self.thin.is_empty() {
-            let (count, groups) = (self.thin.len(), some_of(self.thin.iter(), NAMED_MAX));
+            let (count, groups) = (self.thin.len(), abbreviate_list(self.thin.iter(), NAMED_MAX));
             found.push((
                 ProblemKind::UnderReplicated,
                 format!("{count} groups without shards are under-replicated: {groups}"),

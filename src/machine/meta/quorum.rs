@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{MetaMachine, MetaRefusal, is_live, spec_of};
-use crate::base::some_of;
+use crate::base::abbreviate_list;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::NodeId;
 use crate::wire::internal::v1::{self as pb, NodeState};
@@ -201,7 +201,7 @@ impl MetaMachine {
 /// Describes a group by listing its first shards.
 fn named(group: &pb::GroupRecord, used: &Used<'_>) -> String {
     let shards = match used.get(&group.group_id) {
-        Some(shards) => some_of(
+        Some(shards) => abbreviate_list(
             shards.iter().map(|(stream, index)| format!("{stream}/{index}")),
             NAMED_MAX,
         ),

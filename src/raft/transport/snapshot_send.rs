@@ -14,7 +14,7 @@ use super::handshake::{Caller, refused};
 use super::link::{FRAME_BYTES_LIMIT, Peers, describe};
 use super::network::PeerConnection;
 use super::snapshot_progress::{Pacer, Running, SnapshotPhase, SnapshotWay};
-use crate::base::blocking::settled;
+use crate::base::blocking::await_thread;
 use crate::base::metric_names as names;
 use crate::model::ReplicaId;
 use crate::raft::codec::{log_id_to_pb, stored_membership_to_pb, vote_from_pb, vote_to_pb};
@@ -201,7 +201,7 @@ impl PeerConnection {
         let mut message = pb::SnapshotPieces::default();
         let mut sent_at = Instant::now();
         loop {
-            let piece = tokio::time::timeout(ALIVE_EVERY, settled(pieces.recv())).await;
+            let piece = tokio::time::timeout(ALIVE_EVERY, await_thread(pieces.recv())).await;
             match piece {
                 Err(_) => {}
                 Ok(None) => return Err(Failed::View),
@@ -247,7 +247,7 @@ impl PeerConnection {
         let mut parts = pin.export(wanted);
         let first = *number;
         loop {
-            match tokio::time::timeout(ALIVE_EVERY, settled(parts.recv())).await {
+            match tokio::time::timeout(ALIVE_EVERY, await_thread(parts.recv())).await {
                 Err(_) => sender.push(Kind::Alive(pb::SnapshotAlive {})).await?,
                 Ok(None) => return Err(Failed::View),
                 Ok(Some(Exporting::Chunk(data))) => {
