@@ -17,7 +17,7 @@ use crate::wire::internal as pb;
 const DELETED_MAX: usize = 100_000;
 
 /// A range of a shard's batches in their stored form.
-pub struct Part {
+pub struct ShardChunk {
     /// Consecutive batches. Empty if the reader is at the tail.
     pub batches: Vec<pb::MirroredBatch>,
     /// Writer epochs that cover at least these batches.
@@ -29,11 +29,11 @@ pub struct Part {
 }
 
 /// Reads the batches of a shard in their stored form.
-pub struct PartReader {
+pub struct ChunkReader {
     reader: ShardReader,
 }
 
-impl PartReader {
+impl ChunkReader {
     /// Returns the positions as of the last applied entry.
     pub fn positions(&self) -> Positions {
         self.reader.positions()
@@ -41,13 +41,13 @@ impl PartReader {
 
     /// Reads the next chunk. It starts with the batch that contains the first retained message at or after the reader's
     /// position.
-    pub async fn next(&mut self) -> Result<Part, ReadError> {
+    pub async fn next(&mut self) -> Result<ShardChunk, ReadError> {
         loop {
             let at = self.reader.positions();
             if at.removed {
                 return Err(ReadError::Removed);
             }
-            let (found, epochs, below) = self.reader.whole(at.floor).await?;
+            let (found, epochs, below) = self.reader.read_stored(at.floor).await?;
             let expired_marker = self.reader.last_expired_marker()?;
             let mut batches: Vec<_> = found
                 .into_iter()
@@ -60,15 +60,15 @@ impl PartReader {
                 if self.reader.next() < at.tail && self.reader.next() < self.reader.positions().floor {
                     continue;
                 }
-                return Ok(Part {
+                return Ok(ShardChunk {
                     batches,
                     epochs,
                     at,
                     expired_marker,
                 });
             };
-            self.reader.go_back(Sequence::new(last.base).plus(stored_count(last)));
-            return Ok(Part {
+            self.reader.seek(Sequence::new(last.base).plus(stored_count(last)));
+            return Ok(ShardChunk {
                 batches,
                 epochs,
                 at,
@@ -79,8 +79,8 @@ impl PartReader {
 
     /// Returns the progress of each source of this stream, and a tail that covers all sourced messages. Valid after
     /// [`next`](Self::next).
-    pub fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
-        self.reader.gathered()
+    pub fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        self.reader.source_progress()
     }
 
     /// Waits until the shard has changed since the last call to [`next`](Self::next).
@@ -111,14 +111,14 @@ fn mirrored(batch: StoredBatch, deleted: Vec<u32>) -> pb::MirroredBatch {
 
 impl Broker {
     /// Returns a reader of stored batches that starts at `from`.
-    pub fn parts(&self, access: &ShardAccess, from: Sequence) -> PartReader {
-        PartReader {
+    pub fn chunk_reader(&self, access: &ShardAccess, from: Sequence) -> ChunkReader {
+        ChunkReader {
             reader: self.reader(access, from, None),
         }
     }
 
     /// Waits until the shard's tail, as known to this node, reaches `tail`.
-    pub async fn reaches(&self, access: &ShardAccess, tail: Sequence) {
+    pub async fn wait_for_tail(&self, access: &ShardAccess, tail: Sequence) {
         let mut reader = self.reader(access, tail, None);
         while reader.positions().tail < tail {
             reader.changed().await;
@@ -128,16 +128,16 @@ impl Broker {
     /// Returns the writer epochs of a shard.
     pub async fn epochs_of(&self, access: &ShardAccess) -> Result<Epochs, ReadError> {
         match &access.source {
-            ShardSource::Here { shared, .. } => Ok(shared.epochs().0),
-            ShardSource::There(_) => Ok(self.parts(access, access.positions().tail).next().await?.epochs),
+            ShardSource::Local { shared, .. } => Ok(shared.epochs().0),
+            ShardSource::Remote(_) => Ok(self.chunk_reader(access, access.positions().tail).next().await?.epochs),
         }
     }
 
     /// Returns one page of deleted records, in ascending order, for the batches that start at or after `from`.
     pub async fn deleted(&self, access: &ShardAccess, from: Sequence) -> Result<Vec<pb::DeletedRecords>, ReadError> {
         match &access.source {
-            ShardSource::Here { shared, .. } => self.deleted_here(shared, from).await,
-            ShardSource::There(remote) => {
+            ShardSource::Local { shared, .. } => self.deleted_local(shared, from).await,
+            ShardSource::Remote(remote) => {
                 let what = pb::relay_lookup::What::DeletedFrom(from.get());
                 Ok(remote.find(what).await?.deleted)
             }
@@ -145,7 +145,7 @@ impl Broker {
     }
 
     /// Like [`deleted`](Self::deleted), but reads the local replica.
-    pub(super) async fn deleted_here(
+    pub(super) async fn deleted_local(
         &self,
         shared: &ShardHandle,
         from: Sequence,
@@ -153,7 +153,7 @@ impl Broker {
         let (state, shard) = (self.groups().state().clone(), shared.shard);
         let found = tokio::task::spawn_blocking(move || state.deletions(shard, from, DELETED_MAX)).await;
         let found = found.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         let deleted = found.into_iter().map(|(base, offsets)| pb::DeletedRecords {
             base: base.get(),
             offsets,
@@ -164,8 +164,8 @@ impl Broker {
     /// Returns the sequences of the messages whose IDs the shard keeps for deduplication.
     pub async fn known_ids(&self, access: &ShardAccess) -> Result<pb::KnownIds, ReadError> {
         match &access.source {
-            ShardSource::Here { shared, .. } => self.known_ids_here(shared).await,
-            ShardSource::There(remote) => {
+            ShardSource::Local { shared, .. } => self.known_ids_local(shared).await,
+            ShardSource::Remote(remote) => {
                 let purged = remote.positions().ids_purged;
                 let found = remote.find(pb::relay_lookup::What::KnownIds(purged)).await?;
                 found
@@ -176,7 +176,7 @@ impl Broker {
     }
 
     /// Like [`known_ids`](Self::known_ids), but reads the local replica.
-    pub(super) async fn known_ids_here(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
+    pub(super) async fn known_ids_local(&self, shared: &ShardHandle) -> Result<pb::KnownIds, ReadError> {
         let (state, shard) = (self.groups().state().clone(), shared.shard);
         // Sample the positions first: everything they count is already stored.
         let at = shared.positions();
@@ -185,32 +185,32 @@ impl Broker {
             known_ids(&blocks, at.tail, at.ids_purged).map_err(|e| ReadError::Storage(e.to_string()))
         });
         let ids = found.await.map_err(|e| ReadError::Storage(e.to_string()))??;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         Ok(ids)
     }
 
     /// Returns the local replica of a shard if it is the leader and the shard is not moving.
-    pub fn led_here(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
+    pub fn local_leader(&self, shard: ShardId) -> Option<(Group, Arc<ShardHandle>)> {
         let shared = self.groups().directory().get(shard)?;
         let group = self.groups().get(shared.group()).filter(Group::leads)?;
         shared.target().is_none().then_some((group, shared))
     }
 
     /// Proposes mirrored data from another cluster. The local replica must be the leader.
-    pub async fn propose_copy(&self, group: &Group, mirror: pb::Mirror) -> Result<ProposedCopy, ProposeError> {
+    pub async fn propose_mirror(&self, group: &Group, mirror: pb::Mirror) -> Result<PendingMirror, ProposeError> {
         while self.router().waits_for_disk(group.id) {
-            tokio::time::sleep(super::route::DISK_LOOK).await;
+            tokio::time::sleep(super::route::DISK_POLL_INTERVAL).await;
         }
         let op = pb::group_command::Op::Mirror(mirror);
         let pending = group.submit(self.view().feature_level(), op).await?;
-        Ok(ProposedCopy(group.id, pending))
+        Ok(PendingMirror(group.id, pending))
     }
 }
 
 /// Mirrored data that has been proposed but not yet applied.
-pub struct ProposedCopy(crate::model::GroupId, crate::raft::Pending);
+pub struct PendingMirror(crate::model::GroupId, crate::raft::Pending);
 
-impl ProposedCopy {
+impl PendingMirror {
     /// Waits until the proposal is applied.
     pub async fn outcome(mut self) -> Result<MirrorOutcome, ProposeError> {
         match self.1.wait().await?.2 {

@@ -47,7 +47,7 @@ pub(super) fn check_increment(stream: &StreamView, record: &RecordView<'_>) -> R
 }
 
 /// Checks that the batch stays within the size limit after the counter totals are written into it.
-pub(super) fn check_room(stream: &StreamView, batch: &Bytes) -> Result<(), PublishError> {
+pub(super) fn check_size_with_totals(stream: &StreamView, batch: &Bytes) -> Result<(), PublishError> {
     let header = BatchHeader::peek(batch).map_err(|error| PublishError::BadBatch(error.to_string()))?;
     let bytes = header.body_bytes as usize + header.count as usize * TOTAL_BYTES_MAX + 1_024;
     match stream.spec.counters && bytes > BATCH_BYTES_MAX {

@@ -49,7 +49,7 @@ impl Default for BrokerMetrics {
 
 impl BrokerMetrics {
     /// Records the outcome of a batch. A batch that was submitted to its shard must be counted only here.
-    pub(super) fn answered(&self, submitted: Instant, bytes: usize, outcome: &Outcome) {
+    pub(super) fn record_outcome(&self, submitted: Instant, bytes: usize, outcome: &Outcome) {
         self.publish_duration.record(submitted.elapsed().as_secs_f64());
         match outcome {
             Ok(ItemOutcome::Stored(stored)) if !stored.whole_duplicate => {
@@ -58,13 +58,13 @@ impl BrokerMetrics {
                 self.published_bytes.increment(bytes as u64);
             }
             Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => self.duplicate.increment(1),
-            Ok(ItemOutcome::Refused(refusal)) => self.refused(refusal.reason().word),
-            Err(e) => self.refused(e.reason().word),
+            Ok(ItemOutcome::Refused(refusal)) => self.record_rejection(refusal.reason().word),
+            Err(e) => self.record_rejection(e.reason().word),
         }
     }
 
     /// Records a rejected publish. `reason` is one of the reasons in `docs/reference/errors.md`.
-    pub fn refused(&self, reason: &'static str) {
+    pub fn record_rejection(&self, reason: &'static str) {
         let mut refused = self.refused.lock();
         let counter = refused
             .entry(reason)
@@ -73,20 +73,20 @@ impl BrokerMetrics {
     }
 
     /// Records the time from delivery to ack.
-    pub(super) fn acknowledged(&self, times: &AckTimes) {
+    pub(super) fn record_acks(&self, times: &AckTimes) {
         for (seconds, messages) in times.seconds() {
             self.consumer_ack.record_many(seconds, messages);
         }
     }
 
     /// Records the size of a proposed log entry that contains `items` batches.
-    pub(super) fn entry(&self, items: usize, bytes: usize) {
+    pub(super) fn record_entry(&self, items: usize, bytes: usize) {
         self.entry_items.record(items as f64);
         self.entry_bytes.record(bytes as f64);
     }
 
     /// Records messages sent to a client.
-    pub fn read(&self, messages: u64, bytes: u64) {
+    pub fn record_read(&self, messages: u64, bytes: u64) {
         self.read_messages.increment(messages);
         self.read_bytes.increment(bytes);
     }

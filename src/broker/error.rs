@@ -12,14 +12,14 @@ use crate::raft::ProposeError;
 
 /// The number of a group's voters that are reachable from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reach {
+pub struct Reachability {
     pub live: usize,
     pub needed: usize,
     pub replicas: usize,
 }
 
-impl Reach {
-    pub fn is_quorum(self) -> bool {
+impl Reachability {
+    pub fn has_quorum(self) -> bool {
         self.live >= self.needed
     }
 }
@@ -138,7 +138,7 @@ pub enum PublishError {
         reach.replicas,
         reach.needed
     )]
-    NoQuorum { group: GroupId, reach: Reach },
+    NoQuorum { group: GroupId, reach: Reachability },
     /// The leader appended the batch to its log and then lost its quorum, so the outcome is unknown.
     #[error(
         "{group} has no quorum: {} of its {} nodes are reachable, {} are needed; the message was already proposed \
@@ -147,7 +147,7 @@ pub enum PublishError {
         reach.replicas,
         reach.needed
     )]
-    Unconfirmed { group: GroupId, reach: Reach },
+    Unconfirmed { group: GroupId, reach: Reachability },
     /// The producer must first resend an earlier batch, so that acks stay in order.
     #[error(
         "the outcome of an earlier batch of this producer is unknown; this batch was not stored: resend the earlier \
@@ -269,7 +269,7 @@ pub enum ReadError {
     #[error(
         "the shard cannot be read from this node now: its replica was removed from this node or is lagging; try again"
     )]
-    Left,
+    ReplicaUnavailable,
     #[error("the stream was removed while it was being read")]
     Removed,
     #[error("the node is stopping")]
@@ -305,7 +305,7 @@ impl ReadError {
             ReadError::Deleted(_) => reason::DELETED,
             ReadError::NoMessage(_) => reason::NO_MESSAGE,
             ReadError::Barrier(_) => reason::NO_QUORUM,
-            ReadError::Unreachable(_) | ReadError::Left => reason::NOT_LEADER,
+            ReadError::Unreachable(_) | ReadError::ReplicaUnavailable => reason::NOT_LEADER,
             ReadError::Unknown(_) => reason::OUTCOME_UNKNOWN,
             ReadError::Removed => reason::STREAM_REMOVED,
             ReadError::Stopping => reason::STOPPING,

@@ -16,13 +16,13 @@ use crate::raft::{Applied, Group, ShardHandle};
 use crate::wire::internal as pb;
 
 /// Interval between deadline checks, and thus the delay with which a message may expire.
-const EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A leader that has had no response from a quorum for this long proposes nothing. The proposal would block and delay
 /// all other shards.
-const QUORUM_AGE: Duration = Duration::from_secs(1);
+const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 /// Time to wait for an expiry to be applied before moving to the next shard. It is harmless if it is applied later.
-const ANSWER: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the expiry loop.
 ///
@@ -33,7 +33,7 @@ pub(super) async fn run<F>(broker: Arc<Broker>, catch_up: impl Fn() -> F + Send,
 where
     F: Future<Output = bool> + Send,
 {
-    let mut tick = tokio::time::interval(EVERY);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -48,10 +48,10 @@ where
         if due.is_empty() {
             continue;
         }
-        let ages = token.run_until_cancelled(catch_up()).await == Some(true);
-        due.retain(|shard| ages || is_timed(shard, &expiry));
+        let may_age_out = token.run_until_cancelled(catch_up()).await == Some(true);
+        due.retain(|shard| may_age_out || has_due_timer(shard, &expiry));
         for shard in due {
-            let Some(group) = leader_if_due(&broker, &shard, &expiry).filter(|_| has_its_settings(&broker, &shard))
+            let Some(group) = leader_if_due(&broker, &shard, &expiry).filter(|_| has_current_revision(&broker, &shard))
             else {
                 continue;
             };
@@ -59,8 +59,8 @@ where
             broker.metrics.expiry_runs.increment(1);
             let level = broker.view.feature_level();
             while !token.is_cancelled()
-                && expire(&group, &shard, (&expiry, ages), level).await
-                && (ages || is_timed(&shard, &expiry))
+                && expire(&group, &shard, (&expiry, may_age_out), level).await
+                && (may_age_out || has_due_timer(&shard, &expiry))
             {}
         }
     }
@@ -71,16 +71,16 @@ fn leader_if_due(broker: &Broker, shard: &ShardHandle, expiry: &Expiry) -> Optio
     let at = shard.positions();
     let is_over = |due: Option<TimeUs>, age_us: u64| due.is_some_and(|due| due.get() <= expiry.now_for_age_us(age_us));
     let is_due = is_over(at.due.messages, at.max_age_us.unwrap_or(0))
-        || is_timed(shard, expiry)
+        || has_due_timer(shard, expiry)
         || is_over(at.due.ids, at.duplicate_window_us)
         || is_over(at.due.producers, at.producer_idle_us);
     let is_due = is_due && shard.target().is_none();
     let group = is_due.then(|| broker.groups.get(shard.group())).flatten();
-    group.filter(|group| group.leads_quorum(QUORUM_AGE))
+    group.filter(|group| group.leads_quorum(QUORUM_SILENCE_LIMIT))
 }
 
 /// Returns `true` if a TTL or a scheduled message is due.
-fn is_timed(shard: &ShardHandle, expiry: &Expiry) -> bool {
+fn has_due_timer(shard: &ShardHandle, expiry: &Expiry) -> bool {
     shard
         .positions()
         .due
@@ -90,7 +90,7 @@ fn is_timed(shard: &ShardHandle, expiry: &Expiry) -> bool {
 
 /// Returns `true` if the shard has applied the current revision of its stream. Otherwise it is about to be updated or
 /// removed.
-fn has_its_settings(broker: &Broker, shard: &ShardHandle) -> bool {
+fn has_current_revision(broker: &Broker, shard: &ShardHandle) -> bool {
     let wanted = broker.view.revision_of(shard.shard);
     wanted.is_some_and(|wanted| shard.positions().revision >= wanted)
 }
@@ -104,13 +104,13 @@ fn early(shift: Correction) -> pb::EarlyStamp {
 }
 
 /// Proposes one expiry. Returns `true` if more is due than one log entry may remove.
-async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bool), feature_level: u32) -> bool {
+async fn expire(group: &Group, shard: &ShardHandle, (expiry, may_age_out): (&Expiry, bool), feature_level: u32) -> bool {
     let (at, shard) = (shard.positions(), shard.shard);
     let op = pb::group_command::Op::Expire(pb::Expire {
         shard_id: shard.get(),
         time_us: expiry.now_for_age_us(at.max_age_us.unwrap_or(0)),
         // The shard skips age-based retention if it does not have this revision.
-        revision: if ages { at.revision.get() } else { u64::MAX },
+        revision: if may_age_out { at.revision.get() } else { u64::MAX },
         ids_us: expiry.now_for_age_us(at.duplicate_window_us),
         producers_us: expiry.now_for_age_us(at.producer_idle_us),
         due_us: at.due.timed.map_or(0, |_| expiry.now_us()),
@@ -119,7 +119,7 @@ async fn expire(group: &Group, shard: &ShardHandle, (expiry, ages): (&Expiry, bo
             None => Vec::new(),
         },
     });
-    let Ok(outcome) = tokio::time::timeout(ANSWER, group.execute(feature_level, op)).await else {
+    let Ok(outcome) = tokio::time::timeout(APPLY_TIMEOUT, group.execute(feature_level, op)).await else {
         tracing::debug!(%shard, "expiry was not applied in time; will check again");
         return false;
     };

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::error::ReadError;
-use super::lookup::{Consistency, left};
+use super::lookup::{Consistency, replica_unavailable};
 use super::reader::{Delivery, OwnedRecord, ShardReader, Step};
-use super::route::{READ_PAUSE, READ_TIMEOUT};
+use super::route::{READ_RETRY_DELAY, READ_TIMEOUT};
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::machine::port::ViewError;
@@ -19,13 +19,13 @@ use crate::storage::{Lookups, StateDb};
 use crate::wire::internal as pb;
 
 /// Maximum number of attempts to find a message while concurrent deletions remove the candidates.
-const LAST_ATTEMPTS: usize = 5;
+const LOOKUP_ATTEMPTS_MAX: usize = 5;
 /// A point read limits its read-ahead as if it were one of this many concurrent readers.
-const SINGLE: usize = 32;
+const READ_AHEAD_DIVISOR: usize = 32;
 
 /// Selects the message that a point read returns.
 #[derive(Debug, Clone)]
-pub enum Wanted {
+pub enum MessageSelector {
     /// The message with this sequence.
     Sequence(Sequence),
     /// The newest retained message of this subject.
@@ -38,14 +38,14 @@ pub enum Wanted {
 
 /// The result of a point read.
 #[derive(Debug, Clone)]
-pub struct Found {
+pub struct FoundMessage {
     pub shard: u32,
     pub sequence: Sequence,
     pub append_time: TimeUs,
     pub record: OwnedRecord,
 }
 
-type InReplica = (Sequence, TimeUs, OwnedRecord);
+type StoredMessage = (Sequence, TimeUs, OwnedRecord);
 
 /// Fast path: looks up a message in the local replica, which may change concurrently.
 ///
@@ -54,13 +54,13 @@ type InReplica = (Sequence, TimeUs, OwnedRecord);
 fn find(
     (state, lookups): (&StateDb, &mut Lookups<'_>),
     (shard, at): (ShardId, &Positions),
-    wanted: &Wanted,
-) -> Option<InReplica> {
+    wanted: &MessageSelector,
+) -> Option<StoredMessage> {
     let sequence = match wanted {
-        Wanted::Sequence(sequence) if *sequence < at.tail => *sequence,
+        MessageSelector::Sequence(sequence) if *sequence < at.tail => *sequence,
         // The newest message of a subject is usually still retained.
-        Wanted::LastBySubject(subject) => lookups.newest(subject).ok()??,
-        Wanted::Sequence(_) | Wanted::FirstAt(_) | Wanted::Next(..) => return None,
+        MessageSelector::LastBySubject(subject) => lookups.newest(subject).ok()??,
+        MessageSelector::Sequence(_) | MessageSelector::FirstAt(_) | MessageSelector::Next(..) => return None,
     };
     if sequence < at.floor {
         return None;
@@ -75,7 +75,7 @@ pub(super) fn message_in(
     shard: ShardId,
     batch: StoredBatch,
     sequence: Sequence,
-) -> Result<Option<InReplica>, ViewError> {
+) -> Result<Option<StoredMessage>, ViewError> {
     let offset = sequence.since(batch.base);
     let deleted = view.deleted_of(shard, batch.base)?;
     if deleted.is_none_or(|deleted| deleted.iter().any(|hole| u64::from(*hole) == offset)) {
@@ -99,13 +99,13 @@ impl Broker {
         &self,
         stream: &StreamView,
         access: &ShardAccess,
-        wanted: Wanted,
+        wanted: MessageSelector,
         consistency: Consistency,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<FoundMessage, ReadError> {
         let found = self
             .get_many(stream, access, Arc::new([wanted]), 0, consistency)
             .await?;
-        found.into_iter().next().unwrap_or_else(|| Err(left()))
+        found.into_iter().next().unwrap_or_else(|| Err(replica_unavailable()))
     }
 
     /// Reads several messages from a shard, each with its own result. Always reads the first, and stops once the
@@ -114,19 +114,19 @@ impl Broker {
         &self,
         stream: &StreamView,
         access: &ShardAccess,
-        wanted: Arc<[Wanted]>,
+        wanted: Arc<[MessageSelector]>,
         bytes_max: usize,
         consistency: Consistency,
-    ) -> Result<Vec<Result<Found, ReadError>>, ReadError> {
-        let begun = Instant::now();
+    ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
+        let started = Instant::now();
         loop {
             let ready = self.ready(access, consistency).await?;
             let found = self.get_ready(stream, &ready, &wanted, bytes_max, consistency).await;
-            let has_left = match &found {
+            let lost_replica = match &found {
                 Ok(all) => all.iter().any(|found| matches!(found, Err(ReadError::Left))),
                 Err(error) => matches!(error, ReadError::Left),
             };
-            if !has_left || !again(begun).await {
+            if !lost_replica || !wait_for_retry(started).await {
                 return found;
             }
         }
@@ -136,27 +136,27 @@ impl Broker {
         &self,
         stream: &StreamView,
         access: &ShardAccess,
-        wanted: &Arc<[Wanted]>,
+        wanted: &Arc<[MessageSelector]>,
         bytes_max: usize,
         consistency: Consistency,
-    ) -> Result<Vec<Result<Found, ReadError>>, ReadError> {
+    ) -> Result<Vec<Result<FoundMessage, ReadError>>, ReadError> {
         let here = match &access.source {
-            ShardSource::Here { shared, .. } => self.find_here(shared, wanted, bytes_max).await?,
-            ShardSource::There(_) => Vec::new(),
+            ShardSource::Local { shared, .. } => self.find_local(shared, wanted, bytes_max).await?,
+            ShardSource::Remote(_) => Vec::new(),
         };
         let mut here = here.into_iter();
         let mut all = Vec::with_capacity(wanted.len());
         let mut bytes = 0;
         for wanted in wanted.iter() {
             let found = match here.next().flatten() {
-                Some((sequence, append_time, record)) => Ok(Found {
+                Some((sequence, append_time, record)) => Ok(FoundMessage {
                     shard: access.place.index,
                     sequence,
                     append_time,
                     record,
                 }),
                 // Boxed because the future is large and rarely needed.
-                None => Box::pin(self.look_for(stream, access, wanted, consistency)).await,
+                None => Box::pin(self.find_slow(stream, access, wanted, consistency)).await,
             };
             bytes += found.as_ref().map_or(0, |found| found.record.bytes());
             all.push(found);
@@ -168,12 +168,12 @@ impl Broker {
     }
 
     /// Runs the fast path for each selector on the local replica.
-    async fn find_here(
+    async fn find_local(
         &self,
         shared: &ShardHandle,
-        wanted: &Arc<[Wanted]>,
+        wanted: &Arc<[MessageSelector]>,
         bytes_max: usize,
-    ) -> Result<Vec<Option<InReplica>>, ReadError> {
+    ) -> Result<Vec<Option<StoredMessage>>, ReadError> {
         let (state, wanted) = (self.groups().state().clone(), wanted.clone());
         let (shard, at) = (shared.shard, shared.positions());
         let found = tokio::task::spawn_blocking(move || {
@@ -186,22 +186,22 @@ impl Broker {
             found.collect()
         });
         let found = found.await.map_err(|error| ReadError::Storage(error.to_string()))?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         Ok(found)
     }
 
-    async fn look_for(
+    async fn find_slow(
         &self,
         stream: &StreamView,
         access: &ShardAccess,
-        wanted: &Wanted,
+        wanted: &MessageSelector,
         consistency: Consistency,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<FoundMessage, ReadError> {
         match wanted {
-            Wanted::Sequence(sequence) => self.by_sequence(access, *sequence, consistency).await,
-            Wanted::LastBySubject(subject) => self.last_by_subject(stream, access, subject, consistency).await,
-            Wanted::FirstAt(time) => self.at_time(stream, access, *time, consistency).await,
-            Wanted::Next(from, filter) => {
+            MessageSelector::Sequence(sequence) => self.by_sequence(access, *sequence, consistency).await,
+            MessageSelector::LastBySubject(subject) => self.last_by_subject(stream, access, subject, consistency).await,
+            MessageSelector::FirstAt(time) => self.at_time(stream, access, *time, consistency).await,
+            MessageSelector::Next(from, filter) => {
                 let none = || {
                     ReadError::NoMessage(format!(
                         "that matches from sequence {from} on in shard {} of stream {:?}",
@@ -219,11 +219,11 @@ impl Broker {
         access: &ShardAccess,
         sequence: Sequence,
         consistency: Consistency,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<FoundMessage, ReadError> {
         let at = access.positions();
         if sequence < at.floor || sequence >= at.tail {
-            if let ShardSource::Here { shared, .. } = &access.source {
-                self.still_here(shared)?;
+            if let ShardSource::Local { shared, .. } = &access.source {
+                self.ensure_still_local(shared)?;
             }
             return Err(ReadError::NotRetained {
                 sequence,
@@ -250,13 +250,13 @@ impl Broker {
         access: &ShardAccess,
         subject: &str,
         consistency: Consistency,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<FoundMessage, ReadError> {
         let none = || ReadError::NoMessage(format!("with subject {subject:?} in stream {:?}", stream.spec.name));
         // The message may be deleted between the two lookups, in which case another message is now the last.
-        for _ in 0..LAST_ATTEMPTS {
+        for _ in 0..LOOKUP_ATTEMPTS_MAX {
             let last = match &access.source {
-                ShardSource::Here { shared, .. } => self.last_by_subject_here(shared, subject).await?,
-                ShardSource::There(remote) => {
+                ShardSource::Local { shared, .. } => self.last_by_subject_local(shared, subject).await?,
+                ShardSource::Remote(remote) => {
                     let what = pb::relay_lookup::What::LastBySubject(subject.to_owned());
                     let last = remote.look_up(what).await?.map(Sequence::new);
                     // The message may be beyond the last known tail.
@@ -271,7 +271,7 @@ impl Broker {
             }
         }
         // Each candidate was deleted before it could be read. This error makes the caller retry.
-        Err(left())
+        Err(replica_unavailable())
     }
 
     async fn at_time(
@@ -280,7 +280,7 @@ impl Broker {
         access: &ShardAccess,
         time: TimeUs,
         consistency: Consistency,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<FoundMessage, ReadError> {
         let none = || {
             ReadError::NoMessage(format!(
                 "at or after {} µs in shard {} of stream {:?}",
@@ -302,10 +302,10 @@ impl Broker {
         from: Sequence,
         filter: Option<FilterSet>,
         consistency: Consistency,
-    ) -> Result<Option<Found>, ReadError> {
-        let reader = self.reader(access, from, filter).with(consistency).among(SINGLE);
+    ) -> Result<Option<FoundMessage>, ReadError> {
+        let reader = self.reader(access, from, filter).with_consistency(consistency).share_read_ahead(READ_AHEAD_DIVISOR);
         let found = self.next_of(reader).await?;
-        Ok(found.map(|(sequence, append_time, record)| Found {
+        Ok(found.map(|(sequence, append_time, record)| FoundMessage {
             shard: access.place.index,
             sequence,
             append_time,
@@ -314,7 +314,7 @@ impl Broker {
     }
 
     /// Returns the next message from `reader`.
-    async fn next_of(&self, mut reader: ShardReader) -> Result<Option<InReplica>, ReadError> {
+    async fn next_of(&self, mut reader: ShardReader) -> Result<Option<StoredMessage>, ReadError> {
         let (shard, mut attempts) = (reader.shard(), 0);
         loop {
             match reader.step(1, 1).await.map_err(|e| self.record_damage(shard, e))? {
@@ -326,9 +326,9 @@ impl Broker {
                 }
                 Step::Skipped | Step::Truncated { .. } => {}
                 Step::AtTail(tail) => {
-                    reader.settle().await;
+                    reader.sync_tail().await;
                     attempts += 1;
-                    if reader.positions().tail <= tail || attempts >= LAST_ATTEMPTS {
+                    if reader.positions().tail <= tail || attempts >= LOOKUP_ATTEMPTS_MAX {
                         return Ok(None);
                     }
                 }
@@ -338,8 +338,8 @@ impl Broker {
 }
 
 /// Waits briefly, then returns whether a read that lost its replica still has time to retry.
-async fn again(begun: Instant) -> bool {
-    tokio::time::sleep(READ_PAUSE).await;
+async fn wait_for_retry(begun: Instant) -> bool {
+    tokio::time::sleep(READ_RETRY_DELAY).await;
     begun.elapsed() < READ_TIMEOUT
 }
 

@@ -19,20 +19,20 @@ pub(super) enum EntryOutcome {
     Each(Vec<Outcome>),
     All(PublishError),
     /// Like `All`, but the other node never responded and may still store the batches.
-    Lost(PublishError),
+    NoResponse(PublishError),
     /// The group does not own the shard. Nothing was stored.
     NoShard,
 }
 
 /// Interprets the leader's response to a forwarded entry, and updates the router's leader hint.
-pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Result<Bytes, CallError>) -> EntryOutcome {
+pub(super) fn forwarded_outcome(router: &Router, node: NodeId, group: GroupId, answer: Result<Bytes, CallError>) -> EntryOutcome {
     let unknown = || EntryOutcome::All(ProposeError::Unknown { group }.into());
     let answer = match answer {
         Ok(answer) => answer,
         Err(e) => {
             let failed = call_failed(router, node, group, &e);
             return match failed.retry_class() {
-                RetryClass::MayHaveHappened => EntryOutcome::Lost(failed),
+                RetryClass::MayHaveHappened => EntryOutcome::NoResponse(failed),
                 RetryClass::DidNotHappen | RetryClass::CannotWork => EntryOutcome::All(failed),
             };
         }
@@ -42,9 +42,9 @@ pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Res
             let outcomes = outcomes.outcomes.into_iter();
             let outcomes: Vec<Outcome> = outcomes.map(|o| outcome_from_pb(group, o)).collect();
             // A node that has lost or is transferring leadership may not know the new leader, so try other nodes too.
-            match outcomes.iter().all(is_of_no_leader) {
-                true => router.lost(group, node),
-                false => router.leads(group, node),
+            match outcomes.iter().all(indicates_no_leader) {
+                true => router.clear_leader_hint(group, node),
+                false => router.set_leader_hint(group, node),
             }
             // The leader may split the batches across entries, so some may have been stored before a shard move.
             EntryOutcome::Each(outcomes)
@@ -58,7 +58,7 @@ pub(super) fn relayed(router: &Router, node: NodeId, group: GroupId, answer: Res
 }
 
 /// Returns `true` if the outcome shows that the responding node is not the leader, has stopped or has no quorum.
-fn is_of_no_leader(outcome: &Outcome) -> bool {
+fn indicates_no_leader(outcome: &Outcome) -> bool {
     matches!(
         outcome,
         Err(PublishError::Propose(_)
@@ -70,7 +70,7 @@ fn is_of_no_leader(outcome: &Outcome) -> bool {
 
 /// Converts a failed peer call into the error for its batches.
 pub(super) fn call_failed(router: &Router, node: NodeId, group: GroupId, e: &CallError) -> PublishError {
-    router.lost(group, node);
+    router.clear_leader_hint(group, node);
     tracing::debug!(%group, %node, error = %e, "failed to forward a publish");
     match e.retry {
         RetryClass::DidNotHappen => ProposeError::NotLeader { group, leader: None }.into(),
@@ -85,7 +85,7 @@ pub(super) fn call_failed(router: &Router, node: NodeId, group: GroupId, e: &Cal
 
 /// Sleeps until `until`. Returns early when the local replica learns of a leader or, during a shard move, when the
 /// `target` group owns the shard.
-pub(super) async fn pause(
+pub(super) async fn wait_for_route(
     router: &Router,
     shard: ShardId,
     group: GroupId,

@@ -56,7 +56,7 @@ impl ReplyTo {
 
 /// Options that control how a batch is stored.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Wishes {
+pub struct BatchOptions {
     /// The producer is able to split the batch.
     pub divisible: bool,
     /// Store all messages or none, even if some message IDs are duplicates.
@@ -69,9 +69,9 @@ pub struct Wishes {
     pub work: u32,
 }
 
-impl Wishes {
+impl BatchOptions {
     /// Extracts the options of a batch forwarded by another node.
-    pub(super) fn of(item: &pb::PublishItem) -> Self {
+    pub(super) fn from_item(item: &pb::PublishItem) -> Self {
         Self {
             divisible: item.divisible,
             atomic: item.atomic,
@@ -93,7 +93,7 @@ pub struct Item {
     pub stream_revision: Revision,
     /// Set if the batch was copied from a source stream.
     pub source: Option<pb::SourceStamp>,
-    pub wishes: Wishes,
+    pub options: BatchOptions,
     /// Memory reserved for the batch, released when the outcome is known.
     pub permit: BytePermit,
     /// The batch was forwarded by another node, which handles retries. It is either proposed locally or failed
@@ -101,7 +101,7 @@ pub struct Item {
     pub relayed: bool,
     /// The batch is not proposed after this time, because an earlier attempt may be stored and its message IDs may have
     /// left the deduplication window.
-    pub until: Option<Instant>,
+    pub deadline: Option<Instant>,
     pub reply: ReplyTo,
 }
 
@@ -129,13 +129,13 @@ impl Reservation<'_> {
 /// Producers that closed their sessions with no batch in flight, and their last sequences. They are piggybacked on the
 /// shard's next log entry.
 #[derive(Clone, Default)]
-pub(super) struct Closed(Arc<Mutex<Vec<pb::ProducerStamp>>>);
+pub(super) struct ClosedProducers(Arc<Mutex<Vec<pb::ProducerStamp>>>);
 
 /// Maximum number of queued close notices. Further notices are dropped, and the shard treats those producers as still
 /// open.
 const CLOSED_MAX: usize = 4_096;
 
-impl Closed {
+impl ClosedProducers {
     pub fn take(&self) -> Vec<pb::ProducerStamp> {
         std::mem::take(&mut self.0.lock())
     }
@@ -144,7 +144,7 @@ impl Closed {
 /// Handle for submitting batches to a shard.
 #[derive(Clone)]
 pub struct Ingest {
-    closed: Closed,
+    closed: ClosedProducers,
     mailbox: Sender<Item>,
     metrics: Arc<BrokerMetrics>,
 }
@@ -160,7 +160,7 @@ impl Ingest {
         token: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (tx, rx) = mailbox("ingest", MAILBOX_BATCHES);
-        let closed = Closed::default();
+        let closed = ClosedProducers::default();
         let worker = Worker::new(shard, group, router, clock, metrics.clone(), rx, closed.clone());
         let ingest = Self {
             closed,
@@ -172,7 +172,7 @@ impl Ingest {
 
     /// Records that these producers closed their sessions after receiving a response to every batch up to the given
     /// sequence.
-    pub fn closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
+    pub fn mark_closed(&self, stamps: impl IntoIterator<Item = pb::ProducerStamp>) {
         let mut closed = self.closed.0.lock();
         let room = CLOSED_MAX.saturating_sub(closed.len());
         closed.extend(stamps.into_iter().take(room));
@@ -182,8 +182,8 @@ impl Ingest {
     pub fn submit(&self, item: Item) {
         match self.mailbox.try_send(item) {
             Ok(()) => {}
-            Err(SendError::Full(item)) => refuse(&self.metrics, item, FULL),
-            Err(SendError::Closed(item)) => refuse(&self.metrics, item, PublishError::Stopping),
+            Err(SendError::Full(item)) => reject(&self.metrics, item, FULL),
+            Err(SendError::Closed(item)) => reject(&self.metrics, item, PublishError::Stopping),
         }
     }
 
@@ -203,7 +203,7 @@ impl Ingest {
     }
 }
 
-fn refuse(metrics: &BrokerMetrics, item: Item, why: PublishError) {
+fn reject(metrics: &BrokerMetrics, item: Item, why: PublishError) {
     let counted = !item.relayed && !is_query(item.producer.as_ref());
     send_outcome(metrics, counted, item.reply, item.permit, Err(why));
 }
@@ -218,7 +218,7 @@ pub(super) fn send_outcome(
     outcome: Outcome,
 ) {
     if counted {
-        metrics.answered(reply.submitted, permit.bytes(), &outcome);
+        metrics.record_outcome(reply.submitted, permit.bytes(), &outcome);
     }
     reply.send(outcome);
 }

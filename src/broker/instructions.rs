@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::buckets::delete_marker_ttl;
 use super::error::PublishError;
 use super::renaming::stored_subject;
-use super::replacing::Replacing;
-use super::schedules::{check_no_target, check_wait, wait_of};
+use super::replacing::Rollups;
+use super::schedules::{check_no_target, check_schedule, parse_schedule};
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
 use crate::machine::Wait;
@@ -21,12 +21,12 @@ use crate::wire::internal as pb;
 
 /// Collects the instructions of a batch, record by record.
 #[derive(Default)]
-pub struct Asked {
+pub struct InstructionsBuilder {
     /// Runs of record positions, by TTL. See [`pb::TimeToLive`].
     ttls: BTreeMap<u64, Vec<u32>>,
     /// Runs of record positions, by schedule.
     waits: BTreeMap<Wait, Vec<u32>>,
-    replacing: Replacing,
+    rollups: Rollups,
 }
 
 /// Appends `position` to a list of `(first, count)` runs. Positions must be pushed in ascending order.
@@ -58,14 +58,14 @@ fn ttl_of(record: &RecordView<'_>) -> Result<Option<u64>, PublishError> {
     }
 }
 
-impl Asked {
+impl InstructionsBuilder {
     /// Parses the headers of the next record. Fails if the stream does not allow them.
     pub fn add(&mut self, stream: &StreamView, record: &RecordView<'_>, clock: &Clock) -> Result<(), PublishError> {
         let default_ttl = delete_marker_ttl(stream, record.headers);
         if default_ttl.is_none() && !may_ask(record.headers) {
             return Ok(());
         }
-        self.replacing.add(stream, record)?;
+        self.rollups.add(stream, record)?;
         let not_allowed = |header, setting| {
             let stream = stream.spec.name.clone();
             Err(PublishError::NotAllowed {
@@ -87,9 +87,9 @@ impl Asked {
             return not_allowed(SCHEDULE, "--allow-schedules");
         }
         let own = stored_subject(stream, record.subject)?;
-        let wait = wait_of(stream, record, &own)?;
+        let wait = parse_schedule(stream, record, &own)?;
         if let Some(wait) = &wait {
-            check_wait(stream, record, &own, wait, clock)?;
+            check_schedule(stream, record, &own, wait, clock)?;
         }
         self.push(ttl, wait, record.position);
         Ok(())
@@ -118,7 +118,7 @@ impl Asked {
             schedules: waits.map(|(wait, runs)| wait.with(runs)).collect(),
             ..pb::Instructions::default()
         };
-        self.replacing.fill(&mut asked);
+        self.rollups.fill(&mut asked);
         (asked != pb::Instructions::default()).then_some(asked)
     }
 }
@@ -127,12 +127,12 @@ impl Asked {
 ///
 /// Invalid headers are ignored, because they had no effect at the origin either. `has_schedules` is `true` if the
 /// origin may contain scheduled messages.
-pub fn of_accepted(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> Option<pb::Instructions> {
+pub fn for_accepted_batch(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> Option<pb::Instructions> {
     if !stream.spec.allow_ttl && !has_schedules {
         return None;
     }
     let view = BatchView::trusted(batch.clone()).ok()?;
-    let mut asked = Asked::default();
+    let mut asked = InstructionsBuilder::default();
     for record in view.records().map_while(Result::ok) {
         let default_ttl = delete_marker_ttl(stream, record.headers);
         if default_ttl.is_none() && !may_ask(record.headers) {
@@ -140,7 +140,7 @@ pub fn of_accepted(stream: &StreamView, batch: &Bytes, has_schedules: bool) -> O
         }
         let ttl = ttl_of(&record).ok().flatten().or(default_ttl);
         let ttl = ttl.filter(|_| stream.spec.allow_ttl);
-        let wait = wait_of(stream, &record, record.subject).ok().flatten();
+        let wait = parse_schedule(stream, &record, record.subject).ok().flatten();
         asked.push(ttl, wait.filter(|_| has_schedules), record.position);
     }
     asked.instructions()

@@ -13,20 +13,20 @@ use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
 /// Time limit for the scan. Messages that it does not reach are assumed not to be deleted.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Returns the sequence of the `n`th message from the end, or the floor if the shard has fewer messages.
     pub(super) async fn last(&self, access: &ShardAccess, n: u64) -> Result<Sequence, ReadError> {
         let at = access.positions();
-        if let Some(known) = without_a_look(&at, n) {
+        if let Some(known) = start_from_positions(&at, n) {
             return Ok(known);
         }
         let found = match &access.source {
-            ShardSource::Here { shared, .. } => self.last_here(shared, n).await?,
+            ShardSource::Local { shared, .. } => self.last_local(shared, n).await?,
             // Nodes of cluster version 1 do not support this request.
-            ShardSource::There(_) if self.view().feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
-            ShardSource::There(remote) => {
+            ShardSource::Remote(_) if self.view().feature_level() < 2 => Sequence::new(at.tail.get().saturating_sub(n)),
+            ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::Last(n)).await?;
                 found.map_or(at.floor, Sequence::new)
             }
@@ -35,23 +35,23 @@ impl Broker {
     }
 
     /// Like [`last`](Self::last), but reads the local replica.
-    pub(super) async fn last_here(&self, shared: &ShardHandle, n: u64) -> Result<Sequence, ReadError> {
+    pub(super) async fn last_local(&self, shared: &ShardHandle, n: u64) -> Result<Sequence, ReadError> {
         let at = shared.positions();
-        if let Some(known) = without_a_look(&at, n) {
+        if let Some(known) = start_from_positions(&at, n) {
             return Ok(known);
         }
         let (state, shard) = (self.groups().state().clone(), shared.shard);
-        let found = tokio::task::spawn_blocking(move || look(&state, shard, at.tail, n, TIMEOUT))
+        let found = tokio::task::spawn_blocking(move || scan_backwards(&state, shard, at.tail, n, SCAN_TIMEOUT))
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
             .map_err(damaged)?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         Ok(found.max(at.floor))
     }
 }
 
 /// Computes the result without a scan, which is possible if `n` covers all messages or none was deleted.
-fn without_a_look(at: &Positions, n: u64) -> Option<Sequence> {
+fn start_from_positions(at: &Positions, n: u64) -> Option<Sequence> {
     if n >= at.messages {
         return Some(at.floor);
     }
@@ -60,11 +60,11 @@ fn without_a_look(at: &Positions, n: u64) -> Option<Sequence> {
 }
 
 /// Scans backwards from `tail` until it has passed `n` messages or the timeout expires.
-fn look(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeout: Duration) -> Result<Sequence, ViewError> {
-    let begun = Instant::now();
+fn scan_backwards(state: &StateDb, shard: ShardId, tail: Sequence, n: u64, timeout: Duration) -> Result<Sequence, ViewError> {
+    let started = Instant::now();
     let (mut at, mut left) = (tail, n);
     while left > 0 {
-        if begun.elapsed() >= timeout {
+        if started.elapsed() >= timeout {
             return Ok(Sequence::new(at.get().saturating_sub(left)));
         }
         let batch = state.batch_at_or_before(shard, Sequence::new(at.get() - 1))?;

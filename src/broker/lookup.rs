@@ -7,7 +7,7 @@ use prost::Message;
 
 use super::error::{ReadError, StreamError};
 use super::reader::{ShardReader, damaged, storage};
-use super::route::{READ_PAUSE, READ_TIMEOUT};
+use super::route::{READ_RETRY_DELAY, READ_TIMEOUT};
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::StreamView;
 use crate::machine::shard::{WILDCARD_SUBJECTS_MAX, last_of_subject_now, matching_subjects, wildcard_filter};
@@ -18,12 +18,12 @@ use crate::storage::StateDb;
 use crate::wire::internal as pb;
 
 /// Maximum number of shard moves that one read barrier follows.
-const HOPS: usize = 4;
+const BARRIER_HOPS_MAX: usize = 4;
 /// Time that a read waits for the local replica to reach the read index. After that, reads go to another node until the
 /// replica has caught up.
-const BEHIND: Duration = Duration::from_millis(300);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of concurrent read barriers per request.
-const TOGETHER: usize = 64;
+const CONCURRENT_BARRIERS_MAX: usize = 64;
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,21 +45,21 @@ pub enum Start {
 }
 
 /// A local replica is considered stale after this long without contact to its leader or quorum.
-const OLD: Duration = Duration::from_secs(5);
+const LOCAL_STALENESS_LIMIT: Duration = Duration::from_secs(5);
 /// The staleness limit for a remote replica, which reports its state only every 10 s.
-const OLD_THERE: Duration = Duration::from_secs(20);
+const REMOTE_STALENESS_LIMIT: Duration = Duration::from_secs(20);
 
 /// The reason that the local replica cannot serve a read.
-enum Unfit {
+enum LocalReadError {
     /// The replica is lagging or was removed. Another node can serve the read.
-    Here,
+    TryRemote,
     /// The read would fail on any node.
     Failed(ReadError),
 }
 
-impl From<ReadError> for Unfit {
+impl From<ReadError> for LocalReadError {
     fn from(e: ReadError) -> Self {
-        Unfit::Failed(e)
+        LocalReadError::Failed(e)
     }
 }
 
@@ -70,18 +70,18 @@ impl Broker {
     /// [`ReadError::ReplicaUnavailable`], resolve the shard again with [`ready`](Self::ready).
     pub async fn barrier(&self, access: &ShardAccess) -> Result<(), ReadError> {
         match &access.source {
-            ShardSource::There(remote) => remote.barrier().await,
-            ShardSource::Here { shared, group } => match self.barrier_here(shared, group).await {
+            ShardSource::Remote(remote) => remote.barrier().await,
+            ShardSource::Local { shared, group } => match self.barrier_local(shared, group).await {
                 Ok(()) => Ok(()),
-                Err(Unfit::Here) => Err(ReadError::Left),
-                Err(Unfit::Failed(e)) => Err(e),
+                Err(LocalReadError::TryRemote) => Err(ReadError::ReplicaUnavailable),
+                Err(LocalReadError::Failed(e)) => Err(e),
             },
         }
     }
 
     /// Runs a [`barrier`](Self::barrier) on several shards concurrently.
     pub async fn barriers(&self, accesses: &[ShardAccess]) -> Result<(), ReadError> {
-        for some in accesses.chunks(TOGETHER) {
+        for some in accesses.chunks(CONCURRENT_BARRIERS_MAX) {
             try_join_all(some.iter().map(|access| self.barrier(access))).await?;
         }
         Ok(())
@@ -90,68 +90,68 @@ impl Broker {
     /// Runs a read barrier on the local replica. A follower fetches the leader's read index and waits until it has
     /// applied that index. Fails without waiting if the replica is far behind, is installing a snapshot, or has
     /// stopped.
-    async fn barrier_here(&self, shared: &ShardHandle, replica: &Group) -> Result<(), Unfit> {
-        let mut group = self.as_it_runs(replica);
-        for _ in 0..HOPS {
+    async fn barrier_local(&self, shared: &ShardHandle, replica: &Group) -> Result<(), LocalReadError> {
+        let mut group = self.current_instance(replica);
+        for _ in 0..BARRIER_HOPS_MAX {
             self.barrier_of(shared, &group).await?;
             // If the former group or the local replica shows that the shard has moved, repeat the barrier in the next
             // group.
             let Some(next) = shared.went_on_from(group.id) else {
-                return Ok(still_open(&shared.positions())?);
+                return Ok(ensure_open(&shared.positions())?);
             };
-            group = self.groups().get(next).ok_or(Unfit::Here)?;
+            group = self.groups().get(next).ok_or(LocalReadError::TryRemote)?;
         }
         Err(ReadError::Unreachable("the shard keeps moving between groups".into()).into())
     }
 
     /// Returns the running instance of `replica`, which may have been restarted since it was looked up.
-    fn as_it_runs(&self, replica: &Group) -> Group {
+    fn current_instance(&self, replica: &Group) -> Group {
         self.groups().get(replica.id).unwrap_or_else(|| replica.clone())
     }
 
-    async fn barrier_of(&self, shared: &ShardHandle, replica: &Group) -> Result<(), Unfit> {
-        let (group, begun) = (replica.id, Instant::now());
+    async fn barrier_of(&self, shared: &ShardHandle, replica: &Group) -> Result<(), LocalReadError> {
+        let (group, started) = (replica.id, Instant::now());
         if self.groups().serving(group).is_none() {
-            return Err(Unfit::Here);
+            return Err(LocalReadError::TryRemote);
         }
-        while self.is_alone() || replica.leads() {
+        while self.is_standalone() || replica.leads() {
             match replica.read_barrier().await {
                 Ok(()) => return Ok(()),
                 // Leadership has moved to another replica.
-                Err(BarrierError::NotLeader { .. }) if !self.is_alone() => break,
-                Err(BarrierError::Stopped { .. }) if !self.is_alone() => return Err(Unfit::Here),
+                Err(BarrierError::NotLeader { .. }) if !self.is_standalone() => break,
+                Err(BarrierError::Stopped { .. }) if !self.is_standalone() => return Err(LocalReadError::TryRemote),
                 // The quorum may recover, or another leader may be elected. Wait as long as a remote read would.
-                Err(BarrierError::NoQuorum { .. }) if !self.is_alone() && begun.elapsed() < READ_TIMEOUT => {
-                    tokio::time::sleep(READ_PAUSE).await;
+                Err(BarrierError::NoQuorum { .. }) if !self.is_standalone() && started.elapsed() < READ_TIMEOUT => {
+                    tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
-                Err(error) => return Err(ReadError::Barrier(self.router().unconfirmed(group, &error)).into()),
+                Err(error) => return Err(ReadError::Barrier(self.router().describe_barrier_error(group, &error)).into()),
             }
         }
-        if self.is_behind(group) {
-            return Err(Unfit::Here);
+        if self.is_lagging(group) {
+            return Err(LocalReadError::TryRemote);
         }
         let read = self.router().read_index(group, shared.shard).await?;
         let index = LogIndex::new(read.applied);
-        if replica.wait_applied(index, BEHIND).await {
+        if replica.wait_applied(index, CATCH_UP_TIMEOUT).await {
             return Ok(());
         }
-        self.behind.lock().insert(group, index);
-        Err(Unfit::Here)
+        self.lagging.lock().insert(group, index);
+        Err(LocalReadError::TryRemote)
     }
 
     /// Returns `true` if the leader reports the local replica as lagging, or if the replica has not yet reached a read
     /// index that it missed earlier. Called for each batch that is read.
-    pub(super) fn is_behind(&self, group: GroupId) -> bool {
+    pub(super) fn is_lagging(&self, group: GroupId) -> bool {
         if self.groups().is(group, Group::is_behind) {
             return true;
         }
-        let mut behind = self.behind.lock();
-        let Some(lacked) = behind.get(&group) else {
+        let mut behind = self.lagging.lock();
+        let Some(missed_index) = behind.get(&group) else {
             return false;
         };
         let is_behind = self
             .groups()
-            .is(group, |replica| replica.status().last_applied < Some(*lacked));
+            .is(group, |replica| replica.status().last_applied < Some(*missed_index));
         if !is_behind {
             behind.remove(&group);
         }
@@ -161,7 +161,7 @@ impl Broker {
     /// Prepares a shard for a read at the given consistency, and returns the replica to read. Selects a remote replica
     /// if the local one is lagging or has been removed since the lookup.
     pub async fn ready(&self, access: &ShardAccess, consistency: Consistency) -> Result<ShardAccess, ReadError> {
-        let now = self.source_now(access.place.shard);
+        let now = self.current_source(access.place.shard);
         let source = now.unwrap_or_else(|| access.source.clone());
         Ok(ShardAccess {
             place: access.place,
@@ -171,7 +171,7 @@ impl Broker {
 
     /// Runs [`ready`](Self::ready) on several shards concurrently.
     pub async fn all_ready(&self, accesses: &mut [ShardAccess], consistency: Consistency) -> Result<(), ReadError> {
-        for some in accesses.chunks_mut(TOGETHER) {
+        for some in accesses.chunks_mut(CONCURRENT_BARRIERS_MAX) {
             let ready = try_join_all(some.iter().map(|access| self.ready(access, consistency))).await?;
             for (access, ready) in some.iter_mut().zip(ready) {
                 *access = ready;
@@ -186,39 +186,39 @@ impl Broker {
         consistency: Consistency,
     ) -> Result<ShardSource, ReadError> {
         let remote = match (source, consistency) {
-            (source @ ShardSource::Here { .. }, Consistency::Local) => return Ok(source),
-            (ShardSource::There(remote), Consistency::Local) => {
+            (source @ ShardSource::Local { .. }, Consistency::Local) => return Ok(source),
+            (ShardSource::Remote(remote), Consistency::Local) => {
                 remote.look().await?;
-                return Ok(ShardSource::There(remote));
+                return Ok(ShardSource::Remote(remote));
             }
-            (ShardSource::Here { shared, group }, Consistency::Linearizable) => {
-                match self.barrier_here(&shared, &group).await {
-                    Ok(()) => return Ok(ShardSource::Here { shared, group }),
-                    Err(Unfit::Failed(e)) => return Err(e),
-                    Err(Unfit::Here) if self.is_alone() => return Err(ReadError::Left),
-                    Err(Unfit::Here) => self.remote(shared.shard, group.id),
+            (ShardSource::Local { shared, group }, Consistency::Linearizable) => {
+                match self.barrier_local(&shared, &group).await {
+                    Ok(()) => return Ok(ShardSource::Local { shared, group }),
+                    Err(LocalReadError::Failed(e)) => return Err(e),
+                    Err(LocalReadError::TryRemote) if self.is_standalone() => return Err(ReadError::ReplicaUnavailable),
+                    Err(LocalReadError::TryRemote) => self.remote(shared.shard, group.id),
                 }
             }
-            (ShardSource::There(remote), Consistency::Linearizable) => remote,
+            (ShardSource::Remote(remote), Consistency::Linearizable) => remote,
         };
         remote.barrier().await?;
-        Ok(ShardSource::There(remote))
+        Ok(ShardSource::Remote(remote))
     }
 
     /// Returns the node whose replica is read, and the freshness of that replica.
     pub fn freshness(&self, access: &ShardAccess) -> Option<(NodeId, Freshness)> {
         match &access.source {
-            ShardSource::Here { group, .. } => Some((self.node(), self.as_it_runs(group).freshness())),
-            ShardSource::There(remote) => remote.freshness(),
+            ShardSource::Local { group, .. } => Some((self.node(), self.current_instance(group).freshness())),
+            ShardSource::Remote(remote) => remote.freshness(),
         }
     }
 
     /// Returns `true` if the replica may be stale: a follower without recent contact to its leader, or a leader without
     /// recent contact to a quorum.
-    pub fn may_be_old(&self, access: &ShardAccess) -> bool {
+    pub fn may_be_stale(&self, access: &ShardAccess) -> bool {
         let max = match &access.source {
-            ShardSource::Here { group, .. } => OLD.max(group.heartbeat() * 4),
-            ShardSource::There(_) => OLD_THERE,
+            ShardSource::Local { group, .. } => LOCAL_STALENESS_LIMIT.max(group.heartbeat() * 4),
+            ShardSource::Remote(_) => REMOTE_STALENESS_LIMIT,
         };
         let heard = self.freshness(access).and_then(|(_, freshness)| freshness.heard);
         heard.is_some_and(|ago| ago >= max)
@@ -231,10 +231,10 @@ impl Broker {
 
     /// Fails if the local replica has been removed. Call this after a read: "not found" is only valid if the replica
     /// still exists.
-    pub(super) fn still_here(&self, shared: &ShardHandle) -> Result<(), ReadError> {
+    pub(super) fn ensure_still_local(&self, shared: &ShardHandle) -> Result<(), ReadError> {
         match self.groups().holds(shared.group()) {
             true => Ok(()),
-            false => Err(left()),
+            false => Err(replica_unavailable()),
         }
     }
 
@@ -263,8 +263,8 @@ impl Broker {
     /// Returns the first retained sequence whose batch was appended at or after `time`.
     pub(super) async fn first_at(&self, access: &ShardAccess, time: TimeUs) -> Result<Option<Sequence>, ReadError> {
         match &access.source {
-            ShardSource::Here { shared, .. } => self.first_at_here(shared, time).await,
-            ShardSource::There(remote) => {
+            ShardSource::Local { shared, .. } => self.first_at_local(shared, time).await,
+            ShardSource::Remote(remote) => {
                 let found = remote.look_up(pb::relay_lookup::What::FirstAtUs(time.get())).await?;
                 Ok(found.map(Sequence::new))
             }
@@ -272,14 +272,14 @@ impl Broker {
     }
 
     /// Like [`first_at`](Self::first_at), but reads the local replica.
-    pub(super) async fn first_at_here(
+    pub(super) async fn first_at_local(
         &self,
         shared: &ShardHandle,
         time: TimeUs,
     ) -> Result<Option<Sequence>, ReadError> {
         let at = shared.positions();
         if at.last_time < Some(time) || at.floor == at.tail {
-            self.still_here(shared)?;
+            self.ensure_still_local(shared)?;
             return Ok(None);
         }
         let state = self.groups().state().clone();
@@ -288,7 +288,7 @@ impl Broker {
             .await
             .map_err(|e| ReadError::Storage(e.to_string()))?
             .map_err(storage)?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         Ok(found.map(|batch| batch.base.max(at.floor)))
     }
 
@@ -313,7 +313,7 @@ impl Broker {
     }
 
     /// Returns the sequence of the newest retained message of a subject or wildcard filter in the local replica.
-    pub(super) async fn last_by_subject_here(
+    pub(super) async fn last_by_subject_local(
         &self,
         shared: &ShardHandle,
         subject: &str,
@@ -322,20 +322,20 @@ impl Broker {
         let (of, subject) = ((shared.shard, shared.positions().floor), subject.to_owned());
         let found = tokio::task::spawn_blocking(move || last_matching(&state, of, &subject));
         let found = found.await.map_err(|e| ReadError::Storage(e.to_string()))?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         found
     }
 
     /// Returns the last sequence of a producer epoch that the local replica has applied. Only nodes of cluster version
     /// 1 request this; later versions use [`producer_sequences`](Self::producer_sequences).
-    pub(super) fn producer_here(
+    pub(super) fn producer_sequence_local(
         &self,
         shared: &ShardHandle,
         producer: u64,
         epoch: u64,
     ) -> Result<Option<u64>, ReadError> {
         let records = self.groups().state().producers(shared.shard).map_err(storage)?;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         let Some((_, raw)) = records.into_iter().find(|(id, _)| *id == producer) else {
             return Ok(None);
         };
@@ -372,13 +372,13 @@ fn last_matching(state: &StateDb, place: (ShardId, Sequence), subject: &str) -> 
 
 /// Fails if the shard is closed or removed. After a barrier, the shard's state takes precedence over this node's view
 /// of the catalog.
-pub(super) fn still_open(at: &Positions) -> Result<(), ReadError> {
+pub(super) fn ensure_open(at: &Positions) -> Result<(), ReadError> {
     match at.closed || at.removed {
         true => Err(ReadError::Removed),
         false => Ok(()),
     }
 }
 
-pub(super) fn left() -> ReadError {
-    ReadError::Left
+pub(super) fn replica_unavailable() -> ReadError {
+    ReadError::ReplicaUnavailable
 }

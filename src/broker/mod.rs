@@ -56,7 +56,7 @@ use route::Router;
 pub use validate::message_bytes_max;
 
 /// Time that a leader with a full disk keeps accepting publishes while it waits for a leadership transfer.
-const HAND_OVER: Duration = Duration::from_secs(10);
+const FULL_DISK_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A resolved shard: its placement, and the replica that this node reads it from.
 #[derive(Clone)]
@@ -70,25 +70,25 @@ pub struct ShardAccess {
 #[expect(clippy::large_enum_variant, reason = "the large one is the common one")]
 pub enum ShardSource {
     /// The shard has a local replica, which may be a leader or a follower.
-    Here { shared: Arc<ShardHandle>, group: Group },
+    Local { shared: Arc<ShardHandle>, group: Group },
     /// The shard is read from a replica on another node.
-    There(Arc<RemoteShard>),
+    Remote(Arc<RemoteShard>),
 }
 
 impl ShardAccess {
     /// Returns the latest positions known to this node.
     pub fn positions(&self) -> Positions {
         match &self.source {
-            ShardSource::Here { shared, .. } => shared.positions(),
-            ShardSource::There(remote) => remote.positions(),
+            ShardSource::Local { shared, .. } => shared.positions(),
+            ShardSource::Remote(remote) => remote.positions(),
         }
     }
 
     /// Returns the local replica, if the shard is read locally.
     pub fn replica(&self) -> Option<&Group> {
         match &self.source {
-            ShardSource::Here { group, .. } => Some(group),
-            ShardSource::There(_) => None,
+            ShardSource::Local { group, .. } => Some(group),
+            ShardSource::Remote(_) => None,
         }
     }
 }
@@ -112,7 +112,7 @@ pub struct Broker {
     /// Shards whose local replica has corrupt data.
     damaged: Mutex<HashSet<ShardId>>,
     /// Groups with a lagging local replica, and the log index that it must apply before it serves reads again.
-    behind: Mutex<HashMap<GroupId, LogIndex>>,
+    lagging: Mutex<HashMap<GroupId, LogIndex>>,
 }
 
 impl Broker {
@@ -146,7 +146,7 @@ impl Broker {
             remotes: Mutex::default(),
             dispatchers: consumers::Dispatchers::default(),
             damaged: Mutex::default(),
-            behind: Mutex::default(),
+            lagging: Mutex::default(),
         });
         if let Some(peers) = peers {
             peers.serve_calls(Relay::METHODS, Relay::new(&broker));
@@ -199,7 +199,7 @@ impl Broker {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         })?;
-        usable(stream)
+        require_active(stream)
     }
 
     /// Looks up the active stream that accepts `subject`.
@@ -212,7 +212,7 @@ impl Broker {
                     namespace: namespace.to_owned(),
                     subject: subject.to_owned(),
                 })?;
-        usable(stream)
+        require_active(stream)
     }
 
     /// Resolves the shard of `stream` at `index`.
@@ -245,14 +245,14 @@ impl Broker {
         }
         let here = shared.zip(self.groups.serving(owner));
         let source = match here.filter(|_| !self.is_read_elsewhere(shard, owner)) {
-            Some((shared, group)) => ShardSource::Here { shared, group },
-            None => ShardSource::There(self.router.peers.is_some().then(|| self.remote(shard, owner))?),
+            Some((shared, group)) => ShardSource::Local { shared, group },
+            None => ShardSource::Remote(self.router.peers.is_some().then(|| self.remote(shard, owner))?),
         };
         Some((owner, source))
     }
 
     /// Resolves a shard again, for a reader whose replica was removed from this node.
-    fn source_now(&self, shard: ShardId) -> Option<ShardSource> {
+    fn current_source(&self, shard: ShardId) -> Option<ShardSource> {
         Some(self.source(shard, self.view.owner_of(shard)?)?.1)
     }
 
@@ -279,14 +279,14 @@ impl Broker {
 
     /// Returns the last known leader of a group.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
-        if self.is_alone() {
+        if self.is_standalone() {
             return Some(self.node());
         }
         self.router.leader_of(group)
     }
 
     /// Returns `true` if this node has no peers, in which case every replica is local and is the leader.
-    pub fn is_alone(&self) -> bool {
+    pub fn is_standalone(&self) -> bool {
         self.router.peers.is_none()
     }
 
@@ -301,7 +301,7 @@ impl Broker {
     /// rebuilt from them.
     pub fn admit(&self, group: GroupId) -> Result<(), PublishError> {
         let space = self.store.space();
-        if space.low && (self.is_alone() || self.leads_on_full_disk(group, &space)) {
+        if space.low && (self.is_standalone() || self.leads_on_full_disk(group, &space)) {
             let refusal = PublishError::DiskLow {
                 free: space.free,
                 needed: space.needed,
@@ -329,9 +329,9 @@ impl Broker {
     /// transfer is still possible, the leader keeps accepting publishes and uses the reserved space.
     fn leads_on_full_disk(&self, group: GroupId, space: &Space) -> bool {
         let leads = self.groups.get(group).is_some_and(|group| group.leads());
-        let has_some = space.free > self.store.options().min_free_bytes / 2;
-        let hands_over = has_some && space.low_for < HAND_OVER && !self.router.others(group).is_empty();
-        leads && !hands_over
+        let has_reserve = space.free > self.store.options().min_free_bytes / 2;
+        let awaits_transfer = has_reserve && space.low_for < FULL_DISK_TRANSFER_TIMEOUT && !self.router.others(group).is_empty();
+        leads && !awaits_transfer
     }
 
     /// Submits a validated batch to its shard. The outcome is always sent to the item's reply channel.
@@ -401,7 +401,7 @@ pub fn namespace_or_default(namespace: &str) -> &str {
     if namespace.is_empty() { "default" } else { namespace }
 }
 
-fn usable(stream: Arc<StreamView>) -> Result<Arc<StreamView>, StreamError> {
+fn require_active(stream: Arc<StreamView>) -> Result<Arc<StreamView>, StreamError> {
     match stream.state {
         v1::StreamState::Active => Ok(stream),
         v1::StreamState::Creating => Err(StreamError::Creating {

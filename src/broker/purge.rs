@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::error::PublishError;
-use super::relay::{CallResult, encoded, malformed, refused};
+use super::relay::{CallResult, encoded, malformed, rejected};
 use super::route::Route;
 use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
@@ -19,27 +19,27 @@ use crate::wire::internal as pb;
 use pb::relay_purged::Result as Reply;
 
 /// Time to wait for a leader.
-const ELECTION: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(50);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time to wait for one purge entry. After that, its outcome is unknown.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Broker {
     /// Purges a shard and returns the number of messages removed. A large purge takes several log entries.
     pub async fn purge_at_leader(&self, access: &ShardAccess, purge: pb::Purge) -> Result<u64, PublishError> {
         let shard = access.place.shard;
-        let (mut purged, mut is_begun) = (0, false);
+        let (mut purged, mut is_started) = (0, false);
         let mut next = Some(purge);
         while let Some(purge) = next {
             let done = self.purge_once(shard, access.place.group, purge).await;
-            let done = done.map_err(|error| match is_begun {
+            let done = done.map_err(|error| match is_started {
                 false => error,
                 true => ProposeError::Unknown {
                     group: access.place.group,
                 }
                 .into(),
             })?;
-            is_begun = true;
+            is_started = true;
             purged += done.messages;
             next = done.next;
         }
@@ -53,8 +53,8 @@ impl Broker {
         purge: pb::Purge,
     ) -> Result<pb::RelayPurgeDone, PublishError> {
         let mut group = known;
-        let begun = Instant::now();
-        while begun.elapsed() < ELECTION {
+        let started = Instant::now();
+        while started.elapsed() < LEADER_TIMEOUT {
             // The group of a removed stream may no longer exist, and a mirror rejects every purge.
             if !self.is_written_here(shard) {
                 return Err(PublishError::Removed);
@@ -63,22 +63,22 @@ impl Broker {
             group = self.view().owner_of(shard).unwrap_or(known);
             let unknown = || PublishError::from(ProposeError::Unknown { group });
             let reply = match (self.router().route(group), &self.router().peers) {
-                (Route::Here(replica), _) => {
-                    let purged = tokio::time::timeout(TIMEOUT, self.purge_here(&replica, purge.clone()));
+                (Route::Local(replica), _) => {
+                    let purged = tokio::time::timeout(ENTRY_TIMEOUT, self.purge_local(&replica, purge.clone()));
                     match purged.await.map_err(|_| unknown())? {
                         Ok(reply) => Some(reply),
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
                         Err(_) => None,
                     }
                 }
-                (Route::There(node), Some(peers)) => {
+                (Route::Remote(node), Some(peers)) => {
                     let call = pb::RelayPurge {
                         group_id: group.get(),
                         purge: Some(purge.clone()),
                         feature_level: self.view().feature_level(),
                     };
                     let payload = call.encode_to_vec().into();
-                    match peers.call(node, PeerMethod::Purge, payload, TIMEOUT).await {
+                    match peers.call(node, PeerMethod::Purge, payload, ENTRY_TIMEOUT).await {
                         Ok(answer) => {
                             let reply = pb::RelayPurged::decode(answer).ok().and_then(|a| a.result);
                             if let Some(Reply::Elsewhere(elsewhere)) = &reply {
@@ -89,24 +89,24 @@ impl Broker {
                         // Do not retry: a second purge would also remove the messages published in between.
                         Err(e) if e.retry != RetryClass::DidNotHappen => return Err(unknown()),
                         Err(_) => {
-                            self.router().lost(group, node);
+                            self.router().clear_leader_hint(group, node);
                             None
                         }
                     }
                 }
-                (Route::There(_), None) | (Route::Nowhere, _) => None,
+                (Route::Remote(_), None) | (Route::NoLeader, _) => None,
             };
             match reply {
                 Some(Reply::Done(done)) => return Ok(done),
                 Some(Reply::Refused(text)) => return Err(PublishError::BadMessage(text)),
                 // The shard and this node's view of the catalog disagree. Retry until one of them catches up.
                 Some(Reply::Denied(denied)) if denied == pb::RelayPurgeDenied::Removed as i32 => {}
-                Some(Reply::Denied(denied)) => return Err(denied_as(denied).unwrap_or_else(unknown)),
+                Some(Reply::Denied(denied)) => return Err(denial_from_pb(denied).unwrap_or_else(unknown)),
                 Some(Reply::Elsewhere(_)) | None => {}
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        let waited = begun.elapsed();
+        let waited = started.elapsed();
         Err(PublishError::NoLeader { group, waited })
     }
 
@@ -119,7 +119,7 @@ impl Broker {
     }
 
     /// Proposes one purge entry to the local replica.
-    async fn purge_here(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
+    async fn purge_local(&self, group: &Group, purge: pb::Purge) -> Result<Reply, CallFailure> {
         let op = pb::group_command::Op::Purge(purge);
         let outcome = group.execute(self.view().feature_level(), op).await;
         match outcome.map(|(_, applied)| applied) {
@@ -127,12 +127,12 @@ impl Broker {
                 messages: done.messages,
                 next: done.next,
             })),
-            Ok(Applied::Command(GroupOutcome::Purged(Err(e)))) => Ok(refused_as(&e)),
+            Ok(Applied::Command(GroupOutcome::Purged(Err(e)))) => Ok(rejection_to_pb(&e)),
             Ok(Applied::Command(GroupOutcome::Moved { to })) => {
-                Err(refused(format!("the shard has just been moved to {to}")))
+                Err(rejected(format!("the shard has just been moved to {to}")))
             }
             Ok(Applied::Command(_) | Applied::Done) => Ok(Reply::Denied(pb::RelayPurgeDenied::Removed.into())),
-            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().elsewhere(group.id))),
+            Err(ProposeError::NotLeader { .. }) => Ok(Reply::Elsewhere(self.router().redirect(group.id))),
             Err(e) => Err(CallFailure {
                 message: e.to_string(),
                 retry: e.retry_class(),
@@ -142,7 +142,7 @@ impl Broker {
 }
 
 /// Converts a denial from the wire. Returns `None` for a value that this version does not know.
-fn denied_as(denied: i32) -> Option<PublishError> {
+fn denial_from_pb(denied: i32) -> Option<PublishError> {
     Some(PublishError::PurgeRefused(
         match pb::RelayPurgeDenied::try_from(denied).ok()? {
             pb::RelayPurgeDenied::Unspecified => return None,
@@ -154,7 +154,7 @@ fn denied_as(denied: i32) -> Option<PublishError> {
     ))
 }
 
-fn refused_as(refusal: &PurgeRefusal) -> Reply {
+fn rejection_to_pb(refusal: &PurgeRefusal) -> Reply {
     let denied = match refusal {
         PurgeRefusal::Filter(error) => return Reply::Refused(error.to_string()),
         PurgeRefusal::Sealed => pb::RelayPurgeDenied::Sealed,

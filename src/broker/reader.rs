@@ -27,8 +27,8 @@ pub use delivery::{Delivery, OwnedRecord};
 pub(super) use watch::expired_marker;
 
 use super::error::ReadError;
-use super::lookup::{Consistency, left};
-use super::remote::AsOf;
+use super::lookup::{Consistency, replica_unavailable};
+use super::remote::DeletionVersion;
 use super::{Broker, ShardAccess, ShardSource};
 use crate::control::view::ShardPlace;
 use crate::model::subject::FilterSet;
@@ -44,9 +44,9 @@ const FILL_BYTES_MIN: usize = 64 << 10;
 /// Maximum number of batches without a match that one step examines before it yields.
 const SCAN_BATCHES: usize = 256;
 /// Maximum duration of one step, because the runtime thread is shared.
-const SCAN_TIME: Duration = Duration::from_millis(5);
+const SCAN_TIME_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive batches without a match after which the reader uses the subject index to find the next match.
-const DRY_BATCHES: usize = 8;
+const MISSES_BEFORE_INDEX: usize = 8;
 /// Maximum number of subjects that an index lookup examines. With more, the reader keeps scanning.
 const SUBJECTS_MAX: usize = 512;
 
@@ -76,7 +76,7 @@ pub(super) fn storage(e: StorageError) -> ReadError {
 }
 
 /// A batch that was read ahead.
-struct Ahead {
+struct Prefetched {
     batch: StoredBatch,
     /// See [`Selected::offsets`].
     offsets: Option<Vec<u32>>,
@@ -92,17 +92,17 @@ enum Found {
     /// A batch without a match, and its end.
     Nothing(Sequence),
     /// Everything below this sequence was trimmed.
-    Gone(Sequence),
+    Trimmed(Sequence),
 }
 
-impl From<StoredBatch> for Ahead {
+impl From<StoredBatch> for Prefetched {
     fn from(batch: StoredBatch) -> Self {
         let (offsets, holes) = (None, None);
         Self { batch, offsets, holes }
     }
 }
 
-impl From<Selected> for Ahead {
+impl From<Selected> for Prefetched {
     fn from(selected: Selected) -> Self {
         Self {
             offsets: selected.offsets,
@@ -120,30 +120,30 @@ pub struct ShardReader {
     /// Next sequence to examine.
     next: Sequence,
     /// Epoch token of a resumed position that has not been verified against the shard's history yet.
-    read_in: Option<u64>,
+    unverified_epoch: Option<u64>,
     /// Exclusive upper bound of the sequences to deliver.
     until: Sequence,
     /// If not empty, only messages in these ascending ranges are delivered.
     only: Vec<(Sequence, Sequence)>,
     filters: Option<Arc<FilterSet>>,
     /// The reader may have skipped deleted messages. See [`sync_tail`](Self::sync_tail).
-    has_passed: bool,
+    skipped_deleted: bool,
     /// Number of consecutive batches without a match.
-    dry: usize,
+    misses: usize,
     /// Number of misses after which the subject index is used.
-    ask_after: usize,
+    misses_before_index: usize,
     /// Batches read ahead, starting with the one that contains `next`.
-    ahead: VecDeque<Ahead>,
+    ahead: VecDeque<Prefetched>,
     /// End of the last read.
     read_to: Sequence,
     scan: Scan,
     /// The deletions that the prefetched remote batches reflect.
-    ahead_as_of: AsOf,
+    ahead_as_of: DeletionVersion,
     fill_bytes: usize,
     /// Disables read-ahead.
-    frugal: bool,
+    no_read_ahead: bool,
     /// Skips scheduled messages. Consumers receive them only when they are due.
-    but_waiting: bool,
+    skip_scheduled: bool,
     /// The caller decodes the deliveries, so byte limits apply to the decompressed records instead of the stored batch.
     decoding: bool,
     consistency: Consistency,
@@ -159,20 +159,20 @@ impl ShardReader {
             broker: broker.this.clone(),
             positions,
             next,
-            read_in: None,
+            unverified_epoch: None,
             until: Sequence::new(u64::MAX),
             only: Vec::new(),
             filters: filters.map(Arc::new),
-            has_passed: false,
-            dry: 0,
-            ask_after: DRY_BATCHES,
+            skipped_deleted: false,
+            misses: 0,
+            misses_before_index: MISSES_BEFORE_INDEX,
             ahead: VecDeque::new(),
             read_to: next,
             scan: Scan::default(),
-            ahead_as_of: AsOf::default(),
+            ahead_as_of: DeletionVersion::default(),
             fill_bytes: FILL_BYTES,
-            frugal: false,
-            but_waiting: false,
+            no_read_ahead: false,
+            skip_scheduled: false,
             decoding: false,
             consistency: Consistency::Linearizable,
             watch: None,
@@ -180,7 +180,7 @@ impl ShardReader {
     }
 
     /// Sets the consistency that another replica must provide if the reader has to switch to it.
-    pub fn with(mut self, consistency: Consistency) -> Self {
+    pub fn with_consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
@@ -190,7 +190,7 @@ impl ShardReader {
     }
 
     /// Divides the read-ahead budget among `readers` concurrent readers.
-    pub fn among(mut self, readers: usize) -> Self {
+    pub fn share_read_ahead(mut self, readers: usize) -> Self {
         self.fill_bytes = (FILL_BYTES / readers.max(1)).max(FILL_BYTES_MIN);
         self
     }
@@ -198,7 +198,7 @@ impl ShardReader {
     /// Disables the subject index.
     #[cfg(test)]
     pub(crate) fn scanning(mut self) -> Self {
-        self.ask_after = usize::MAX;
+        self.misses_before_index = usize::MAX;
         self
     }
 
@@ -209,7 +209,7 @@ impl ShardReader {
     }
 
     /// Moves the reader to `to`, for example to a message that the caller could not deliver, and drops the read-ahead.
-    pub fn go_back(&mut self, to: Sequence) {
+    pub fn seek(&mut self, to: Sequence) {
         self.next = to;
         self.ahead.clear();
     }
@@ -234,7 +234,7 @@ impl ShardReader {
         }
     }
 
-    fn is_meant(&self, sequence: Sequence) -> bool {
+    fn is_in_ranges(&self, sequence: Sequence) -> bool {
         let at = self.only.partition_point(|(_, end)| *end <= sequence);
         self.only.is_empty() || self.only.get(at).is_some_and(|(first, _)| *first <= sequence)
     }
@@ -246,32 +246,32 @@ impl ShardReader {
     }
 
     /// Drops the read-ahead. The batches are read again when needed.
-    pub fn forget_ahead(&mut self) {
+    pub fn drop_read_ahead(&mut self) {
         self.ahead = VecDeque::new();
         self.scan = Scan::default();
     }
 
     /// Disables or enables read-ahead. A reader that has no memory to keep its read-ahead would otherwise read the same
     /// batches repeatedly.
-    pub fn set_frugal(&mut self, frugal: bool) {
-        self.frugal = frugal;
+    pub fn set_no_read_ahead(&mut self, no_read_ahead: bool) {
+        self.no_read_ahead = no_read_ahead;
     }
 
     /// Returns `true` if the next step would return anything other than [`Step::AtTail`].
     pub fn has_more(&self) -> bool {
         let at = self.positions();
-        at.removed || self.next < at.floor || self.next < at.tail || self.is_orphan()
+        at.removed || self.next < at.floor || self.next < at.tail || self.needs_other_replica()
     }
 
     /// Returns `true` if the local replica was removed or is lagging, so that new messages would arrive late or never.
-    fn is_orphan(&self) -> bool {
+    fn needs_other_replica(&self) -> bool {
         match &self.source {
-            Source::Here { shared, groups } => !groups.holds(shared.group()) || self.is_behind(shared.group()),
-            Source::There(_) => false,
+            Source::Local { shared, groups } => !groups.holds(shared.group()) || self.is_lagging(shared.group()),
+            Source::Remote(_) => false,
         }
     }
 
-    fn is_behind(&self, group: GroupId) -> bool {
+    fn is_lagging(&self, group: GroupId) -> bool {
         let broker = || self.broker.upgrade();
         self.consistency == Consistency::Linearizable && broker().is_some_and(|broker| broker.is_behind(group))
     }
@@ -282,22 +282,22 @@ impl ShardReader {
     }
 
     /// Returns the token of the writer epoch of the message before the reader's position.
-    pub fn mark(&self) -> u64 {
-        if let Some(mark) = self.read_in {
+    pub fn epoch_token(&self) -> u64 {
+        if let Some(mark) = self.unverified_epoch {
             return mark;
         }
         let epochs = match &self.source {
-            Source::Here { shared, .. } => shared.epochs().0,
-            Source::There(remote) => remote.epochs(),
+            Source::Local { shared, .. } => shared.epochs().0,
+            Source::Remote(remote) => remote.epochs(),
         };
         epochs.below(self.next).newest()
     }
 
     /// Returns the progress of each source of this stream, and a tail that covers all sourced messages.
-    pub(super) fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+    pub(super) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
         match &self.source {
-            Source::Here { shared, .. } => shared.gathered_below(),
-            Source::There(remote) => remote.gathered(),
+            Source::Local { shared, .. } => shared.gathered_below(),
+            Source::Remote(remote) => remote.gathered(),
         }
     }
 
@@ -330,7 +330,7 @@ impl ShardReader {
         }
         self.check_history(at.tail).await?;
         if self.next < at.floor {
-            if let Source::There(remote) = &self.source {
+            if let Source::Remote(remote) = &self.source {
                 // The cursor needs the epoch at the floor, and only a fetch returns epochs.
                 remote.fetch(at.floor, 1).await?;
             }
@@ -339,23 +339,23 @@ impl ShardReader {
         at.tail = at.tail.min(self.until);
         if self.next >= at.tail {
             // A replica that was just removed would never wake this reader.
-            return match self.is_orphan() {
+            return match self.needs_other_replica() {
                 true => Ok(Step::Skipped),
                 false => Ok(Step::AtTail(at.tail)),
             };
         }
-        if let Source::There(remote) = &self.source
+        if let Source::Remote(remote) = &self.source
             && !remote.is_current(self.ahead_as_of)
         {
             self.ahead.clear();
         }
-        let begun = Instant::now();
-        for looked in 0..SCAN_BATCHES {
-            if looked > 0 && begun.elapsed() >= SCAN_TIME {
+        let started = Instant::now();
+        for examined in 0..SCAN_BATCHES {
+            if examined > 0 && started.elapsed() >= SCAN_TIME_LIMIT {
                 break;
             }
-            if self.dry >= self.ask_after
-                && let Some(step) = self.leap(at.tail).await?
+            if self.misses >= self.misses_before_index
+                && let Some(step) = self.skip_to_next_match(at.tail).await?
             {
                 return Ok(step);
             }
@@ -363,20 +363,20 @@ impl ShardReader {
                 return Ok(Step::Skipped);
             }
             self.fill().await?;
-            let found = self.look(&at, messages.max(1), bytes)?;
-            if self.is_orphan() {
+            let found = self.examine_next(&at, messages.max(1), bytes)?;
+            if self.needs_other_replica() {
                 // The data may be missing only from this replica.
                 return Ok(Step::Skipped);
             }
             match found {
                 Found::Nothing(end) => {
                     self.next = end;
-                    self.dry += 1;
+                    self.misses += 1;
                 }
-                Found::Gone(to) => return Ok(self.truncated(to)),
+                Found::Trimmed(to) => return Ok(self.truncated(to)),
                 Found::Delivery(delivery, next) => {
                     self.next = next;
-                    self.dry = 0;
+                    self.misses = 0;
                     self.drop_passed();
                     return Ok(Step::Deliver(delivery));
                 }
@@ -388,9 +388,9 @@ impl ShardReader {
 
     /// Uses the subject index to skip batches without a match. Returns a step if the range was trimmed or the replica
     /// became unavailable during the lookup.
-    async fn leap(&mut self, tail: Sequence) -> Result<Option<Step>, ReadError> {
-        (self.dry, self.has_passed) = (0, true);
-        let (Some(filters), Source::Here { shared, groups }) = (&self.filters, &self.source) else {
+    async fn skip_to_next_match(&mut self, tail: Sequence) -> Result<Option<Step>, ReadError> {
+        (self.misses, self.skipped_deleted) = (0, true);
+        let (Some(filters), Source::Local { shared, groups }) = (&self.filters, &self.source) else {
             return Ok(None);
         };
         let (state, filters) = (groups.state().clone(), filters.clone());
@@ -402,7 +402,7 @@ impl ShardReader {
             .map_err(storage)?;
         // Read the floor last: index entries are removed only after the floor is raised.
         let kept = self.kept_from();
-        if self.is_orphan() {
+        if self.needs_other_replica() {
             return Ok(Some(Step::Skipped));
         }
         if kept > self.next {
@@ -411,7 +411,7 @@ impl ShardReader {
         match found {
             NextMatch::At(next) => self.next = next.min(tail),
             NextMatch::Nowhere => self.next = tail,
-            NextMatch::TooManySubjects => self.ask_after = usize::MAX,
+            NextMatch::TooManySubjects => self.misses_before_index = usize::MAX,
         }
         Ok(None)
     }
@@ -419,26 +419,26 @@ impl ShardReader {
     /// Skips trimmed messages, and returns the gap.
     fn truncated(&mut self, to: Sequence) -> Step {
         let from = std::mem::replace(&mut self.next, to);
-        self.has_passed = true;
+        self.skipped_deleted = true;
         self.drop_passed();
         Step::Truncated { from, to }
     }
 
     /// Examines the batch at `next`. The shard may have been trimmed since `at` was sampled, or since the batch was
     /// read.
-    fn look(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
+    fn examine_next(&mut self, at: &Positions, messages: u64, bytes: u64) -> Result<Found, ReadError> {
         let Some(ahead) = self.ahead.front() else {
-            return Ok(Found::Gone(at.tail));
+            return Ok(Found::Trimmed(at.tail));
         };
         let batch = &ahead.batch;
         if batch.base > self.next {
-            return Ok(Found::Gone(batch.base));
+            return Ok(Found::Trimmed(batch.base));
         }
         let Some(holes) = self.holes(ahead)? else {
-            return Ok(Found::Gone(self.kept_from().max(batch.end())));
+            return Ok(Found::Trimmed(self.kept_from().max(batch.end())));
         };
-        self.has_passed |= !holes.is_empty();
-        Ok(match self.cut(ahead, &holes, messages, bytes)? {
+        self.skipped_deleted |= !holes.is_empty();
+        Ok(match self.slice(ahead, &holes, messages, bytes)? {
             Some((delivery, next)) => Found::Delivery(delivery, next),
             None => Found::Nothing(batch.end().min(self.until)),
         })
@@ -446,45 +446,45 @@ impl ShardReader {
 
     /// Switches to another replica if the current one was removed or is lagging. The position does not change.
     pub async fn find_replica(&mut self) -> Result<(), ReadError> {
-        if !self.is_orphan() {
+        if !self.needs_other_replica() {
             return self.check_history(self.positions().tail).await;
         }
-        self.move_on().await
+        self.switch_replica().await
     }
 
     /// Waits for a concurrent apply to publish its tail. Call this before treating the tail as the end of the shard.
     ///
     /// An entry is written before its tail is published. The reader may therefore have skipped a message that the entry
     /// replaced without seeing the replacement yet.
-    pub async fn settle(&mut self) {
-        if let Source::Here { shared, groups } = &self.source
-            && self.has_passed
+    pub async fn sync_tail(&mut self) {
+        if let Source::Local { shared, groups } = &self.source
+            && self.skipped_deleted
             && self.next >= self.positions().tail
         {
             if groups.directory().is_applying(shared.shard) {
                 let (groups, shard) = (groups.clone(), shared.shard);
                 let _ = tokio::task::spawn_blocking(move || groups.directory().wait_for_apply(shard)).await;
             }
-            self.has_passed = false;
+            self.skipped_deleted = false;
         }
     }
 
     /// Waits until the tail is beyond the reader's position, or the shard is removed.
-    pub async fn reached(&mut self) {
+    pub async fn wait_for_message(&mut self) {
         let next = self.next;
         // The sender lives in the source, which this reader holds.
         let _ = self.positions.wait_for(|at| at.tail > next || at.removed).await;
     }
 
     /// Switches to the best available replica. The position does not change.
-    pub async fn move_on(&mut self) -> Result<(), ReadError> {
-        let broker = self.broker.upgrade().ok_or_else(left)?;
-        let source = broker.source_now(self.source.shard()).ok_or_else(left)?;
+    pub async fn switch_replica(&mut self) -> Result<(), ReadError> {
+        let broker = self.broker.upgrade().ok_or_else(replica_unavailable)?;
+        let source = broker.source_now(self.source.shard()).ok_or_else(replica_unavailable)?;
         // Ensure that the new replica has everything the old one had, and that its tail is known before it is reported.
         let source = broker.ready_at(source, self.consistency).await?;
         (self.source, self.positions) = Source::of(source, broker.groups());
-        self.forget_ahead();
-        if let Source::There(remote) = &self.source {
+        self.drop_read_ahead();
+        if let Source::Remote(remote) = &self.source {
             // Fetch the epochs, which a cursor needs.
             remote.fetch(remote.positions().tail, 1).await?;
         }
@@ -494,11 +494,11 @@ impl ShardReader {
     /// Returns the shard with the replica that is currently read, which may differ from the initial one.
     pub fn access(&self, place: ShardPlace) -> Result<ShardAccess, ReadError> {
         let source = match &self.source {
-            Source::Here { shared, groups } => ShardSource::Here {
+            Source::Local { shared, groups } => ShardSource::Local {
                 shared: shared.clone(),
-                group: groups.get(shared.group()).ok_or_else(left)?,
+                group: groups.get(shared.group()).ok_or_else(replica_unavailable)?,
             },
-            Source::There(remote) => ShardSource::There(remote.clone()),
+            Source::Remote(remote) => ShardSource::Remote(remote.clone()),
         };
         Ok(ShardAccess { place, source })
     }
@@ -506,20 +506,20 @@ impl ShardReader {
     /// Returns the first sequence whose batch is still stored in the local replica.
     fn kept_from(&self) -> Sequence {
         match &self.source {
-            Source::Here { shared, groups } => groups.state().batch_floor(shared.shard),
-            Source::There(_) => Sequence::FIRST,
+            Source::Local { shared, groups } => groups.state().batch_floor(shared.shard),
+            Source::Remote(_) => Sequence::FIRST,
         }
     }
 
     /// Returns the offsets of a batch's deleted records, or `None` if the batch has been trimmed since it was read.
-    fn holes(&self, ahead: &Ahead) -> Result<Option<Vec<u32>>, ReadError> {
+    fn holes(&self, ahead: &Prefetched) -> Result<Option<Vec<u32>>, ReadError> {
         match (&self.source, &ahead.holes) {
             (_, Some(holes)) => Ok(Some(holes.clone())),
-            (Source::Here { shared, groups }, None) => {
+            (Source::Local { shared, groups }, None) => {
                 let holes = groups.state().deleted_of(shared.shard, ahead.batch.base);
                 holes.map_err(damaged)
             }
-            (Source::There(_), None) => Ok(Some(Vec::new())),
+            (Source::Remote(_), None) => Ok(Some(Vec::new())),
         }
     }
 }

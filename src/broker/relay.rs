@@ -13,11 +13,11 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::error::{PublishError, ReadError};
-use super::ingest::{Item, Outcome, ReplyTo, Wishes};
+use super::ingest::{Item, Outcome, ReplyTo, BatchOptions};
 use super::reader::{FILL_BYTES, damaged, storage};
 
 use super::relay_codec::{outcome_to_pb, positions_from_pb, positions_to_pb, stamp_to_pb};
-use super::remote::{POLL, news};
+use super::remote::{POLL_INTERVAL_MAX, has_advanced};
 use super::{Broker, consumers, purge};
 use crate::base::RetryClass;
 use crate::model::limits::ENTRY_ITEMS_MAX;
@@ -30,7 +30,7 @@ use crate::wire::internal as pb;
 /// Maximum number of concurrent fetches from other nodes. Each holds about [`FILL_BYTES`] until its response is sent.
 const FETCHES_MAX: usize = 32;
 /// Time to wait for a lagging replica.
-const CATCH_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The peer service for forwarded requests. It holds only a weak reference to the broker.
 pub(super) struct Relay {
@@ -39,27 +39,27 @@ pub(super) struct Relay {
 }
 
 /// An encoded fetch response that holds its permit until it has been sent.
-struct Held {
+struct FetchResponse {
     bytes: Vec<u8>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for FetchResponse {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// A shard with a local replica.
-struct Here {
+struct LocalShard {
     group: Group,
     shared: Arc<ShardHandle>,
 }
 
-impl Here {
+impl LocalShard {
     /// Fails if the replica has been removed from this node, in which case the data just read may be incomplete. Call
     /// this after reading.
-    fn stays(&self, groups: &Groups) -> Result<(), String> {
+    fn ensure_still_local(&self, groups: &Groups) -> Result<(), String> {
         match groups.holds(self.shared.group()) {
             true => Ok(()),
             false => Err(format!("the replica of {} was removed from this node", self.group.id)),
@@ -69,7 +69,7 @@ impl Here {
 
 pub(super) type CallResult = Result<Bytes, CallFailure>;
 
-pub(super) fn refused(message: impl Into<String>) -> CallFailure {
+pub(super) fn rejected(message: impl Into<String>) -> CallFailure {
     CallFailure {
         message: message.into(),
         retry: RetryClass::DidNotHappen,
@@ -84,7 +84,7 @@ pub(super) fn malformed(e: impl std::fmt::Display) -> CallFailure {
 }
 
 /// Converts a read error for the caller. Corruption is permanent on this node; other errors can be retried.
-fn unread(e: &ReadError) -> CallFailure {
+fn read_failure(e: &ReadError) -> CallFailure {
     let is_damaged = matches!(e, ReadError::Damaged(_));
     CallFailure {
         message: e.to_string(),
@@ -121,7 +121,7 @@ impl Relay {
 impl PeerService for Relay {
     fn call(&self, _from: NodeId, method: PeerMethod, payload: Bytes) -> BoxFuture<'static, CallResult> {
         let Some(broker) = self.broker.upgrade() else {
-            return std::future::ready(Err(refused("the node is stopping"))).boxed();
+            return std::future::ready(Err(rejected("the node is stopping"))).boxed();
         };
         if method == PeerMethod::Publish {
             publish(&broker, payload)
@@ -129,7 +129,7 @@ impl PeerService for Relay {
             match self.fetches.clone().try_acquire_owned() {
                 Ok(place) => fetch(broker, payload, place).boxed(),
                 Err(_) => {
-                    std::future::ready(Err(refused("the node has reached its limit of concurrent fetches"))).boxed()
+                    std::future::ready(Err(rejected("the node has reached its limit of concurrent fetches"))).boxed()
                 }
             }
         } else if method == PeerMethod::Positions {
@@ -165,7 +165,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
     }
     let submitted = Instant::now();
     if broker.clock().has_just_resumed() {
-        return std::future::ready(Err(refused("the node has just resumed from a pause"))).boxed();
+        return std::future::ready(Err(rejected("the node has just resumed from a pause"))).boxed();
     }
     broker.view().learn_level(call.feature_level);
     let count = call.items.len();
@@ -191,10 +191,10 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
         let Some(part) = permit.split(item.batch.len()) else {
             break;
         };
-        let wishes = Wishes::of(&item);
+        let wishes = BatchOptions::from_item(&item);
         ingest.closed(item.closed);
         ingest.submit(Item {
-            wishes,
+            options: wishes,
             batch: item.batch,
             digest: item.digest,
             producer: item.producer,
@@ -203,7 +203,7 @@ fn publish(broker: &Arc<Broker>, payload: Bytes) -> BoxFuture<'static, CallResul
             source: item.source,
             permit: part,
             relayed: true,
-            until: within.and_then(|within| submitted.checked_add(within)),
+            deadline: within.and_then(|within| submitted.checked_add(within)),
             reply: ReplyTo {
                 tag,
                 submitted,
@@ -233,15 +233,15 @@ fn published(outcomes: Vec<pb::RelayOutcome>) -> CallResult {
 
 /// Returns the local replica of a shard, or `None` if its group has no replica here. Fails if the group is here but
 /// does not have the shard.
-fn here(broker: &Broker, group: u64, shard: u64) -> Result<Option<Here>, CallFailure> {
+fn local_shard(broker: &Broker, group: u64, shard: u64) -> Result<Option<LocalShard>, CallFailure> {
     let (group, shard) = (GroupId::new(group), ShardId::new(shard));
     let Some(group) = broker.groups().get(group) else {
         return Ok(None);
     };
     match broker.groups().directory().get(shard) {
         // Also serve requests addressed to the group that owned the shard before a move.
-        Some(shared) if shared.group() == group.id || shared.came_from(group.id) => Ok(Some(Here { group, shared })),
-        Some(_) | None => Err(refused(format!("{shard} is not in the local replica of {}", group.id))),
+        Some(shared) if shared.group() == group.id || shared.came_from(group.id) => Ok(Some(LocalShard { group, shared })),
+        Some(_) | None => Err(rejected(format!("{shard} is not in the local replica of {}", group.id))),
     }
 }
 
@@ -253,8 +253,8 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             freshness,
         })
     };
-    let Some(here) = here(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().elsewhere(GroupId::new(call.group_id));
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
         return answer(pb::relay_watched::Result::Elsewhere(elsewhere), None);
     };
     let (node, groups) = (broker.node(), broker.groups().clone());
@@ -267,14 +267,14 @@ async fn positions(broker: Arc<Broker>, payload: Bytes) -> CallResult {
             let wait = Duration::from_micros(call.wait_us);
             // The sender lives in `here`. On timeout, return the current positions.
             let _ = tokio::time::timeout(
-                if wait.is_zero() { POLL } else { wait.min(POLL) },
-                watch.wait_for(|at| news(at, &known) || here.stays(&groups).is_err()),
+                if wait.is_zero() { POLL_INTERVAL_MAX } else { wait.min(POLL_INTERVAL_MAX) },
+                watch.wait_for(|at| has_advanced(at, &known) || here.stays(&groups).is_err()),
             )
             .await;
             here.shared.positions()
         }
     };
-    here.stays(&groups).map_err(refused)?;
+    here.stays(&groups).map_err(rejected)?;
     let fresh = here.group.freshness();
     let fresh = pb::RelayFreshness {
         node_id: node.get(),
@@ -310,33 +310,33 @@ async fn barrier(broker: Arc<Broker>, payload: Bytes) -> CallResult {
         }
         Err(BarrierError::NotLeader { .. }) => elsewhere(),
         Err(e @ (BarrierError::NoQuorum { .. } | BarrierError::Stopped { .. })) => {
-            Err(refused(broker.router().unconfirmed(id, &e)))
+            Err(rejected(broker.router().unconfirmed(id, &e)))
         }
     }
 }
 
 /// Waits until the local replica has caught up with the log index, tail and deletions that the caller has seen.
-async fn caught_up(here: &Here, applied: u64, tail: Sequence, (gone, purged): (u64, u64)) -> Result<(), CallFailure> {
-    let behind = || refused(format!("the local replica of {} is lagging", here.group.id));
-    if applied > 0 && !here.group.wait_applied(LogIndex::new(applied), CATCH_UP).await {
+async fn wait_caught_up(here: &LocalShard, applied: u64, tail: Sequence, (gone, purged): (u64, u64)) -> Result<(), CallFailure> {
+    let behind = || rejected(format!("the local replica of {} is lagging", here.group.id));
+    if applied > 0 && !here.group.wait_applied(LogIndex::new(applied), CATCH_UP_TIMEOUT).await {
         return Err(behind());
     }
     let mut watch = here.shared.watch();
     let reached = watch.wait_for(|at| (at.tail >= tail && at.gone() >= gone && at.ids_purged >= purged) || at.removed);
-    match tokio::time::timeout(CATCH_UP, reached).await {
+    match tokio::time::timeout(CATCH_UP_TIMEOUT, reached).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(_)) | Err(_) => Err(behind()),
     }
 }
 
-async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit) -> CallResult {
+async fn fetch(broker: Arc<Broker>, payload: Bytes, permit: OwnedSemaphorePermit) -> CallResult {
     let call = pb::RelayFetch::decode(payload).map_err(malformed)?;
-    let Some(here) = here(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().elsewhere(GroupId::new(call.group_id));
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
         let result = pb::relay_fetched::Result::Elsewhere(elsewhere);
         return encoded(&pb::RelayFetched { result: Some(result) });
     };
-    caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, 0)).await?;
+    wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, 0)).await?;
     let groups = broker.groups().clone();
     drop(broker);
     let from = Sequence::new(call.from);
@@ -344,7 +344,7 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
     let read = tokio::task::spawn_blocking(move || {
         let before = here.shared.positions();
         let (gone, had_schedules) = (before.gone(), before.has_schedules);
-        let batches = read_here(&here.shared, groups.state(), from, bytes_max)?;
+        let batches = read_local(&here.shared, groups.state(), from, bytes_max)?;
         here.stays(&groups).map_err(ReadError::Unreachable)?;
         if here.shared.positions().removed {
             return Err(ReadError::Removed);
@@ -367,14 +367,14 @@ async fn fetch(broker: Arc<Broker>, payload: Bytes, place: OwnedSemaphorePermit)
     });
     let bytes = read
         .await
-        .map_err(|e| refused(e.to_string()))?
-        .map_err(|e| unread(&e))?;
-    Ok(Bytes::from_owner(Held { bytes, _place: place }))
+        .map_err(|e| rejected(e.to_string()))?
+        .map_err(|e| read_failure(&e))?;
+    Ok(Bytes::from_owner(FetchResponse { bytes, _permit: permit }))
 }
 
 /// Reads batches, starting with the one that contains `from`. The result is empty if nothing is stored between `from`
 /// and the tail.
-fn read_here(
+fn read_local(
     shared: &ShardHandle,
     state: &StateDb,
     mut from: Sequence,
@@ -416,8 +416,8 @@ fn read_here(
 async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayLookup::decode(payload).map_err(malformed)?;
     let answer = |result| encoded(&pb::RelayLookedUp { result: Some(result) });
-    let Some(here) = here(&broker, call.group_id, call.shard_id)? else {
-        let elsewhere = broker.router().elsewhere(GroupId::new(call.group_id));
+    let Some(here) = local_shard(&broker, call.group_id, call.shard_id)? else {
+        let elsewhere = broker.router().redirect(GroupId::new(call.group_id));
         return answer(pb::relay_looked_up::Result::Elsewhere(elsewhere));
     };
     let what = call.what.ok_or_else(|| malformed("the lookup is empty"))?;
@@ -426,26 +426,26 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     } else {
         0
     };
-    caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, purged)).await?;
+    wait_caught_up(&here, call.applied, Sequence::new(call.tail), (call.gone, purged)).await?;
     let shared = &here.shared;
     if let pb::relay_lookup::What::DeletedFrom(from) = what {
-        let deleted = broker.deleted_here(shared, Sequence::new(from)).await;
-        let deleted = deleted.map_err(|e| unread(&e))?;
+        let deleted = broker.deleted_local(shared, Sequence::new(from)).await;
+        let deleted = deleted.map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             deleted,
             ..pb::RelayFound::default()
         }));
     }
     if let pb::relay_lookup::What::KnownIds(_) = what {
-        let ids = broker.known_ids_here(shared).await.map_err(|e| unread(&e))?;
+        let ids = broker.known_ids_local(shared).await.map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             ids: Some(ids),
             ..pb::RelayFound::default()
         }));
     }
     if let pb::relay_lookup::What::Subjects(asked) = what {
-        let page = broker.subjects_here(shared, asked).await;
-        let page = page.map_err(|e| unread(&e))?;
+        let page = broker.subjects_local(shared, asked).await;
+        let page = page.map_err(|e| read_failure(&e))?;
         return answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
             subjects: page.subjects,
             subjects_upto: page.upto,
@@ -454,16 +454,16 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     }
     let number = match what {
         pb::relay_lookup::What::FirstAtUs(time) => broker
-            .first_at_here(shared, TimeUs::new(time))
+            .first_at_local(shared, TimeUs::new(time))
             .await
             .map(|found| found.map(Sequence::get)),
         pb::relay_lookup::What::LastBySubject(subject) => broker
-            .last_by_subject_here(shared, &subject)
+            .last_by_subject_local(shared, &subject)
             .await
             .map(|found| found.map(Sequence::get)),
-        pb::relay_lookup::What::Last(n) => broker.last_here(shared, n).await.map(|found| Some(found.get())),
+        pb::relay_lookup::What::Last(n) => broker.last_local(shared, n).await.map(|found| Some(found.get())),
         pb::relay_lookup::What::Producer(producer) => {
-            broker.producer_here(shared, producer.producer_id, producer.epoch)
+            broker.producer_sequence_local(shared, producer.producer_id, producer.epoch)
         }
         pb::relay_lookup::What::DeletedFrom(_)
         | pb::relay_lookup::What::Subjects(_)
@@ -472,7 +472,7 @@ async fn look_up(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let filter_too_broad = matches!(number, Err(ReadError::FilterTooBroad));
     let number = if filter_too_broad { Ok(None) } else { number };
     answer(pb::relay_looked_up::Result::Found(pb::RelayFound {
-        number: number.map_err(|e| unread(&e))?,
+        number: number.map_err(|e| read_failure(&e))?,
         filter_too_broad,
         ..pb::RelayFound::default()
     }))

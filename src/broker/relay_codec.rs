@@ -1,7 +1,7 @@
 //! Converts outcomes and positions to and from the messages in `relay.proto`. The conversion is lossless, so a client
 //! receives the same response from any node.
 
-use super::error::{PublishError, Reach};
+use super::error::{PublishError, Reachability};
 use super::ingest::Outcome;
 use crate::machine::{Due, Duplicate, DuplicateItem, ItemOutcome, Refusal, StoredItem};
 use crate::model::{GroupId, ProducerNumber, ReplicaId, Revision, Sequence, Term, TimeUs};
@@ -29,14 +29,14 @@ fn duplicates_from_pb(duplicates: Vec<pb::RelayDuplicate>) -> Vec<Duplicate> {
         .collect()
 }
 
-fn refusal_to_pb(refusal: Refusal) -> pb::RelayRefused {
+fn rejection_to_pb(refusal: Refusal) -> pb::RelayRefused {
     use pb::RelayRefusal as W;
     let index = if let Refusal::OneOfSubjects { index, .. } = refusal {
         index
     } else {
         0
     };
-    let (refusal, figure) = match refusal {
+    let (refusal, value) = match refusal {
         Refusal::BadBatch => (W::BadBatch, 0),
         Refusal::MessageTooLarge { max } => (W::MessageTooLarge, max),
         Refusal::LargerThanStream => (W::LargerThanStream, 0),
@@ -70,57 +70,57 @@ fn refusal_to_pb(refusal: Refusal) -> pb::RelayRefused {
     };
     pb::RelayRefused {
         refusal: refusal.into(),
-        figure,
+        figure: value,
         index,
     }
 }
 
 /// Returns `None` for a rejection that this version does not know.
-fn refusal_from_pb(refused: pb::RelayRefused) -> Option<Refusal> {
+fn rejection_from_pb(refused: pb::RelayRefused) -> Option<Refusal> {
     use pb::RelayRefusal as W;
-    let figure = refused.figure;
-    let small = || u32::try_from(figure).ok();
+    let value = refused.figure;
+    let small = || u32::try_from(value).ok();
     Some(match refused.refusal() {
         W::Unspecified => return None,
         W::BadBatch => Refusal::BadBatch,
-        W::MessageTooLarge => Refusal::MessageTooLarge { max: figure },
+        W::MessageTooLarge => Refusal::MessageTooLarge { max: value },
         W::LargerThanStream => Refusal::LargerThanStream,
         W::TooManyIds => Refusal::TooManyIds { max: small()? },
         W::SubjectExpectationUnsupported => Refusal::SubjectExpectationUnsupported,
         W::LastSequence => Refusal::LastSequence {
-            actual: Sequence::new(figure),
+            actual: Sequence::new(value),
         },
         W::SubjectLastSequence => Refusal::SubjectLastSequence {
-            actual: Sequence::new(figure),
+            actual: Sequence::new(value),
         },
         W::ProducerSequenceZero => Refusal::ProducerSequenceZero,
-        W::Fenced => Refusal::Fenced { epoch: figure },
-        W::OutOfOrder => Refusal::OutOfOrder { expected: figure },
+        W::Fenced => Refusal::Fenced { epoch: value },
+        W::OutOfOrder => Refusal::OutOfOrder { expected: value },
         W::UnknownProducer => Refusal::UnknownProducer,
-        W::AnswerForgotten => Refusal::AnswerForgotten { oldest: figure },
+        W::AnswerForgotten => Refusal::AnswerForgotten { oldest: value },
         W::ProducerSequenceReused => Refusal::ProducerSequenceReused,
         W::TooManyProducers => Refusal::TooManyProducers { max: small()? },
         W::StreamFull => Refusal::StreamFull,
         W::IdsFull => Refusal::IdsFull { max: small()? },
-        W::StreamChanged => Refusal::StreamChanged { revision: figure },
-        W::SourceAt => Refusal::SourceAt { next: figure },
+        W::StreamChanged => Refusal::StreamChanged { revision: value },
+        W::SourceAt => Refusal::SourceAt { next: value },
         W::Sealed => Refusal::Sealed,
         W::SubjectFull => Refusal::SubjectFull {
-            position: u32::try_from(figure / 2).ok()?,
-            divisible: figure % 2 == 1,
+            position: u32::try_from(value / 2).ok()?,
+            divisible: value % 2 == 1,
         },
         W::RollupTooLarge => Refusal::RollupTooLarge {
-            position: u32::try_from(figure / 2).ok()?,
-            divisible: figure % 2 == 1,
+            position: u32::try_from(value / 2).ok()?,
+            divisible: value % 2 == 1,
         },
         W::PartlyKnown => Refusal::PartlyKnown { position: small()? },
         W::CounterFull => Refusal::CounterFull {
-            position: u32::try_from(figure / 2).ok()?,
-            divisible: figure % 2 == 1,
+            position: u32::try_from(value / 2).ok()?,
+            divisible: value % 2 == 1,
         },
         W::OneOfSubjects => Refusal::OneOfSubjects {
             index: refused.index,
-            actual: Sequence::new(figure),
+            actual: Sequence::new(value),
         },
     })
 }
@@ -186,7 +186,7 @@ fn failure_to_pb(e: &PublishError) -> pb::RelayFailed {
     failed
 }
 
-fn reach_to_pb(reach: &Reach) -> pb::RelayReach {
+fn reach_to_pb(reach: &Reachability) -> pb::RelayReach {
     let small = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     pb::RelayReach {
         live: small(reach.live),
@@ -195,9 +195,9 @@ fn reach_to_pb(reach: &Reach) -> pb::RelayReach {
     }
 }
 
-fn reach_from_pb(reach: Option<pb::RelayReach>) -> Reach {
+fn reach_from_pb(reach: Option<pb::RelayReach>) -> Reachability {
     let reach = reach.unwrap_or_default();
-    Reach {
+    Reachability {
         live: reach.live as usize,
         needed: reach.needed as usize,
         replicas: reach.replicas as usize,
@@ -265,7 +265,7 @@ pub(super) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
             totals: item.totals.clone(),
         }),
         Ok(ItemOutcome::Refused(refusal)) | Err(PublishError::Refused(refusal)) => {
-            Wire::Refused(refusal_to_pb(*refusal))
+            Wire::Refused(rejection_to_pb(*refusal))
         }
         Err(e) => Wire::Failed(failure_to_pb(e)),
     };
@@ -299,7 +299,7 @@ pub(super) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
             whole_duplicate: item.whole_duplicate,
             totals: item.totals,
         })),
-        Wire::Refused(refused) => refusal_from_pb(refused).map(ItemOutcome::Refused).ok_or_else(unknown),
+        Wire::Refused(refused) => rejection_from_pb(refused).map(ItemOutcome::Refused).ok_or_else(unknown),
         Wire::Failed(failed) => Err(failure_from_pb(group, failed)),
     }
 }
@@ -366,13 +366,13 @@ mod tests {
 
     const GROUP: GroupId = GroupId::new(7);
 
-    fn there_and_back(outcome: &Outcome) -> Outcome {
+    fn round_trip(outcome: &Outcome) -> Outcome {
         let bytes = outcome_to_pb(outcome).encode_to_vec();
         outcome_from_pb(GROUP, pb::RelayOutcome::decode(&bytes[..]).expect("valid encoding"))
     }
 
     #[test]
-    fn every_outcome_survives_the_way() {
+    fn outcomes_survive_round_trip() {
         let duplicates = vec![
             Duplicate {
                 position: 1,
@@ -455,7 +455,7 @@ mod tests {
             ProposeError::Unknown { group: GROUP }.into(),
             PublishError::NoQuorum {
                 group: GROUP,
-                reach: Reach {
+                reach: Reachability {
                     live: 1,
                     needed: 2,
                     replicas: 3,
@@ -463,7 +463,7 @@ mod tests {
             },
             PublishError::Unconfirmed {
                 group: GROUP,
-                reach: Reach {
+                reach: Reachability {
                     live: 2,
                     needed: 3,
                     replicas: 5,
@@ -480,7 +480,7 @@ mod tests {
         ];
         for failure in failures {
             let text = format!("{failure:?}");
-            let back = there_and_back(&Err(failure)).expect_err("a failure");
+            let back = round_trip(&Err(failure)).expect_err("a failure");
             assert_eq!(format!("{back:?}"), text);
         }
     }

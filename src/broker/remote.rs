@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::error::ReadError;
-use super::lookup::still_open;
+use super::lookup::ensure_open;
 use super::relay_codec::{positions_from_pb, positions_to_pb};
-use super::route::{Ask, READ_PAUSE, READ_TIMEOUT, Reply, Router};
+use super::route::{Target, READ_RETRY_DELAY, READ_TIMEOUT, Reply, Router};
 use crate::machine::Epochs;
 use crate::model::{GroupId, NodeId, ProducerNumber, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::raft::transport::PeerMethod;
@@ -22,21 +22,21 @@ use crate::raft::{Freshness, Positions};
 use crate::wire::internal as pb;
 
 /// Wait time of the first long poll. Each further poll waits four times as long.
-const POLL_SHORTEST: Duration = Duration::from_millis(50);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// Maximum wait time of a long poll.
-pub(super) const POLL: Duration = Duration::from_secs(10);
+pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// Time after which a poll without a response is aborted.
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that a read with local consistency spends looking for a reachable replica.
-const LOOK: Duration = Duration::from_secs(3);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after a failed poll.
-const POLL_PAUSE: Duration = Duration::from_millis(250);
+const POLL_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Batches fetched from another node.
 pub(super) struct Fetched {
     /// The batches, each with the offsets of its deleted records.
     pub batches: Vec<(StoredBatch, Vec<u32>)>,
-    pub as_of: AsOf,
+    pub as_of: DeletionVersion,
     /// Writer epochs, and the sequence below which they are complete.
     pub epochs: (Epochs, Sequence),
 }
@@ -44,13 +44,13 @@ pub(super) struct Fetched {
 /// The number of messages that had been removed from the shard when batches were fetched. It identifies the deletions
 /// that the batches reflect. `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct AsOf(Option<u64>);
+pub(super) struct DeletionVersion(Option<u64>);
 
 /// A shard that is read from another node.
 pub struct RemoteShard {
     pub shard: ShardId,
     /// The group to use if the shard is not in this node's view of the catalog.
-    first_group: GroupId,
+    fallback_group: GroupId,
     router: Arc<Router>,
     positions: watch::Sender<Positions>,
     /// Group and read index of the last barrier. A replica must apply this index before it responds.
@@ -60,7 +60,7 @@ pub struct RemoteShard {
     /// The latest writer epochs, and the sequence below which they are complete.
     epochs: Mutex<(Epochs, u64)>,
     /// Progress of each source as of the last fetch, and a tail that covers all sourced messages.
-    gathered: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
+    source_progress: Mutex<(Arc<[pb::SourceStamp]>, Sequence)>,
     /// Time of the last poll response, if that replica reports deletions immediately.
     deletions_reported: Mutex<Option<Instant>>,
     /// Highest sequence of an expired delete marker reported by any fetch.
@@ -68,7 +68,7 @@ pub struct RemoteShard {
 }
 
 /// Returns `true` if `at` is ahead of `known`. Positions from a lagging replica are not.
-pub(super) fn news(at: &Positions, known: &Positions) -> bool {
+pub(super) fn has_advanced(at: &Positions, known: &Positions) -> bool {
     at.tail > known.tail
         || at.floor > known.floor
         || at.last_deletion > known.last_deletion
@@ -79,13 +79,13 @@ impl RemoteShard {
     pub(super) fn new(shard: ShardId, group: GroupId, router: Arc<Router>) -> Arc<Self> {
         Arc::new(Self {
             shard,
-            first_group: group,
+            fallback_group: group,
             router,
             positions: watch::Sender::new(Positions::initial()),
             applied: Mutex::new((group, 0)),
             fresh: Mutex::new(None),
             epochs: Mutex::default(),
-            gathered: Mutex::new((Arc::default(), Sequence::FIRST)),
+            source_progress: Mutex::new((Arc::default(), Sequence::FIRST)),
             deletions_reported: Mutex::new(None),
             expired_marker: AtomicU64::new(0),
         })
@@ -93,7 +93,7 @@ impl RemoteShard {
 
     /// Returns the group that currently owns the shard.
     fn group(&self) -> GroupId {
-        self.router.view.owner_of(self.shard).unwrap_or(self.first_group)
+        self.router.view.owner_of(self.shard).unwrap_or(self.fallback_group)
     }
 
     /// Returns the log index that a replica of `group` must have applied, or 0 if the last barrier was in another
@@ -114,7 +114,7 @@ impl RemoteShard {
     }
 
     /// Handles a response to `RelayWatch`.
-    fn watched(&self, at: &pb::RelayPositions, fresh: Option<pb::RelayFreshness>) {
+    fn on_watch_response(&self, at: &pb::RelayPositions, fresh: Option<pb::RelayFreshness>) {
         if let Some(fresh) = fresh {
             *self.fresh.lock() = Some((fresh, Instant::now()));
         }
@@ -131,7 +131,7 @@ impl RemoteShard {
 
     /// Returns `true` if nothing has been deleted since the batches were fetched. If that is unknown, returns `false`,
     /// so that they are fetched again.
-    pub(super) fn is_current(&self, as_of: AsOf) -> bool {
+    pub(super) fn is_current(&self, as_of: DeletionVersion) -> bool {
         let last = self.positions().last_deletion;
         as_of.0.is_some_and(|gone| gone >= last) && self.reports_deletions()
     }
@@ -146,8 +146,8 @@ impl RemoteShard {
         self.epochs.lock().0.clone()
     }
 
-    pub(super) fn gathered(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
-        self.gathered.lock().clone()
+    pub(super) fn source_progress(&self) -> (Arc<[pb::SourceStamp]>, Sequence) {
+        self.source_progress.lock().clone()
     }
 
     /// Returns the node and freshness of the last replica that responded.
@@ -163,7 +163,7 @@ impl RemoteShard {
     }
 
     /// Fetches the current positions from any replica.
-    pub(super) async fn look(&self) -> Result<(), ReadError> {
+    pub(super) async fn refresh(&self) -> Result<(), ReadError> {
         let (group, router) = (self.group(), &self.router);
         let call = pb::RelayWatch {
             group_id: group.get(),
@@ -173,21 +173,21 @@ impl RemoteShard {
         };
         let answer = router.ask(
             group,
-            Ask::AnyReplica,
+            Target::AnyReplica,
             PeerMethod::Positions,
             call.encode_to_vec().into(),
-            LOOK,
+            REFRESH_TIMEOUT,
             parse_watched,
         );
         let (at, fresh) = answer.await?;
-        self.watched(&at, fresh);
+        self.on_watch_response(&at, fresh);
         Ok(())
     }
 
     /// Merges positions from a response. Replicas differ in their progress, so positions never move backwards.
     fn update_positions(&self, at: &Positions) {
         self.positions.send_if_modified(|known| {
-            let changed = news(at, known);
+            let changed = has_advanced(at, known);
             let floor = known.floor.max(at.floor);
             let last_deletion = known.last_deletion.max(at.last_deletion);
             let ids_purged = known.ids_purged.max(at.ids_purged);
@@ -207,7 +207,7 @@ impl RemoteShard {
     }
 
     /// Advances the known tail past `sequence`, which some replica has stored.
-    pub(super) fn reaches(&self, sequence: Sequence) {
+    pub(super) fn advance_tail_past(&self, sequence: Sequence) {
         self.positions.send_if_modified(|known| {
             let more = (sequence.get() + 1).saturating_sub(known.tail.get());
             known.tail = known.tail.plus(more);
@@ -218,14 +218,14 @@ impl RemoteShard {
 
     /// Runs a read barrier: later requests see every message acknowledged before the call.
     pub(super) async fn barrier(&self) -> Result<(), ReadError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let group = self.group();
             match self.barrier_in(group).await {
                 Ok(()) => return Ok(()),
                 // The shard may be moving. Retry until the catalog shows its new group.
-                Err(ReadError::Unreachable(_)) if begun.elapsed() < READ_TIMEOUT => {
-                    tokio::time::sleep(READ_PAUSE).await;
+                Err(ReadError::Unreachable(_)) if started.elapsed() < READ_TIMEOUT => {
+                    tokio::time::sleep(READ_RETRY_DELAY).await;
                 }
                 Err(e) => return Err(e),
             }
@@ -243,7 +243,7 @@ impl RemoteShard {
             Some(at) => {
                 let at = positions_from_pb(at);
                 self.update_positions(&at);
-                still_open(&at)?;
+                ensure_open(&at)?;
             }
             None => {
                 return Err(ReadError::Unreachable(format!("{} is not in {group} now", self.shard)));
@@ -266,14 +266,14 @@ impl RemoteShard {
             gone: known.last_deletion,
         };
         let parse = |answer: Bytes| match pb::RelayFetched::decode(answer).ok().and_then(|a| a.result) {
-            Some(pb::relay_fetched::Result::Batches(batches)) => Reply::Answer(batches),
-            Some(pb::relay_fetched::Result::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
-            None => Reply::Nonsense,
+            Some(pb::relay_fetched::Result::Batches(batches)) => Reply::Served(batches),
+            Some(pb::relay_fetched::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
         let answer = self
             .router
-            .ask(group, Ask::AnyReplica, PeerMethod::Fetch, payload, READ_TIMEOUT, parse)
+            .ask(group, Target::AnyReplica, PeerMethod::Fetch, payload, READ_TIMEOUT, parse)
             .await?;
         self.expired_marker.fetch_max(answer.expired_marker, Ordering::AcqRel);
         let epochs = Epochs::of(answer.epochs);
@@ -289,12 +289,12 @@ impl RemoteShard {
                 .send_if_modified(|known| !std::mem::replace(&mut known.has_schedules, true));
         }
         // The replacements of deleted messages are below this tail, so no reader may report the end before it.
-        self.reaches(Sequence::new(answer.epochs_below.saturating_sub(1)));
-        *self.gathered.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
+        self.advance_tail_past(Sequence::new(answer.epochs_below.saturating_sub(1)));
+        *self.source_progress.lock() = (answer.gathered.into(), Sequence::new(answer.gathered_at));
         let batches = answer.batches.into_iter().map(batch_from_pb);
         Ok(Fetched {
             batches: batches.collect::<Result<_, _>>()?,
-            as_of: AsOf(answer.gone),
+            as_of: DeletionVersion(answer.gone),
             epochs: (epochs, Sequence::new(answer.epochs_below)),
         })
     }
@@ -320,13 +320,13 @@ impl RemoteShard {
             what: Some(what),
         };
         let parse = |answer: Bytes| match pb::RelayLookedUp::decode(answer).ok().and_then(|a| a.result) {
-            Some(pb::relay_looked_up::Result::Found(found)) => Reply::Answer(found),
-            Some(pb::relay_looked_up::Result::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
-            None => Reply::Nonsense,
+            Some(pb::relay_looked_up::Result::Found(found)) => Reply::Served(found),
+            Some(pb::relay_looked_up::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
         self.router
-            .ask(group, Ask::AnyReplica, PeerMethod::Lookup, payload, READ_TIMEOUT, parse)
+            .ask(group, Target::AnyReplica, PeerMethod::Lookup, payload, READ_TIMEOUT, parse)
             .await
     }
 }
@@ -339,24 +339,24 @@ impl Router {
             shard_id: shard.get(),
         };
         let parse = |answer: Bytes| match pb::RelayBarred::decode(answer).ok().and_then(|a| a.result) {
-            Some(pb::relay_barred::Result::Read(read)) => Reply::Answer(read),
-            Some(pb::relay_barred::Result::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
-            None => Reply::Nonsense,
+            Some(pb::relay_barred::Result::Read(read)) => Reply::Served(read),
+            Some(pb::relay_barred::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
-        self.ask(group, Ask::Leader, PeerMethod::Barrier, payload, READ_TIMEOUT, parse)
+        self.call(group, Target::Leader, PeerMethod::Barrier, payload, READ_TIMEOUT, parse)
             .await
     }
 }
 
 fn parse_watched(answer: Bytes) -> Reply<(pb::RelayPositions, Option<pb::RelayFreshness>)> {
     let Ok(answer) = pb::RelayWatched::decode(answer) else {
-        return Reply::Nonsense;
+        return Reply::Malformed;
     };
     match answer.result {
-        Some(pb::relay_watched::Result::Positions(at)) => Reply::Answer((at, answer.freshness)),
-        Some(pb::relay_watched::Result::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
-        None => Reply::Nonsense,
+        Some(pb::relay_watched::Result::Positions(at)) => Reply::Served((at, answer.freshness)),
+        Some(pb::relay_watched::Result::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+        None => Reply::Malformed,
     }
 }
 
@@ -390,7 +390,7 @@ pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
     let mut is_first = true;
     // A waiting poll occupies a call slot to the other node. Most reads are short, so the wait grows only for
     // long-lived readers.
-    let mut wait = POLL_SHORTEST;
+    let mut wait = POLL_INTERVAL_MIN;
     loop {
         let Some((group, call)) = remote.upgrade().map(|remote| {
             let group = remote.group();
@@ -407,7 +407,7 @@ pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
         let payload = call.encode_to_vec().into();
         let request = router.ask(
             group,
-            Ask::AnyReplica,
+            Target::AnyReplica,
             PeerMethod::Positions,
             payload,
             POLL_TIMEOUT,
@@ -417,7 +417,7 @@ pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
             return;
         };
         if !is_first {
-            wait = (wait * 4).min(POLL);
+            wait = (wait * 4).min(POLL_INTERVAL_MAX);
         }
         is_first = answer.is_err();
         match answer {
@@ -429,7 +429,7 @@ pub(super) async fn follow(remote: Weak<RemoteShard>, router: Arc<Router>, token
             Err(e) => {
                 tracing::debug!(%group, error = %e, "failed to poll the positions of a shard");
                 if token
-                    .run_until_cancelled(tokio::time::sleep(POLL_PAUSE))
+                    .run_until_cancelled(tokio::time::sleep(POLL_RETRY_DELAY))
                     .await
                     .is_none()
                 {

@@ -46,7 +46,7 @@ pub fn slot_of(stream: &StreamView, subject: &str, key: Option<&[u8]>) -> Result
 }
 
 /// Rewrites a validated batch with the transformed subjects. Returns `None` if no subject changes.
-pub fn renamed(stream: &StreamView, batch: &Bytes) -> Result<Option<Bytes>, PublishError> {
+pub fn transform_batch(stream: &StreamView, batch: &Bytes) -> Result<Option<Bytes>, PublishError> {
     if stream.transform.is_none() {
         return Ok(None);
     }
@@ -68,7 +68,7 @@ pub fn renamed(stream: &StreamView, batch: &Bytes) -> Result<Option<Bytes>, Publ
 }
 
 /// Transforms the subjects in an expectation that also occur in `batch`. `batch` must be untransformed.
-pub fn expectation_of<'a>(
+pub fn transform_expectation<'a>(
     stream: &StreamView,
     batch: &Bytes,
     expect: &'a v1::Expectation,

@@ -10,12 +10,12 @@ use crate::wire::internal as pb;
 
 /// The rollup messages of a batch, as runs of record positions.
 #[derive(Default)]
-pub(super) struct Replacing {
+pub(super) struct Rollups {
     subject: Vec<u32>,
     all: Vec<u32>,
 }
 
-impl Replacing {
+impl Rollups {
     /// Parses the rollup header of the next record. Fails if the stream does not allow it.
     pub fn add(&mut self, stream: &StreamView, record: &RecordView<'_>) -> Result<(), PublishError> {
         let Some(value) = value_of(record.headers, ROLLUP) else {

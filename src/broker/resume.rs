@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::Broker;
 use super::error::PublishError;
-use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo, Wishes};
+use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo, BatchOptions};
 use crate::base::RetryClass;
 use crate::control::view::StreamView;
 use crate::machine::{ItemOutcome, Refusal};
@@ -19,7 +19,7 @@ use crate::model::GroupId;
 use crate::wire::internal as pb;
 
 /// Time to wait for further shards after the first one has responded, if a partial result is allowed.
-const OTHERS: Duration = Duration::from_secs(1);
+const REMAINING_SHARDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sequences that a producer has used in one epoch.
 #[derive(Debug, Default)]
@@ -40,10 +40,10 @@ impl Broker {
         stream: &StreamView,
         producer_id: u64,
         epoch: u64,
-        some: bool,
+        allow_partial: bool,
     ) -> Result<UsedSequences, PublishError> {
         let shards = self.shards_of(stream, &[])?;
-        let (channel, mut answers) = mpsc::channel(shards.len().max(1));
+        let (channel, mut responses) = mpsc::channel(shards.len().max(1));
         let submitted = Instant::now();
         for (access, tag) in shards.iter().zip(0..) {
             let permit = self.publish_memory().try_acquire(0);
@@ -58,12 +58,12 @@ impl Broker {
                 expect: None,
                 stream_revision: stream.revision,
                 source: None,
-                wishes: Wishes::default(),
+                options: BatchOptions::default(),
                 permit: permit.ok_or(PublishError::Overloaded {
                     what: "memory for publishes",
                 })?,
                 relayed: false,
-                until: None,
+                deadline: None,
                 reply: ReplyTo {
                     tag,
                     submitted,
@@ -77,12 +77,12 @@ impl Broker {
             used: BTreeMap::new(),
             unanswered: shards.iter().map(|access| access.place.index).collect(),
         };
-        let mut silence = None;
+        let mut unavailable = None;
         for _ in &shards {
             // Once one shard has responded, do not wait long for shards that have no leader.
-            let is_enough = some && found.unanswered.len() < shards.len();
-            let timeout = if is_enough { OTHERS } else { Duration::MAX };
-            let Ok(answer) = tokio::time::timeout(timeout, answers.recv()).await else {
+            let is_enough = allow_partial && found.unanswered.len() < shards.len();
+            let timeout = if is_enough { REMAINING_SHARDS_TIMEOUT } else { Duration::MAX };
+            let Ok(answer) = tokio::time::timeout(timeout, responses.recv()).await else {
                 break;
             };
             let (tag, outcome) = answer.ok_or(PublishError::Stopping)?;
@@ -93,11 +93,11 @@ impl Broker {
                     found.used.extend(last.map(|last| (place.index, last)));
                     found.unanswered.retain(|index| *index != place.index);
                 }
-                Err(error) if some && is_silence(&error) => silence = Some(error),
+                Err(error) if allow_partial && is_unavailable(&error) => unavailable = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        match silence {
+        match unavailable {
             Some(error) if found.unanswered.len() == shards.len() => Err(error),
             Some(_) | None => Ok(found),
         }
@@ -105,7 +105,7 @@ impl Broker {
 }
 
 /// Returns `true` if the shard is temporarily unavailable.
-fn is_silence(error: &PublishError) -> bool {
+fn is_unavailable(error: &PublishError) -> bool {
     matches!(
         error,
         PublishError::NoLeader { .. } | PublishError::NoQuorum { .. } | PublishError::Propose(_)

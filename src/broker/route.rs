@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::error::{Reach, ReadError};
+use super::error::{Reachability, ReadError};
 use crate::base::RetryClass;
 use crate::control::view::View;
 use crate::machine::placement::voters_of;
@@ -19,41 +19,41 @@ use crate::raft::{BarrierError, Group, Groups};
 use crate::wire::internal as pb;
 
 /// A local replica that has had no leader for this long may be partitioned, so other nodes are tried.
-const LONELY: Duration = Duration::from_secs(1);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A leader that has had no response from a quorum for this long is considered to have lost it.
-const SILENT: Duration = Duration::from_secs(1);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout that applies if too few voters are connected to form a quorum.
-const SILENT_AND_APART: Duration = Duration::from_millis(300);
+const DISCONNECTED_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Total time that a read spends looking for a node that can serve it.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(6);
 /// Time that a read waits for one node before it tries the next.
-const ONE_NODE: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between two attempts of a read.
-pub(super) const READ_PAUSE: Duration = Duration::from_millis(50);
+pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The location of a group's leader.
 pub(super) enum Route {
     /// The local replica is the leader, or the only replica.
-    Here(Group),
+    Local(Group),
     /// The given node is the leader, or is likely to know the leader.
-    There(NodeId),
+    Remote(NodeId),
     /// No leader is known.
-    Nowhere,
+    NoLeader,
 }
 
 /// The replicas that may serve a peer request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum Target {
     Leader,
     AnyReplica,
 }
 
 /// A decoded response from a peer.
 pub(super) enum Reply<T> {
-    Answer(T),
-    Elsewhere(pb::RelayElsewhere),
+    Served(T),
+    Redirect(pb::RelayElsewhere),
     /// The response could not be decoded.
-    Nonsense,
+    Malformed,
 }
 
 /// Finds leaders and replicas.
@@ -63,11 +63,11 @@ pub(super) struct Router {
     pub peers: Option<Peers>,
     /// Last reported leader of each group without a local replica.
     hints: Mutex<HashMap<GroupId, NodeId>>,
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
 }
 
 /// Interval at which a leader under disk backpressure checks whether it can continue.
-pub(super) const DISK_LOOK: Duration = Duration::from_millis(5);
+pub(super) const DISK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Router {
     /// Returns `true` if the group's leader is local and must not accept more entries until its disk has caught up.
@@ -81,7 +81,7 @@ impl Router {
             view,
             peers,
             hints: Mutex::default(),
-            turn: AtomicUsize::new(0),
+            round_robin: AtomicUsize::new(0),
         }
     }
 
@@ -95,7 +95,7 @@ impl Router {
     }
 
     /// Returns the other nodes that host a replica of the group.
-    pub fn others(&self, group: GroupId) -> Vec<NodeId> {
+    pub fn other_nodes(&self, group: GroupId) -> Vec<NodeId> {
         // Without peers, every replica is local.
         let Some(own) = self.peers.as_ref().map(Peers::node) else {
             return Vec::new();
@@ -109,28 +109,28 @@ impl Router {
     pub fn route(&self, group: GroupId) -> Route {
         let local = self.groups.serving(group);
         let Some(peers) = &self.peers else {
-            return local.map_or(Route::Nowhere, Route::Here);
+            return local.map_or(Route::NoLeader, Route::Local);
         };
         if let Some(local) = local {
             if local.leads() {
-                return Route::Here(local);
+                return Route::Local(local);
             }
             let known = *local.watch_leader().borrow();
             match known.leader.and_then(|leader| self.node_of(group, leader)) {
-                Some(node) if node != peers.node() => return Route::There(node),
-                Some(_) => return Route::Nowhere,
-                None if known.since.elapsed().is_ok_and(|lonely| lonely < LONELY) => return Route::Nowhere,
+                Some(node) if node != peers.node() => return Route::Remote(node),
+                Some(_) => return Route::NoLeader,
+                None if known.since.elapsed().is_ok_and(|leaderless| leaderless < LEADERLESS_TIMEOUT) => return Route::NoLeader,
                 None => {}
             }
         }
         if let Some(node) = self.hints.lock().get(&group) {
-            return Route::There(*node);
+            return Route::Remote(*node);
         }
-        let others = self.others(group);
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        let others = self.other_nodes(group);
+        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         match others.get(turn % others.len().max(1)) {
-            Some(node) => Route::There(*node),
-            None => Route::Nowhere,
+            Some(node) => Route::Remote(*node),
+            None => Route::NoLeader,
         }
     }
 
@@ -143,7 +143,7 @@ impl Router {
     }
 
     /// Builds a redirect to the group's leader, for a response to another node.
-    pub fn elsewhere(&self, group: GroupId) -> pb::RelayElsewhere {
+    pub fn redirect(&self, group: GroupId) -> pb::RelayElsewhere {
         let local = self.groups.serving(group);
         let leader = local.as_ref().and_then(|g| g.watch_leader().borrow().leader);
         let node = leader.and_then(|leader| self.node_of(group, leader));
@@ -158,17 +158,17 @@ impl Router {
         let leader = elsewhere.leader_node.map(NodeId::new).filter(|leader| *leader != node);
         match leader {
             Some(leader) => drop(self.hints.lock().insert(group, leader)),
-            None => self.lost(group, node),
+            None => self.clear_leader_hint(group, node),
         }
     }
 
     /// Records that `node` responded as the leader.
-    pub fn leads(&self, group: GroupId, node: NodeId) {
+    pub fn set_leader_hint(&self, group: GroupId, node: NodeId) {
         self.hints.lock().insert(group, node);
     }
 
     /// Stops trying `node` first, because it did not respond as the leader.
-    pub fn lost(&self, group: GroupId, node: NodeId) {
+    pub fn clear_leader_hint(&self, group: GroupId, node: NodeId) {
         let mut hints = self.hints.lock();
         if hints.get(&group) == Some(&node) {
             hints.remove(&group);
@@ -176,19 +176,19 @@ impl Router {
     }
 
     /// Counts the reachable voters of a group. A node that has never been called counts as reachable.
-    pub fn reach(&self, group: GroupId) -> Option<Reach> {
+    pub fn reachability(&self, group: GroupId) -> Option<Reachability> {
         self.peers.as_ref()?;
         let record = self.view.group_record(group)?;
         let replicas = voters_of(&record).count();
-        Some(Reach {
-            live: replicas - self.lost_voters(&record).len(),
+        Some(Reachability {
+            live: replicas - self.disconnected_voters(&record).len(),
             needed: replicas / 2 + 1,
             replicas,
         })
     }
 
     /// Returns the group's voters whose connection is down.
-    fn lost_voters(&self, record: &pb::GroupRecord) -> Vec<NodeId> {
+    fn disconnected_voters(&self, record: &pb::GroupRecord) -> Vec<NodeId> {
         let links = self.peers.as_ref().map(Peers::links).unwrap_or_default();
         let is_down = |node: &NodeId| links.iter().any(|link| link.node == *node && !link.up);
         let voters = voters_of(record).map(|voter| NodeId::new(voter.node_id));
@@ -201,12 +201,12 @@ impl Router {
     }
 
     /// Describes why the group's leader could not confirm its leadership.
-    pub fn unconfirmed(&self, group: GroupId, error: &BarrierError) -> String {
+    pub fn describe_barrier_error(&self, group: GroupId, error: &BarrierError) -> String {
         if !matches!(error, BarrierError::NoQuorum { .. }) {
             return error.to_string();
         }
         let record = self.view.group_record(group);
-        let lost = record.map(|record| self.lost_voters(&record)).unwrap_or_default();
+        let lost = record.map(|record| self.disconnected_voters(&record)).unwrap_or_default();
         let mut lost: Vec<String> = lost.into_iter().map(|node| self.name(node)).collect();
         lost.sort_unstable();
         let lost = match lost.is_empty() {
@@ -214,7 +214,7 @@ impl Router {
             false => format!(" (unreachable: {})", lost.join(", ")),
         };
         match self.without_quorum(group) {
-            Some(Reach { live, needed, replicas }) => {
+            Some(Reachability { live, needed, replicas }) => {
                 format!(
                     "{group} has no quorum: {live} of its {replicas} nodes are reachable{lost}, {needed} are needed"
                 )
@@ -224,16 +224,16 @@ impl Router {
     }
 
     /// Returns `true` if the connection to `node` is down.
-    pub fn is_apart(&self, node: NodeId) -> bool {
+    pub fn is_disconnected(&self, node: NodeId) -> bool {
         let links = self.peers.as_ref().map(Peers::links).unwrap_or_default();
         links.iter().any(|link| link.node == node && !link.up)
     }
 
     /// Returns `true` if the local replica is a follower that has had no recent contact with a leader.
-    pub fn is_silent(&self, group: GroupId) -> bool {
+    pub fn is_leader_silent(&self, group: GroupId) -> bool {
         let local = self.groups.serving(group).filter(|local| !local.leads());
         local.is_some_and(|local| {
-            let silent = SILENT.max(local.heartbeat() * 4);
+            let silent = QUORUM_TIMEOUT.max(local.heartbeat() * 4);
             local.freshness().heard.is_some_and(|ago| ago >= silent)
         })
     }
@@ -243,35 +243,35 @@ impl Router {
     /// A local leader decides from the responses of its followers; any other node decides from its connections. The
     /// catalog is not authoritative during a membership change, so a leader that receives responses always counts as
     /// having a quorum.
-    pub fn without_quorum(&self, group: GroupId) -> Option<Reach> {
+    pub fn without_quorum(&self, group: GroupId) -> Option<Reachability> {
         self.peers.as_ref()?;
         let Some(local) = self.groups.serving(group).filter(Group::leads) else {
-            return self.reach(group).filter(|reach| !reach.is_quorum());
+            return self.reachability(group).filter(|reach| !reach.is_quorum());
         };
         // Called for each entry, so the common case consults only the local replica.
-        let silence = local.quorum_silence().filter(|silence| *silence >= SILENT_AND_APART)?;
-        let reach = self.reach(group)?;
+        let silence = local.quorum_silence().filter(|silence| *silence >= DISCONNECTED_QUORUM_TIMEOUT)?;
+        let reach = self.reachability(group)?;
         // Allow for the normal gap between heartbeats.
-        let silent = SILENT.max(local.heartbeat() * 4);
+        let silent = QUORUM_TIMEOUT.max(local.heartbeat() * 4);
         if silence >= silent {
             let live = reach.live.min(local.answering(silent));
-            return Some(Reach { live, ..reach });
+            return Some(Reachability { live, ..reach });
         }
-        (!reach.is_quorum()).then_some(reach)
+        (!reach.has_quorum()).then_some(reach)
     }
 
     /// Returns the nodes to try, best first. For reads from any replica this node comes last, because the caller could
     /// not read the local replica or found it corrupt.
-    fn candidates(&self, group: GroupId, ask: Ask) -> Vec<NodeId> {
+    fn candidates(&self, group: GroupId, target: Target) -> Vec<NodeId> {
         let own = self.peers.as_ref().map(Peers::node);
         let first = match self.route(group) {
-            Route::Here(_) => own,
-            Route::There(node) => Some(node),
-            Route::Nowhere => None,
+            Route::Local(_) => own,
+            Route::Remote(node) => Some(node),
+            Route::NoLeader => None,
         };
         let mut all: Vec<NodeId> = first.into_iter().collect();
-        if ask == Ask::AnyReplica {
-            all.extend(self.others(group).into_iter().filter(|node| Some(*node) != first));
+        if target == Target::AnyReplica {
+            all.extend(self.other_nodes(group).into_iter().filter(|node| Some(*node) != first));
             all.retain(|node| Some(*node) != own);
             all.extend(own.filter(|_| self.groups.get(group).is_some()));
         }
@@ -280,61 +280,61 @@ impl Router {
 
     /// Tries one node after another until one serves the request or `timeout` expires. The request may be executed
     /// twice, so it must be idempotent.
-    pub async fn ask<T>(
+    pub async fn call<T>(
         &self,
         group: GroupId,
-        ask: Ask,
+        target: Target,
         method: PeerMethod,
         payload: Bytes,
         timeout: Duration,
         parse: impl Fn(Bytes) -> Reply<T>,
     ) -> Result<T, ReadError> {
-        self.ask_noting((group, ask), method, payload, timeout, parse, &mut false)
+        self.call_tracked((group, target), method, payload, timeout, parse, &mut false)
             .await
     }
 
     /// Like [`call`](Self::call), but sets `may_have_run` if a failed attempt may have been executed.
-    pub(super) async fn ask_noting<T>(
+    pub(super) async fn call_tracked<T>(
         &self,
-        (group, ask): (GroupId, Ask),
+        (group, target): (GroupId, Target),
         method: PeerMethod,
         payload: Bytes,
         timeout: Duration,
         parse: impl Fn(Bytes) -> Reply<T>,
-        is_lost: &mut bool,
+        may_have_run: &mut bool,
     ) -> Result<T, ReadError> {
         let Some(peers) = &self.peers else {
             return Err(ReadError::Unreachable("this node has no peers".into()));
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut last = format!("the leader of {group} is unknown");
         loop {
-            let candidates = self.candidates(group, ask);
+            let candidates = self.candidates(group, target);
             let mut damaged = 0;
             for node in &candidates {
                 let node = *node;
-                let left = timeout.saturating_sub(begun.elapsed());
+                let left = timeout.saturating_sub(started.elapsed());
                 let left = if matches!(method, PeerMethod::Positions | PeerMethod::Consumer) {
                     left
                 } else {
-                    left.min(ONE_NODE)
+                    left.min(ATTEMPT_TIMEOUT)
                 };
                 match peers.call(node, method, payload.clone(), left).await.map(&parse) {
-                    Ok(Reply::Answer(answer)) => {
-                        if ask == Ask::Leader {
-                            self.leads(group, node);
+                    Ok(Reply::Served(answer)) => {
+                        if target == Target::Leader {
+                            self.set_leader_hint(group, node);
                         }
                         return Ok(answer);
                     }
-                    Ok(Reply::Elsewhere(elsewhere)) => {
-                        let what = match ask {
-                            Ask::Leader => "lead",
-                            Ask::AnyReplica => "hold",
+                    Ok(Reply::Redirect(elsewhere)) => {
+                        let what = match target {
+                            Target::Leader => "lead",
+                            Target::AnyReplica => "hold",
                         };
                         last = format!("node {} does not {what} {group}", self.name(node));
                         self.learn_leader(group, node, &elsewhere);
                     }
-                    Ok(Reply::Nonsense) => {
+                    Ok(Reply::Malformed) => {
                         last = format!(
                             "node {} sent a response that this version cannot decode",
                             self.name(node)
@@ -342,19 +342,19 @@ impl Router {
                     }
                     Err(e) => {
                         damaged += usize::from(e.refused && e.retry == RetryClass::CannotWork);
-                        *is_lost |= e.refused || e.retry == RetryClass::MayHaveHappened;
+                        *may_have_run |= e.refused || e.retry == RetryClass::MayHaveHappened;
                         last = e.message;
-                        self.lost(group, node);
+                        self.clear_leader_hint(group, node);
                     }
                 }
             }
             if damaged > 0 && damaged == candidates.len() {
                 return Err(ReadError::DamagedEverywhere(last));
             }
-            if begun.elapsed() + READ_PAUSE >= timeout {
+            if started.elapsed() + READ_RETRY_DELAY >= timeout {
                 return Err(ReadError::Unreachable(last));
             }
-            tokio::time::sleep(READ_PAUSE).await;
+            tokio::time::sleep(READ_RETRY_DELAY).await;
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::model::schedule::{SCHEDULE, TARGET, When, value_of};
 use crate::model::subject::validate_subject;
 
 /// Minimum interval of a recurring schedule. Deadlines are checked only a few times per second.
-const EVERY_MIN_US: u64 = 1_000_000;
+const REPEAT_INTERVAL_MIN_US: u64 = 1_000_000;
 
 fn bad(why: String) -> PublishError {
     PublishError::BadMessage(why)
@@ -37,7 +37,7 @@ pub(super) fn check_no_target(record: &RecordView<'_>) -> Result<(), PublishErro
 }
 
 /// Parses the schedule of a message. `own` is the subject under which the message is stored.
-pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Wait>, PublishError> {
+pub(super) fn parse_schedule(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Wait>, PublishError> {
     let Some(value) = value_of(record.headers, SCHEDULE) else {
         return Ok(None);
     };
@@ -54,7 +54,7 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
     let (at_us, after_us) = match when {
         When::At(us) => (Some(us), 0),
         When::In(us) => (None, us),
-        When::Every(us) | When::EveryFrom { interval_us: us, .. } if us < EVERY_MIN_US => {
+        When::Every(us) | When::EveryFrom { interval_us: us, .. } if us < REPEAT_INTERVAL_MIN_US => {
             return Err(bad(format!(
                 "the header {SCHEDULE} is {text:?}; the shortest interval is `every 1s`"
             )));
@@ -85,7 +85,7 @@ pub(super) fn wait_of(stream: &StreamView, record: &RecordView<'_>, own: &str) -
 
 /// Checks that a scheduled message can be delivered: its target must be in the same shard, and it must be due before
 /// the stream's age limit removes it.
-pub(super) fn check_wait(
+pub(super) fn check_schedule(
     stream: &StreamView,
     record: &RecordView<'_>,
     own: &str,

@@ -14,7 +14,7 @@ use crate::raft::ShardHandle;
 use crate::wire::{internal as pb, v1};
 
 /// Time limit for one page. There may be millions of subjects to skip or messages to count.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One page of a shard's subjects, in ascending order.
 #[derive(Debug, Default)]
@@ -39,8 +39,8 @@ impl Broker {
             max,
         };
         let mut page = match &access.source {
-            ShardSource::Here { shared, .. } => self.subjects_here(shared, asked).await?,
-            ShardSource::There(remote) => {
+            ShardSource::Local { shared, .. } => self.subjects_local(shared, asked).await?,
+            ShardSource::Remote(remote) => {
                 let found = remote.find(pb::relay_lookup::What::Subjects(asked)).await?;
                 SubjectPage {
                     subjects: found.subjects,
@@ -55,7 +55,7 @@ impl Broker {
     }
 
     /// Like [`subjects`](Self::subjects), but reads the local replica.
-    pub(super) async fn subjects_here(
+    pub(super) async fn subjects_local(
         &self,
         shared: &Arc<ShardHandle>,
         asked: pb::RelaySubjects,
@@ -64,7 +64,7 @@ impl Broker {
             .ok()
             .filter(|_| !asked.filters.is_empty());
         let (state, shard, at) = (self.groups().state().clone(), shared.shard, shared.positions());
-        let until = Instant::now() + TIMEOUT;
+        let until = Instant::now() + PAGE_TIMEOUT;
         let count = move || {
             let found = state.subjects(shard, filters.as_ref(), &asked.after, (asked.max as usize, until));
             let (names, mut upto) = found.map_err(storage)?;
@@ -101,7 +101,7 @@ impl Broker {
         };
         let page = tokio::task::spawn_blocking(count).await;
         let page = page.map_err(|error| ReadError::Storage(error.to_string()))??;
-        self.still_here(shared)?;
+        self.ensure_still_local(shared)?;
         Ok(page)
     }
 }

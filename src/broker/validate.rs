@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::counting::{check_increment, check_room};
+use super::counting::{check_increment, check_size_with_totals};
 use super::error::PublishError;
-use super::instructions::Asked;
+use super::instructions::InstructionsBuilder;
 use super::renaming::{check_stored_subject, slot_of};
 use crate::base::clock::Clock;
 use crate::base::abbreviate_list;
@@ -27,7 +27,7 @@ pub fn message_bytes_max(stream: &StreamView) -> u64 {
 }
 
 /// Converts a parse error, distinguishing an invalid message in a well-formed batch from a malformed batch.
-fn unreadable(batch: &Bytes, e: BatchError) -> PublishError {
+fn map_parse_error(batch: &Bytes, e: BatchError) -> PublishError {
     if let BatchError::Record { error, .. } = &e {
         // A length that exceeds the whole body means that the batch is malformed.
         let body = BatchHeader::peek(batch).map_or(0, |header| header.body_bytes as usize);
@@ -77,16 +77,16 @@ pub fn validate_batch(
             current: stream.map.epoch(),
         }));
     }
-    let view = BatchView::parse(batch.clone()).map_err(|e| unreadable(batch, e))?;
+    let view = BatchView::parse(batch.clone()).map_err(|e| map_parse_error(batch, e))?;
     let sharded = stream.shards.len() > 1;
     let max = message_bytes_max(stream);
     // Consecutive records usually share a subject, which needs to be checked only once.
     let mut checked = "";
     let mut wrong: Option<BatchFault> = None;
-    let mut asked = Asked::default();
+    let mut instructions = InstructionsBuilder::default();
     for record in view.records() {
-        let record = record.map_err(|e| unreadable(batch, e))?;
-        match check_record(stream, &record, max, checked).and_then(|()| asked.add(stream, &record, clock)) {
+        let record = record.map_err(|e| map_parse_error(batch, e))?;
+        match check_record(stream, &record, max, checked).and_then(|()| instructions.add(stream, &record, clock)) {
             Ok(()) => checked = record.subject,
             Err(error) => {
                 let fault = wrong.get_or_insert_with(|| error.into());
@@ -107,8 +107,8 @@ pub fn validate_batch(
             }
         }
     }
-    check_room(stream, batch)?;
-    wrong.map_or(Ok(asked.instructions()), Err)
+    check_size_with_totals(stream, batch)?;
+    wrong.map_or(Ok(instructions.instructions()), Err)
 }
 
 /// Checks that the stream accepts a record. `checked` is a subject that has already passed validation.

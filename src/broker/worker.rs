@@ -44,13 +44,13 @@ use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use self::given_up::GivenUp;
+use self::given_up::UnknownOutcomes;
 use self::linger::Linger;
 use super::counts::BrokerMetrics;
 use super::error::PublishError;
-use super::hop::{EntryOutcome, call_failed, pause, relayed};
-use super::ingest::{Closed, Item, ReplyTo, is_query};
-use super::route::{DISK_LOOK, Route, Router};
+use super::hop::{EntryOutcome, call_failed, wait_for_route, forwarded_outcome};
+use super::ingest::{ClosedProducers, Item, ReplyTo, is_query};
+use super::route::{DISK_POLL_INTERVAL, Route, Router};
 use crate::base::RetryClass;
 use crate::base::budget::BytePermit;
 use crate::base::clock::Clock;
@@ -62,44 +62,44 @@ use crate::raft::{Applied, Group, OnTheWay, Pending, ProposeError};
 use crate::wire::internal as pb;
 
 /// Time that a batch waits for a leader to accept it.
-const ELECTION: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a batch waits if the group has no quorum. Clients are promised a response within two seconds.
-const NO_QUORUM: Duration = Duration::from_millis(1_700);
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(1_700);
 /// Time to wait for the response to a forwarded entry. After that, its batches are resent or fail with an unknown
 /// outcome.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for a forwarded entry to be written to the peer connection.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The shorter send timeout for a connection that is known to be down, because other batches wait behind this one.
-const LEAVE_TIMEOUT_APART: Duration = Duration::from_millis(200);
+const DISCONNECTED_SEND_TIMEOUT: Duration = Duration::from_millis(200);
 /// Initial delay between attempts. It doubles up to [`RETRY_DELAY_MAX`], and a new leader ends it early.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Time to wait for the new group to adopt a sealed shard before trying the old group again.
-const ADOPTION: Duration = Duration::from_secs(1);
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which in-flight entries are checked for progress.
-const LOOK: Duration = Duration::from_millis(200);
+const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A batch that the worker has taken from the mailbox.
-struct Waiting {
+struct PendingBatch {
     item: pb::PublishItem,
     submitted: std::time::Instant,
     /// `None` once the response has been sent.
     reply: Option<(ReplyTo, BytePermit)>,
     relayed: bool,
     /// See [`Item::deadline`].
-    until: Option<std::time::Instant>,
+    deadline: Option<std::time::Instant>,
     /// The item is a query from a resuming producer, not a batch.
     is_query: bool,
     /// An earlier attempt may have stored the batch.
     uncertain: bool,
     /// The batch was forwarded without a response, so the other node may still store it later.
-    astray: bool,
+    may_be_in_transit: bool,
     /// Estimated work of applying the batch. Set when it is added to an entry.
     work: u32,
 }
 
-impl Waiting {
+impl PendingBatch {
     /// Returns the producer stamp of a batch that a client sent to this node, or `None` for forwarded batches and
     /// queries.
     fn stamp(&self) -> Option<&pb::ProducerStamp> {
@@ -117,7 +117,7 @@ impl Waiting {
     fn within_us(&self) -> u64 {
         let left = |until: std::time::Instant| until.saturating_duration_since(std::time::Instant::now());
         let micros = |until| u64::try_from(left(until).as_micros()).unwrap_or(u64::MAX);
-        self.until.map_or(0, |until| micros(until).max(1))
+        self.deadline.map_or(0, |until| micros(until).max(1))
     }
 
     fn producer(&self) -> Option<(u64, u64)> {
@@ -125,7 +125,7 @@ impl Waiting {
     }
 }
 
-impl From<Item> for Waiting {
+impl From<Item> for PendingBatch {
     fn from(item: Item) -> Self {
         Self {
             is_query: is_query(item.producer.as_ref()),
@@ -137,27 +137,27 @@ impl From<Item> for Waiting {
                 stream_revision: item.stream_revision.get(),
                 closed: Vec::new(),
                 source: item.source,
-                divisible: item.wishes.divisible,
-                atomic: item.wishes.atomic,
-                increments: item.wishes.increments,
-                instructions: item.wishes.instructions,
+                divisible: item.options.divisible,
+                atomic: item.options.atomic,
+                increments: item.options.increments,
+                instructions: item.options.instructions,
                 waited: None,
-                work: item.wishes.work,
+                work: item.options.work,
             },
             submitted: item.reply.submitted,
             reply: Some((item.reply, item.permit)),
             relayed: item.relayed,
-            until: item.until,
+            deadline: item.deadline,
             uncertain: false,
-            astray: false,
+            may_be_in_transit: false,
             work: 0,
         }
     }
 }
 
 enum Sent {
-    Here(Pending),
-    There(BoxFuture<'static, EntryOutcome>),
+    Local(Pending),
+    Remote(BoxFuture<'static, EntryOutcome>),
 }
 
 struct InFlight {
@@ -166,36 +166,36 @@ struct InFlight {
     to: Option<NodeId>,
     sent: Sent,
     /// The entry was proposed or sent, so it may be in the log.
-    left: bool,
+    was_sent: bool,
     since: Instant,
-    waiting: Vec<Waiting>,
+    batches: Vec<PendingBatch>,
     /// Tells the shard's consumers that a publish is in flight.
-    _coming: Option<OnTheWay>,
+    _in_flight: Option<OnTheWay>,
 }
 
 pub(super) struct Worker {
     shard: ShardId,
     /// The group to use if the shard is not in this node's view of the catalog, for example right after startup.
-    first_group: GroupId,
+    fallback_group: GroupId,
     router: Arc<Router>,
     clock: Clock,
     metrics: Arc<BrokerMetrics>,
     inbox: Receiver<Item>,
     in_flight: VecDeque<InFlight>,
     /// Batches to resend, in order, once nothing is in flight.
-    failed: VecDeque<Waiting>,
+    failed: VecDeque<PendingBatch>,
     /// Batches to send before those in the mailbox.
-    again: VecDeque<Waiting>,
+    retries: VecDeque<PendingBatch>,
     /// Nothing is sent before this time.
     resume: Option<Instant>,
     /// Nothing is sent until this group has adopted the shard.
     target: Option<GroupId>,
-    pause: Duration,
+    retry_delay: Duration,
     /// Number of consecutive checks that found the leader or quorum unreachable.
-    lost_looks: u32,
-    given_up: GivenUp,
+    failed_checks: u32,
+    unknown_outcomes: UnknownOutcomes,
     linger: Linger,
-    closed: Closed,
+    closed: ClosedProducers,
 }
 
 impl Worker {
@@ -206,51 +206,51 @@ impl Worker {
         clock: Clock,
         metrics: Arc<BrokerMetrics>,
         inbox: Receiver<Item>,
-        closed: Closed,
+        closed: ClosedProducers,
     ) -> Self {
         Self {
             shard,
-            first_group,
+            fallback_group: first_group,
             router,
             clock,
             metrics,
             inbox,
             in_flight: VecDeque::new(),
             failed: VecDeque::new(),
-            again: VecDeque::new(),
+            retries: VecDeque::new(),
             resume: None,
             target: None,
-            pause: PAUSE_MIN,
-            lost_looks: 0,
-            given_up: GivenUp::default(),
+            retry_delay: RETRY_DELAY_MIN,
+            failed_checks: 0,
+            unknown_outcomes: UnknownOutcomes::default(),
             linger: Linger::default(),
             closed,
         }
     }
 
     fn group(&self) -> GroupId {
-        self.router.view.owner_of(self.shard).unwrap_or(self.first_group)
+        self.router.view.owner_of(self.shard).unwrap_or(self.fallback_group)
     }
 
     pub async fn run(mut self, token: CancellationToken) {
         let alone = self.router.peers.is_none();
-        let mut look = tokio::time::interval(LOOK);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut progress_check = tokio::time::interval(PROGRESS_CHECK_INTERVAL);
+        progress_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             if self.in_flight.is_empty() {
                 while let Some(waiting) = self.failed.pop_back() {
-                    self.again.push_front(waiting);
+                    self.retries.push_front(waiting);
                 }
             }
             let group = self.group();
             let waits_for_disk = self.router.waits_for_disk(group);
-            let gathers = self
+            let linger_until = self
                 .in_flight
                 .back()
                 .and_then(|_| self.linger.waits_until(Instant::now()));
-            let full = waits_for_disk || gathers.is_some() || self.is_pipeline_full();
+            let full = waits_for_disk || linger_until.is_some() || self.is_pipeline_full();
             let held = self.resume.is_some();
-            if !full && !held && !self.again.is_empty() {
+            if !full && !held && !self.retries.is_empty() {
                 self.send(None).await;
                 if token.is_cancelled() {
                     break;
@@ -260,52 +260,52 @@ impl Worker {
             let settled = self.in_flight.is_empty();
             tokio::select! {
                 biased;
-                (waiting, group, answer) = answer(&mut self.in_flight) => self.finish(waiting, group, answer),
+                (waiting, group, answer) = next_outcome(&mut self.in_flight) => self.finish(waiting, group, answer),
                 item = self.inbox.recv(), if !full && !held => match item {
                     Some(item) => self.send(Some(item.into())).await,
                     None => break,
                 },
-                () = pause(&self.router, self.shard, group, self.target, self.resume), if held && settled => {
+                () = wait_for_route(&self.router, self.shard, group, self.target, self.resume), if held && settled => {
                     self.resume = None;
                     self.target = None;
                 }
-                _ = look.tick(), if !alone && !settled => self.look(),
-                () = async { tokio::time::sleep(DISK_LOOK).await }, if waits_for_disk => {}
-                () = async { tokio::time::sleep_until(gathers.unwrap_or_else(Instant::now)).await }, if gathers.is_some() => {}
+                _ = progress_check.tick(), if !alone && !settled => self.check_progress(),
+                () = async { tokio::time::sleep(DISK_POLL_INTERVAL).await }, if waits_for_disk => {}
+                () = async { tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)).await }, if linger_until.is_some() => {}
                 () = token.cancelled() => break,
             }
         }
         // Fail the queued batches as not stored, and wait for the outcome of those in flight.
         self.inbox.close();
         while let Ok(Some(item)) = self.inbox.try_recv() {
-            self.conclude(item.into(), Err(PublishError::Stopping));
+            self.complete(item.into(), Err(PublishError::Stopping));
         }
-        for waiting in std::mem::take(&mut self.again) {
-            self.conclude(waiting, Err(PublishError::Stopping));
+        for waiting in std::mem::take(&mut self.retries) {
+            self.complete(waiting, Err(PublishError::Stopping));
         }
         while !self.in_flight.is_empty() {
-            let (waiting, group, answer) = answer(&mut self.in_flight).await;
+            let (waiting, group, answer) = next_outcome(&mut self.in_flight).await;
             self.finish(waiting, group, answer);
         }
         for waiting in std::mem::take(&mut self.failed) {
-            self.conclude(waiting, Err(PublishError::Stopping));
+            self.complete(waiting, Err(PublishError::Stopping));
         }
     }
 
     /// Returns the next batch to send, retries first.
-    fn next(&mut self) -> Option<Waiting> {
-        let again = self.again.pop_front();
-        again.or_else(|| self.inbox.try_recv().ok().flatten().map(Waiting::from))
+    fn next(&mut self) -> Option<PendingBatch> {
+        let again = self.retries.pop_front();
+        again.or_else(|| self.inbox.try_recv().ok().flatten().map(PendingBatch::from))
     }
 
     /// Returns `true` if the batch's producer must first resend an earlier batch.
-    fn is_behind(&self, waiting: &Waiting) -> bool {
-        waiting.stamp().is_some_and(|stamp| self.given_up.is_behind(stamp))
+    fn is_blocked(&self, waiting: &PendingBatch) -> bool {
+        waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.is_blocked(stamp))
     }
 
     /// Prepares a batch for sending. If its outcome was unknown before, it may be stored regardless of this attempt.
-    fn taken(&mut self, mut waiting: Waiting) -> Waiting {
-        let was_unknown = waiting.stamp().is_some_and(|stamp| self.given_up.take(stamp));
+    fn begin_attempt(&mut self, mut waiting: PendingBatch) -> PendingBatch {
+        let was_unknown = waiting.stamp().is_some_and(|stamp| self.unknown_outcomes.take(stamp));
         waiting.uncertain |= was_unknown;
         waiting
     }
@@ -316,36 +316,36 @@ impl Worker {
     }
 
     /// Builds and sends one entry. `first` must be `None` if there are retries.
-    async fn send(&mut self, first: Option<Waiting>) {
+    async fn send(&mut self, first: Option<PendingBatch>) {
         let group = self.group();
-        let waiting = self.gather(first);
+        let waiting = self.build_entry(first);
         if waiting.is_empty() {
             return;
         }
         match self.router.route(group) {
             // Do not propose without a quorum. The batch then is certainly not stored, and is retried if the quorum
             // recovers.
-            Route::Here(replica) if self.router.without_quorum(group).is_some() => {
-                self.failed_to_leave(waiting, replica.id, self.no_leader());
+            Route::Local(replica) if self.router.without_quorum(group).is_some() => {
+                self.enqueue_send_failure(waiting, replica.id, self.no_leader());
             }
-            Route::Here(replica) => self.propose(&replica, waiting).await,
-            Route::There(node) => {
-                let own = self.not_for_others(waiting);
+            Route::Local(replica) => self.propose(&replica, waiting).await,
+            Route::Remote(node) => {
+                let own = self.reject_forwarded(waiting);
                 if let Some(peers) = self.router.peers.clone().filter(|_| !own.is_empty()) {
                     self.relay(&peers, node, group, own).await;
                 }
             }
-            Route::Nowhere => {
-                let own = self.not_for_others(waiting);
+            Route::NoLeader => {
+                let own = self.reject_forwarded(waiting);
                 if !own.is_empty() {
-                    self.failed_to_leave(own, group, self.no_leader());
+                    self.enqueue_send_failure(own, group, self.no_leader());
                 }
             }
         }
     }
 
     /// Fails the batches that other nodes forwarded, because a batch is forwarded at most once. Returns the rest.
-    fn not_for_others(&mut self, waiting: Vec<Waiting>) -> Vec<Waiting> {
+    fn reject_forwarded(&mut self, waiting: Vec<PendingBatch>) -> Vec<PendingBatch> {
         let (relayed, own): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|w| w.relayed);
         let group = self.group();
         for waiting in relayed {
@@ -354,13 +354,13 @@ impl Worker {
                 .groups
                 .get(group)
                 .and_then(|g| g.watch_leader().borrow().leader);
-            self.conclude(waiting, Err(ProposeError::NotLeader { group, leader }.into()));
+            self.complete(waiting, Err(ProposeError::NotLeader { group, leader }.into()));
         }
         own
     }
 
     /// Converts batches to the items of an entry. The first item also carries the closed producers.
-    fn items_of(&self, waiting: &mut [Waiting]) -> Vec<pb::PublishItem> {
+    fn items_of(&self, waiting: &mut [PendingBatch]) -> Vec<pb::PublishItem> {
         let mut items: Vec<_> = waiting.iter_mut().map(|w| std::mem::take(&mut w.item)).collect();
         if let Some(first) = items.first_mut() {
             first.closed.extend(self.closed.take());
@@ -368,7 +368,7 @@ impl Worker {
         items
     }
 
-    async fn propose(&mut self, replica: &Group, mut waiting: Vec<Waiting>) {
+    async fn propose(&mut self, replica: &Group, mut waiting: Vec<PendingBatch>) {
         let items = self.items_of(&mut waiting);
         self.metrics
             .entry(items.len(), items.iter().map(|i| i.batch.len()).sum());
@@ -397,95 +397,95 @@ impl Worker {
             Ok(pending) => self.in_flight.push_back(InFlight {
                 group: replica.id,
                 to: None,
-                sent: Sent::Here(pending),
-                left: true,
+                sent: Sent::Local(pending),
+                was_sent: true,
                 since: Instant::now(),
-                waiting,
-                _coming: here.map(|shared| shared.coming.begin()),
+                batches: waiting,
+                _in_flight: here.map(|shared| shared.coming.begin()),
             }),
-            Err(e) => self.failed_to_leave(waiting, replica.id, e.into()),
+            Err(e) => self.enqueue_send_failure(waiting, replica.id, e.into()),
         }
     }
 
-    async fn relay(&mut self, peers: &Peers, node: NodeId, group: GroupId, mut waiting: Vec<Waiting>) {
+    async fn relay(&mut self, peers: &Peers, node: NodeId, group: GroupId, mut waiting: Vec<PendingBatch>) {
         let items = self.items_of(&mut waiting);
         let call = pb::RelayPublish {
             group_id: group.get(),
             shard_id: self.shard.get(),
             items,
             feature_level: self.router.view.feature_level(),
-            within_us: waiting.iter().map(Waiting::within_us).collect(),
+            within_us: waiting.iter().map(PendingBatch::within_us).collect(),
         };
         let payload = call.encode_to_vec().into();
         for (waiting, item) in waiting.iter_mut().zip(call.items) {
             waiting.item = item;
         }
         let method = crate::raft::transport::PeerMethod::Publish;
-        let leaving = peers.begin_call(node, method, payload, RELAY_TIMEOUT);
+        let sending = peers.begin_call(node, method, payload, RELAY_TIMEOUT);
         let router = self.router.clone();
         let timeout = match router.is_apart(node) {
-            true => LEAVE_TIMEOUT_APART,
-            false => LEAVE_TIMEOUT,
+            true => DISCONNECTED_SEND_TIMEOUT,
+            false => SEND_TIMEOUT,
         };
-        match tokio::time::timeout(timeout, leaving).await {
+        match tokio::time::timeout(timeout, sending).await {
             Ok(Ok(call)) => {
-                let answer = async move { relayed(&router, node, group, call.answer().await) };
+                let answer = async move { forwarded_outcome(&router, node, group, call.answer().await) };
                 self.in_flight.push_back(InFlight {
                     group,
                     to: Some(node),
-                    sent: Sent::There(answer.boxed()),
-                    left: true,
+                    sent: Sent::Remote(answer.boxed()),
+                    was_sent: true,
                     since: Instant::now(),
-                    waiting,
-                    _coming: None,
+                    batches: waiting,
+                    _in_flight: None,
                 });
             }
-            Ok(Err(e)) => self.failed_to_leave(waiting, group, call_failed(&router, node, group, &e)),
+            Ok(Err(e)) => self.enqueue_send_failure(waiting, group, call_failed(&router, node, group, &e)),
             Err(_) => {
                 let stopped = ProposeError::NotLeader { group, leader: None };
-                self.failed_to_leave(waiting, group, stopped.into());
+                self.enqueue_send_failure(waiting, group, stopped.into());
             }
         }
     }
 
     /// Queues the failure of an entry that could not be sent, so that responses stay in order.
-    fn failed_to_leave(&mut self, waiting: Vec<Waiting>, group: GroupId, error: PublishError) {
+    fn enqueue_send_failure(&mut self, waiting: Vec<PendingBatch>, group: GroupId, error: PublishError) {
         self.in_flight.push_back(InFlight {
             group,
             to: None,
-            left: error.retry_class() == RetryClass::MayHaveHappened,
-            sent: Sent::There(std::future::ready(EntryOutcome::All(error)).boxed()),
+            was_sent: error.retry_class() == RetryClass::MayHaveHappened,
+            sent: Sent::Remote(std::future::ready(EntryOutcome::All(error)).boxed()),
             since: Instant::now(),
-            waiting,
-            _coming: None,
+            batches: waiting,
+            _in_flight: None,
         });
     }
 
-    fn finish(&mut self, waiting: Vec<Waiting>, group: GroupId, answer: EntryOutcome) {
-        match answer {
+    fn finish(&mut self, waiting: Vec<PendingBatch>, group: GroupId, result: EntryOutcome) {
+        match result {
             EntryOutcome::Each(outcomes) => {
                 let mut outcomes = outcomes.into_iter();
                 for waiting in waiting {
                     let outcome = outcomes.next();
                     let outcome = outcome.unwrap_or_else(|| Err(ProposeError::Unknown { group }.into()));
-                    self.settle(waiting, outcome);
+                    self.handle_outcome(waiting, outcome);
                 }
             }
             EntryOutcome::All(error) => {
                 for waiting in waiting {
-                    self.settle(waiting, Err(error.clone()));
+                    self.handle_outcome(waiting, Err(error.clone()));
                 }
             }
-            EntryOutcome::Lost(error) => {
+            EntryOutcome::NoResponse(error) => {
                 for mut waiting in waiting {
                     waiting.astray = true;
-                    self.settle(waiting, Err(error.clone()));
+                    self.handle_outcome(waiting, Err(error.clone()));
                 }
             }
             EntryOutcome::NoShard => {
-                let error = self.without_shard();
+                let error = self.missing_shard_error();
                 for waiting in waiting {
-                    self.settle(waiting, Err(error.clone()));
+                    self.handle_outcome(waiting, Err(error.clone()));
                 }
             }
         }
@@ -494,11 +494,11 @@ impl Worker {
         self.target = self.target.filter(|target| !self.failed.is_empty() && *target != group);
         if !self.failed.is_empty() && self.resume.is_none() {
             let pause = match self.target {
-                Some(target) if target != self.group() => ADOPTION,
+                Some(target) if target != self.group() => ADOPTION_TIMEOUT,
                 Some(_) => Duration::ZERO,
                 None => {
-                    let pause = self.pause;
-                    self.pause = (pause * 2).min(PAUSE_MAX);
+                    let pause = self.retry_delay;
+                    self.retry_delay = (pause * 2).min(RETRY_DELAY_MAX);
                     pause
                 }
             };
@@ -507,7 +507,7 @@ impl Worker {
     }
 
     /// Returns the error for a shard that its group does not have: it was either moved or removed.
-    fn without_shard(&self) -> PublishError {
+    fn missing_shard_error(&self) -> PublishError {
         let view = &self.router.view;
         match view.owner_of(self.shard).filter(|_| view.is_in_use(self.shard)) {
             Some(to) => PublishError::Moved { to },
@@ -517,13 +517,13 @@ impl Worker {
 }
 
 /// Waits for the outcome of the oldest in-flight entry. Never completes if there is none.
-async fn answer(in_flight: &mut VecDeque<InFlight>) -> (Vec<Waiting>, GroupId, EntryOutcome) {
+async fn next_outcome(in_flight: &mut VecDeque<InFlight>) -> (Vec<PendingBatch>, GroupId, EntryOutcome) {
     let Some(front) = in_flight.front_mut() else {
         return std::future::pending().await;
     };
     // Cancel safety: the entry is removed from the queue only after the await completes.
     let answer = match &mut front.sent {
-        Sent::Here(pending) => match pending.wait().await {
+        Sent::Local(pending) => match pending.wait().await {
             Ok((_, _, Applied::Command(GroupOutcome::Published(outcomes)))) => {
                 EntryOutcome::Each(outcomes.into_iter().map(Ok).collect())
             }
@@ -533,7 +533,7 @@ async fn answer(in_flight: &mut VecDeque<InFlight>) -> (Vec<Waiting>, GroupId, E
             Ok((_, _, Applied::Command(_) | Applied::Done)) => EntryOutcome::All(PublishError::Removed),
             Err(e) => EntryOutcome::All(e.into()),
         },
-        Sent::There(answer) => answer.await,
+        Sent::Remote(answer) => answer.await,
     };
     match in_flight.pop_front() {
         Some(front) => (front.waiting, front.group, answer),

@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::Gateway;
 use crate::base::reason;
-use crate::broker::copy::{Part, PartReader, stored_count};
+use crate::broker::copy::{ShardChunk, ChunkReader, stored_count};
 use crate::broker::error::ReadError;
 use crate::broker::lookup::Consistency;
 use crate::broker::{Broker, ShardAccess};
@@ -41,7 +41,7 @@ struct Removed {
 struct Feed {
     broker: Arc<Broker>,
     access: ShardAccess,
-    parts: PartReader,
+    parts: ChunkReader,
     /// The first frame, until it is sent.
     first: Option<pb::FollowFrame>,
     /// The follower's tail after the frames sent so far.
@@ -154,8 +154,8 @@ fn check_not_taken_over(stream: &StreamView) -> Result<(), Refusal> {
 
 impl Feed {
     /// Builds the frame for `part`. Includes the pending deletions if the follower has caught up far enough.
-    fn frame(&mut self, part: Part, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
-        let Part {
+    fn frame(&mut self, part: ShardChunk, deleted: Vec<pb::DeletedRecords>) -> pb::FollowFrame {
+        let ShardChunk {
             batches,
             epochs,
             at,
@@ -177,7 +177,7 @@ impl Feed {
         }
         let removed = self.removed.take_if(|removed| removed.tail <= self.sent);
         self.floor = removed.as_ref().map_or(self.floor, |removed| removed.floor);
-        let (gathered, gathered_at) = self.parts.gathered();
+        let (gathered, gathered_at) = self.parts.source_progress();
         pb::FollowFrame {
             batches,
             deleted: removed.map(|removed| removed.deleted).unwrap_or_default(),

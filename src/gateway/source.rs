@@ -22,7 +22,7 @@ use super::gather::{Distributor, Skipped};
 use super::liveness::RemoteFeed;
 use crate::base::Tasks;
 use crate::broker::ShardAccess;
-use crate::broker::copy::PartReader;
+use crate::broker::copy::ChunkReader;
 use crate::broker::lookup::Consistency;
 use crate::control::operations::Links as _;
 use crate::control::view::StreamView;
@@ -86,7 +86,7 @@ struct Part {
 /// A reader of a local or remote source shard.
 enum Feed {
     /// The token is cancelled when the source stream is removed or quarantined.
-    Here(PartReader, CancellationToken),
+    Here(ChunkReader, CancellationToken),
     There(RemoteFeed),
 }
 

@@ -89,7 +89,7 @@ impl Confirm {
             leaders.await?;
             match asked.elapsed() <= ANSWERED_IN {
                 true => Ok(()),
-                false => Err(ReadError::Left),
+                false => Err(ReadError::ReplicaUnavailable),
             }
         }));
     }

@@ -12,7 +12,7 @@ use super::{Refusal, Service};
 use crate::base::budget::BytePermit;
 use crate::base::{RetryClass, reason};
 use crate::broker::ShardAccess;
-use crate::broker::get::{Found, Wanted};
+use crate::broker::get::{FoundMessage, MessageSelector};
 use crate::broker::lookup::Consistency;
 use crate::control::view::StreamView;
 use crate::model::{Sequence, TimeUs};
@@ -126,7 +126,7 @@ impl Service {
         shards.sort_by_key(|(_, places, _)| places.first().copied());
         let shards = shards.into_iter().map(async |(access, places, wanted)| {
             let share = ANSWER_BYTES / request.messages.len() * places.len();
-            let (shard, wanted): (_, Arc<[Wanted]>) = (access.place.shard, wanted.into());
+            let (shard, wanted): (_, Arc<[MessageSelector]>) = (access.place.shard, wanted.into());
             let found = self.broker.get_many(&stream, &access, wanted, share, consistency).await;
             let found = found.map_err(|error| self.broker.record_damage(shard, error))?;
             let results = places.into_iter().zip(found).map(|(at, found)| {
@@ -160,35 +160,35 @@ impl Service {
     }
 
     /// Converts a selector, and resolves the shard that it refers to.
-    fn wanted(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, Wanted), Refusal> {
+    fn wanted(&self, stream: &StreamView, by: &By) -> Result<(ShardAccess, MessageSelector), Refusal> {
         let broker = &self.broker;
         Ok(match by {
             By::Sequence(by) => (
                 broker.shard(stream, by.shard)?,
-                Wanted::Sequence(Sequence::new(by.sequence)),
+                MessageSelector::Sequence(Sequence::new(by.sequence)),
             ),
             By::LastBySubject(by) => (
                 broker.shard_of_subject(stream, &by.subject)?,
-                Wanted::LastBySubject(by.subject.clone()),
+                MessageSelector::LastBySubject(by.subject.clone()),
             ),
             By::FirstAtTime(by) => (
                 broker.shard(stream, by.shard)?,
-                Wanted::FirstAt(TimeUs::new(by.time_us)),
+                MessageSelector::FirstAt(TimeUs::new(by.time_us)),
             ),
             By::NextBySubject(by) => {
                 let filter = filters_of(std::slice::from_ref(&by.subject))?;
-                let wanted = Wanted::Next(Sequence::new(by.sequence), filter);
+                let wanted = MessageSelector::Next(Sequence::new(by.sequence), filter);
                 (broker.shard(stream, by.shard)?, wanted)
             }
         })
     }
 }
 
-fn stored(found: Found) -> v1::StoredMessage {
+fn stored(found: FoundMessage) -> v1::StoredMessage {
     message_of(found.shard, found.sequence, found.append_time, found.record)
 }
 
-fn present(found: Found) -> v1::GetResult {
+fn present(found: FoundMessage) -> v1::GetResult {
     v1::GetResult {
         result: Some(get_result::Result::Message(stored(found))),
     }

@@ -14,8 +14,8 @@ use crate::base::budget::BytePermit;
 use crate::base::reason;
 use crate::broker::counting::increments;
 use crate::broker::error::PublishError;
-use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, Wishes, work};
-use crate::broker::renaming::{expectation_of, renamed, slot_of};
+use crate::broker::ingest::{Ingest, Item, Outcome, ReplyTo, Reservation, BatchOptions, work};
+use crate::broker::renaming::{transform_expectation, transform_batch, slot_of};
 use crate::broker::validate::{check_subject, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
@@ -224,12 +224,12 @@ impl Service {
                 }
             })?;
             let expect = expect
-                .map(|expect| expectation_of(stream, &batch, expect))
+                .map(|expect| transform_expectation(stream, &batch, expect))
                 .transpose()?;
             if let Some(expect) = &expect {
                 broker.check_expectation(stream, part.shard, expect)?;
             }
-            let batch = renamed(stream, &batch)?.unwrap_or(batch);
+            let batch = transform_batch(stream, &batch)?.unwrap_or(batch);
             ready.push(Ready {
                 permit: self.permit(batch.len())?,
                 ingest: broker.ingest(&access),
@@ -266,7 +266,7 @@ impl Service {
                 expect: part.expect,
                 stream_revision,
                 source: None,
-                wishes: Wishes {
+                options: BatchOptions {
                     divisible: false,
                     atomic: request.atomic,
                     increments: part.increments,
@@ -275,7 +275,7 @@ impl Service {
                 },
                 permit: part.permit,
                 relayed: false,
-                until,
+                deadline: until,
                 reply: ReplyTo {
                     tag,
                     submitted,

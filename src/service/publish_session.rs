@@ -23,8 +23,8 @@ use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::counting::increments;
 use crate::broker::error::{PublishError, StreamError};
-use crate::broker::ingest::{Item, Outcome, ReplyTo, Wishes, work};
-use crate::broker::renaming::{expectation_of, renamed};
+use crate::broker::ingest::{Item, Outcome, ReplyTo, BatchOptions, work};
+use crate::broker::renaming::{transform_expectation, transform_batch};
 use crate::broker::validate::{is_larger_than_stream, validate_batch};
 use crate::control::view::StreamView;
 use crate::machine::{self, ItemOutcome};
@@ -343,7 +343,7 @@ impl Session {
                 .needs_version_2("a publish that expects several subjects")?;
         }
         let expect = batch.expect.as_ref();
-        let expect = expect.map(|expect| expectation_of(&self.stream, &batch.batch, expect));
+        let expect = expect.map(|expect| transform_expectation(&self.stream, &batch.batch, expect));
         let expect = expect.transpose()?;
         if let Some(expect) = &expect {
             broker.check_expectation(&self.stream, batch.shard, expect)?;
@@ -354,7 +354,7 @@ impl Session {
                 "producer sequences start at 1 for each shard",
             ));
         }
-        let renamed = renamed(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
+        let renamed = transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
             // The transform made the batch too large. Ask the client to split it.
             true => PublishError::Refused(machine::Refusal::StreamFull),
             false => error,
@@ -397,7 +397,7 @@ impl Session {
             .ok_or(PublishError::Overloaded {
                 what: "memory for publishes",
             })?;
-        let wishes = Wishes {
+        let wishes = BatchOptions {
             divisible: batch.divisible,
             atomic: false,
             increments: increments(&self.stream, &batch.batch),
@@ -422,10 +422,10 @@ impl Session {
                 expect: batch.expect,
                 stream_revision: self.stream.revision,
                 source: None,
-                wishes,
+                options: wishes,
                 permit,
                 relayed: false,
-                until: None,
+                deadline: None,
                 reply: ReplyTo {
                     tag,
                     submitted: self.received,

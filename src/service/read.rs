@@ -269,7 +269,7 @@ impl Service {
             }
             page.fill(broker, &mut readers, Instant::now() + FETCH_SCAN).await?;
             for (_, reader) in &mut readers {
-                reader.settle().await;
+                reader.sync_tail().await;
             }
             caught_up = has_all(&readers);
             if !page.messages.is_empty() || !caught_up || Instant::now() >= deadline {
@@ -277,7 +277,7 @@ impl Service {
             }
             memory = None;
             for (_, reader) in &mut readers {
-                reader.forget_ahead();
+                reader.drop_read_ahead();
             }
             let mut changes: FuturesUnordered<_> = readers.iter_mut().map(|(_, r)| r.changed()).collect();
             let mut draining = self.draining.clone();
@@ -319,7 +319,7 @@ impl Service {
         if let Some(memory) = &mut memory {
             let bytes = answer.encoded_len();
             self.fit(memory, bytes)?;
-            broker.metrics().read(read, bytes as u64);
+            broker.metrics().record_read(read, bytes as u64);
         }
         Ok((answer, memory))
     }
@@ -446,11 +446,11 @@ impl Page {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::reader::tests::Lab;
+    use crate::broker::reader::tests::TestBroker;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_page_ends_in_time_where_the_filter_lets_nothing_through() {
-        let lab = Lab::start(1 << 20).await;
+        let lab = TestBroker::start(1 << 20).await;
         // More batches than one step examines.
         for _ in 0..300 {
             lab.publish(&["a"], 0).await;
@@ -469,6 +469,6 @@ mod tests {
         let later = Instant::now() + Duration::from_secs(60);
         assert!(page.fill(broker, &mut readers, later).await.is_ok());
         assert_eq!(page.messages[0].sequence, 301);
-        lab.end().await;
+        lab.shutdown().await;
     }
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mainstem::base::{Alarms, ByteBudget, Clock, RetryClass, Tasks};
 use mainstem::broker::error::{PublishError, ReadError};
-use mainstem::broker::get::Wanted;
-use mainstem::broker::ingest::{Item, Outcome, ReplyTo, Wishes};
+use mainstem::broker::get::MessageSelector;
+use mainstem::broker::ingest::{Item, Outcome, ReplyTo, BatchOptions};
 use mainstem::broker::lookup::{Consistency, Start};
 use mainstem::broker::reader::Step;
 use mainstem::broker::{Broker, ShardAccess};
@@ -119,10 +119,10 @@ impl Plane {
             producer: None,
             expect: None,
             source: None,
-            wishes: Wishes::default(),
+            options: BatchOptions::default(),
             stream_revision: self.stream().revision,
             relayed: false,
-            until: None,
+            deadline: None,
             reply: ReplyTo {
                 tag,
                 submitted: Instant::now(),
@@ -296,20 +296,20 @@ async fn every_node_publishes_and_sees_at_once_what_was_acknowledged_elsewhere()
         let reader = planes_ref[(n as usize + 1 + n as usize / 4) % planes_ref.len()];
         let stream = reader.stream();
         let access = reader.broker.shard(&stream, 0).unwrap();
-        let get = async |wanted: Wanted| {
+        let get = async |wanted: MessageSelector| {
             let now = Consistency::Linearizable;
             steady(|| reader.broker.get(&stream, &access, wanted.clone(), now)).await
         };
-        let found = get(Wanted::Sequence(sequence)).await.unwrap();
+        let found = get(MessageSelector::Sequence(sequence)).await.unwrap();
         assert_eq!(found.record.payload, text(n));
         let subject = ["a.b", "a.c", "d"][(n % 3) as usize];
-        let newest = get(Wanted::LastBySubject(subject.into())).await.unwrap();
+        let newest = get(MessageSelector::LastBySubject(subject.into())).await.unwrap();
         assert_eq!((newest.sequence, newest.record.payload), (sequence, text(n).into()));
-        let timed = get(Wanted::FirstAt(found.append_time)).await.unwrap();
+        let timed = get(MessageSelector::FirstAt(found.append_time)).await.unwrap();
         assert!(timed.sequence <= sequence);
-        let next = Wanted::Next(sequence, FilterSet::parse([subject]).ok());
+        let next = MessageSelector::Next(sequence, FilterSet::parse([subject]).ok());
         assert_eq!(get(next).await.unwrap().sequence, sequence);
-        let beyond = get(Wanted::Sequence(sequence.plus(1))).await;
+        let beyond = get(MessageSelector::Sequence(sequence.plus(1))).await;
         assert_eq!(beyond.unwrap_err().reason().word, "NOT_RETAINED");
     }
     assert_eq!(last, 24);
@@ -460,7 +460,7 @@ async fn without_a_quorum_a_publish_is_refused_as_not_processed_at_every_node() 
             assert!(begun.elapsed() < TIMEOUT, "{error}");
         }
         let access = plane.broker.shard(&plane.stream(), 0).unwrap();
-        let (stream, first) = (plane.stream(), Wanted::Sequence(Sequence::FIRST));
+        let (stream, first) = (plane.stream(), MessageSelector::Sequence(Sequence::FIRST));
         let read = plane
             .broker
             .get(&stream, &access, first, Consistency::Linearizable)

@@ -167,16 +167,16 @@ impl Broker {
             .next()
             .filter(|only| counters.len() == 1 && !only.is_empty());
         let filters = only.and_then(|filters| FilterSet::parse(filters.iter()).ok());
-        let source = ShardSource::Here {
+        let source = ShardSource::Local {
             shared: shard.clone(),
             group: group.clone(),
         };
-        let mut reader = ShardReader::new(self, source, at.tail, filters).but_waiting();
+        let mut reader = ShardReader::new(self, source, at.tail, filters).skip_scheduled();
         reader.read_ranges(&ranges);
         let end = ranges.last().map_or(Sequence::FIRST, |(_, end)| *end);
-        let (begun, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);
+        let (started, mut found, mut first_match, mut unscanned) = (Instant::now(), 0, u64::MAX, u64::MAX);
         while reader.next() < end && found < limit.matches {
-            if begun.elapsed() >= limit.time {
+            if started.elapsed() >= limit.time {
                 unscanned = reader.next().get();
                 break;
             }

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use super::backlog::first_unclaimed;
 use super::keys::KeyReader;
 use super::matches::Matches;
-use super::ranks::{Ranks, Stock};
-use super::supply::{LOOK, Pace, Supply};
+use super::ranks::{Priorities, Load};
+use super::supply::{RECHECK_INTERVAL, Pace, Supply};
 use crate::base::clock::Clock;
 use crate::broker::Broker;
 use crate::control::view::View;
@@ -29,17 +29,17 @@ pub(super) const CALLS_MAX: usize = 4_096;
 /// Maximum number of calls in one log entry.
 const ENTRY_CALLS: usize = 1_024;
 /// Time to wait for the outcome of in-flight entries after losing leadership.
-const OUTCOME: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of entries that are proposed but not applied. Pipelining keeps each call from waiting for the
 /// previous one.
 const ENTRIES_IN_FLIGHT: usize = 3;
 /// The dispatcher exits after this long without a call.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session is considered dead after this long without a call. Another session may then take over an exclusive
 /// consumer.
-const GONE: Duration = Duration::from_secs(10);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after new messages could not be read.
-pub(super) const PAUSE: Duration = Duration::from_millis(50);
+pub(super) const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The outcome of a [`Call`].
 pub(super) enum CallOutcome {
@@ -47,7 +47,7 @@ pub(super) enum CallOutcome {
     /// The shard does not have the consumer.
     NoConsumer,
     /// This node is not the leader, or the shard has moved.
-    Elsewhere,
+    NotLeader,
     /// The call may or may not have been applied.
     Unknown,
 }
@@ -55,7 +55,7 @@ pub(super) enum CallOutcome {
 /// A claim or acks from the node that serves a session.
 pub(super) struct Call {
     pub consume: pb::RelayConsume,
-    pub until: Instant,
+    pub deadline: Instant,
     pub reply: oneshot::Sender<CallOutcome>,
 }
 
@@ -70,17 +70,17 @@ pub(super) struct Dispatcher {
     pub keys: Option<KeyReader>,
     pub matches: Matches,
     pub pace: Pace,
-    pub ranks: Ranks,
+    pub priorities: Priorities,
     pub calls: mpsc::Receiver<Call>,
     /// Cancelled when the node shuts down.
     pub stop: CancellationToken,
     /// Time of each session's last call.
-    pub seen: HashMap<u64, Instant>,
-    pub begun: Instant,
+    pub last_seen: HashMap<u64, Instant>,
+    pub started: Instant,
     /// The session that held an exclusive consumer at the last check.
     pub holder: u64,
     /// Number of publishes proposed before the last claim. See [`Supply::has_in_flight`].
-    pub claimed_behind: u64,
+    pub publishes_at_last_claim: u64,
     /// Sessions with a claim in flight. A retry of that claim must wait, so that it receives the same result.
     pub claiming: HashSet<u64>,
 }
@@ -94,7 +94,7 @@ struct Proposed {
 }
 
 /// Waits for the outcome of the oldest proposed entry. Never completes if there is none. Cancel safe.
-async fn first_of(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Applied, ProposeError>) {
+async fn next_outcome(proposed: &mut VecDeque<Proposed>) -> (Vec<Call>, Result<Applied, ProposeError>) {
     let Some(first) = proposed.front_mut() else {
         return std::future::pending().await;
     };
@@ -113,40 +113,40 @@ impl Dispatcher {
         // If the clock were ahead, every outstanding delivery would appear to have timed out.
         self.clock.settled().await;
         let term = self.term();
-        while let Some(()) = self.gather(&mut waiting, proposed.is_empty()).await {
+        while let Some(()) = self.receive_calls(&mut waiting, proposed.is_empty()).await {
             if !is_ready || !self.leads(term) || self.shared.target().is_some() || self.stop.is_cancelled() {
-                answer_all(waiting, || CallOutcome::Elsewhere);
+                respond_all(waiting, || CallOutcome::NotLeader);
                 self.calls.close();
                 while let Some(call) = self.calls.recv().await {
-                    let _ = call.reply.send(CallOutcome::Elsewhere);
+                    let _ = call.reply.send(CallOutcome::NotLeader);
                 }
                 let outcomes = async {
                     while !proposed.is_empty() {
-                        let (calls, outcome) = first_of(&mut proposed).await;
+                        let (calls, outcome) = next_outcome(&mut proposed).await;
                         self.finish(calls, outcome, &mut VecDeque::new());
                     }
                 };
                 // Without a quorum, the outcomes may never arrive.
-                let _ = tokio::time::timeout(OUTCOME, outcomes).await;
-                answer_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, outcomes).await;
+                respond_all(proposed.into_iter().flat_map(|one| one.calls), || CallOutcome::Unknown);
                 return;
             }
             let status = self.shared.consumer(self.consumer);
             let Some(status) = status.filter(|_| !self.shared.positions().closed) else {
-                answer_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
+                respond_all(std::mem::take(&mut waiting), || CallOutcome::NoConsumer);
                 if !proposed.is_empty() {
-                    let (calls, outcome) = first_of(&mut proposed).await;
+                    let (calls, outcome) = next_outcome(&mut proposed).await;
                     self.finish(calls, outcome, &mut waiting);
                 }
                 continue;
             };
-            self.note(&mut waiting);
+            self.record_session_state(&mut waiting);
             if proposed.len() >= self.in_flight_max(&status) {
                 // The pipeline is full. Do not time out calls before they have had a chance to be selected.
                 tokio::select! {
                     biased;
-                    (calls, outcome) = first_of(&mut proposed) => self.finish(calls, outcome, &mut waiting),
-                    () = tokio::time::sleep(LOOK) => {}
+                    (calls, outcome) = next_outcome(&mut proposed) => self.finish(calls, outcome, &mut waiting),
+                    () = tokio::time::sleep(RECHECK_INTERVAL) => {}
                 }
                 continue;
             }
@@ -156,7 +156,7 @@ impl Dispatcher {
             if chosen.is_empty() {
                 tokio::select! {
                     biased;
-                    (calls, outcome) = first_of(&mut proposed) => self.finish(calls, outcome, &mut waiting),
+                    (calls, outcome) = next_outcome(&mut proposed) => self.finish(calls, outcome, &mut waiting),
                     () = self.wait(&mut waiting, &supply) => {}
                 }
                 continue;
@@ -166,7 +166,7 @@ impl Dispatcher {
             self.claiming.extend(claims.clone().map(|claim| claim.session));
             let claimed = claims.map(|claim| claim.max).fold(0, u64::saturating_add);
             if claimed > 0 {
-                self.claimed_behind = supply.proposed;
+                self.publishes_at_last_claim = supply.proposed;
             }
             match self.propose(&chosen, &supply).await {
                 Ok(pending) => proposed.push_back(Proposed {
@@ -180,7 +180,7 @@ impl Dispatcher {
         // Later calls go to a new dispatcher.
         self.calls.close();
         while let Ok(call) = self.calls.try_recv() {
-            let _ = call.reply.send(CallOutcome::Elsewhere);
+            let _ = call.reply.send(CallOutcome::NotLeader);
         }
         self.flush_unmatched().await;
     }
@@ -209,22 +209,22 @@ impl Dispatcher {
 
     /// Moves received calls to `waiting`. Blocks for the first call if the dispatcher is idle, and returns `None` if
     /// the idle timeout expires.
-    async fn gather(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
+    async fn receive_calls(&mut self, waiting: &mut VecDeque<Call>, is_idle: bool) -> Option<()> {
         waiting.retain(|call| !call.reply.is_closed() || !call.consume.settled.is_empty());
         if waiting.is_empty() && is_idle {
-            let first = tokio::time::timeout(IDLE, self.calls.recv());
+            let first = tokio::time::timeout(IDLE_TIMEOUT, self.calls.recv());
             let first = self.stop.run_until_cancelled(first).await;
             waiting.push_back(first?.ok()??);
         }
         while waiting.len() < CALLS_MAX
             && let Ok(call) = self.calls.try_recv()
         {
-            self.take(call, waiting);
+            self.enqueue(call, waiting);
         }
         let now = Instant::now();
         let sessions = waiting.iter().filter_map(|call| call.consume.claim.as_ref());
-        self.seen.extend(sessions.map(|claim| (claim.session, now)));
-        self.seen.retain(|_, seen| now.duration_since(*seen) <= GONE);
+        self.last_seen.extend(sessions.map(|claim| (claim.session, now)));
+        self.last_seen.retain(|_, seen| now.duration_since(*seen) <= SESSION_TIMEOUT);
         Some(())
     }
 
@@ -232,7 +232,7 @@ impl Dispatcher {
     ///
     /// A session has one claim at a time, so the earlier one has been abandoned. Its messages would not be redelivered
     /// until the ack wait expires.
-    fn take(&self, call: Call, waiting: &mut VecDeque<Call>) {
+    fn enqueue(&self, call: Call, waiting: &mut VecDeque<Call>) {
         let session = call
             .consume
             .claim
@@ -250,10 +250,10 @@ impl Dispatcher {
     }
 
     /// Records the priority and credit that sessions report, and refunds their unused rate limit budget.
-    fn note(&mut self, waiting: &mut VecDeque<Call>) {
+    fn record_session_state(&mut self, waiting: &mut VecDeque<Call>) {
         let now = Instant::now();
         for call in waiting {
-            self.ranks.note(&call.consume, now);
+            self.priorities.record_call(&call.consume, now);
             // Record it only once, because the call may stay queued after its session has ended.
             call.consume.standing = None;
             let unspent = std::mem::take(&mut call.consume.unspent);
@@ -272,32 +272,32 @@ impl Dispatcher {
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(supply.first.get());
         let new = if status.has_room { behind } else { 0 };
-        let again = if supply.is_due { status.pending } else { 0 };
+        let redeliverable = if supply.is_due { status.pending } else { 0 };
         let mut available = match supply.has_any {
-            true => (new + again).saturating_sub(supply.claimed),
+            true => (new + redeliverable).saturating_sub(supply.claimed),
             false => 0,
         };
-        if available == 0 && supply.is_coming {
+        if available == 0 && supply.has_in_flight {
             // The size of the in-flight publishes is unknown, so one session claims them.
             available = 1;
         }
         let has_any = available > 0;
-        let mut stock = Stock {
+        let mut load = Load {
             behind: supply
                 .backlog
                 .map_or(behind + status.new_messages, |backlog| backlog.messages),
             unacknowledged: status.pending - status.new_messages,
         };
-        if self.ranks.matter() {
+        if self.priorities.has_priorities() {
             let session = |call: &Call| call.consume.claim.map_or(0, |claim| claim.session);
             let calls = waiting.make_contiguous();
-            calls.sort_by_key(|call| self.ranks.order(session(call)));
+            calls.sort_by_key(|call| self.priorities.order(session(call)));
         }
-        let (mut chosen, mut weighs) = (Vec::new(), 0);
-        let mut left = VecDeque::with_capacity(waiting.len());
+        let (mut chosen, mut entry_weight) = (Vec::new(), 0);
+        let mut remaining = VecDeque::with_capacity(waiting.len());
         for mut call in waiting.drain(..) {
             if self.is_claiming(&call) {
-                left.push_back(call);
+                remaining.push_back(call);
                 continue;
             }
             let has_acks = !call.consume.settled.is_empty();
@@ -306,25 +306,25 @@ impl Dispatcher {
             let allowed = match &call.consume.claim {
                 // The session would only have to return the messages.
                 Some(_) if supply.is_paused && !is_repeated => 0,
-                Some(claim) if !is_repeated => self.allow(claim, status, stock),
+                Some(claim) if !is_repeated => self.allowance(claim, status, load),
                 Some(_) | None => u64::MAX,
             };
             if !has_acks && call.consume.claim.is_some() && claims == 0 && has_any && allowed > 0 {
-                let _ = call.reply.send(CallOutcome::Consumed(self.figures(true)));
+                let _ = call.reply.send(CallOutcome::Consumed(self.response(true)));
                 continue;
             }
             if call
                 .consume
                 .claim
-                .is_some_and(|claim| claims > 0 && !has_acks && self.is_taken(&claim, status))
+                .is_some_and(|claim| claims > 0 && !has_acks && self.is_held_by_other(&claim, status))
             {
-                let _ = call.reply.send(CallOutcome::Consumed(self.figures(false)));
+                let _ = call.reply.send(CallOutcome::Consumed(self.response(false)));
                 continue;
             }
             let has_some = allowed > 0 && (available > 0 || self.is_free(status));
             let is_wanted = has_acks || is_repeated || (claims > 0 && has_some);
-            if !is_wanted || chosen.len() >= ENTRY_CALLS || weighs >= ENTRY_WEIGHT {
-                left.push_back(call);
+            if !is_wanted || chosen.len() >= ENTRY_CALLS || entry_weight >= ENTRY_WEIGHT {
+                remaining.push_back(call);
                 continue;
             }
             if let Some(claim) = &mut call.consume.claim {
@@ -337,16 +337,16 @@ impl Dispatcher {
                 if claim.max > 0 && !is_repeated && !status.is_exclusive() {
                     claim.max = claim
                         .max
-                        .min(self.ranks.share(claim.session, available, stock, Instant::now()));
+                        .min(self.priorities.share(claim.session, available, load, Instant::now()));
                 }
                 claims = claim.max;
             }
             available = available.saturating_sub(claims);
-            stock.behind = stock.behind.saturating_sub(claims);
-            weighs += weight(&call.consume.settled);
+            load.behind = load.behind.saturating_sub(claims);
+            entry_weight += weight(&call.consume.settled);
             chosen.push(call);
         }
-        *waiting = left;
+        *waiting = remaining;
         chosen
     }
 
@@ -357,40 +357,40 @@ impl Dispatcher {
     }
 
     /// Returns the number of messages that the claim's session may receive now.
-    fn allow(&self, claim: &pb::Claim, status: &ConsumerStatus, stock: Stock) -> u64 {
+    fn allowance(&self, claim: &pb::Claim, status: &ConsumerStatus, load: Load) -> u64 {
         let now = Instant::now();
         if !status.is_exclusive() {
-            return self.ranks.allow(claim.session, stock, now);
+            return self.priorities.allowance(claim.session, load, now);
         }
         // Only the first shard elects the holder. The other shards follow the generation in the claim.
         let is_open = claim.generation == 0 && self.is_free(status);
-        match is_open && !self.ranks.is_next(claim.session, now) {
+        match is_open && !self.priorities.is_next(claim.session, now) {
             true => 0,
             false => u64::MAX,
         }
     }
 
     /// Returns `true` if another live session holds the exclusive consumer, or if the claim has an outdated generation.
-    fn is_taken(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
+    fn is_held_by_other(&self, claim: &pb::Claim, status: &ConsumerStatus) -> bool {
         let (holder, generation) = status.holder;
         if claim.generation != 0 {
             return claim.generation < generation;
         }
-        holder != 0 && holder != claim.session && !self.is_gone(holder)
+        holder != 0 && holder != claim.session && !self.is_dead(holder)
     }
 
     /// Returns `true` if the consumer is exclusive and has no live holder. A session can acquire it even if there are
     /// no messages.
     fn is_free(&self, status: &ConsumerStatus) -> bool {
         let (holder, _) = status.holder;
-        status.is_exclusive() && (holder == 0 || self.is_gone(holder))
+        status.is_exclusive() && (holder == 0 || self.is_dead(holder))
     }
 
-    fn is_gone(&self, session: u64) -> bool {
-        self.seen.get(&session).unwrap_or(&self.begun).elapsed() > GONE
+    fn is_dead(&self, session: u64) -> bool {
+        self.last_seen.get(&session).unwrap_or(&self.started).elapsed() > SESSION_TIMEOUT
     }
 
-    fn figures(&self, has_any: bool) -> pb::RelayConsumed {
+    fn response(&self, has_any: bool) -> pb::RelayConsumed {
         let status = self.shared.consumer(self.consumer).unwrap_or_default();
         let at = self.shared.positions();
         pb::RelayConsumed {
@@ -399,7 +399,7 @@ impl Dispatcher {
             next: first_unclaimed(&self.shared, &status, &at).get(),
             holder: status.holder.0,
             generation: status.holder.1,
-            has_ranks: self.ranks.matter(),
+            has_ranks: self.priorities.has_priorities(),
             revision: status.consumer.revision,
             ..pb::RelayConsumed::default()
         }
@@ -410,28 +410,28 @@ impl Dispatcher {
         let now = Instant::now();
         // A call with acks never times out, because the acks must be committed.
         let may_end = |call: &Call| call.consume.settled.is_empty() && !self.is_claiming(call);
-        let is_over = |call: &Call| call.until <= now && may_end(call);
+        let is_over = |call: &Call| call.deadline <= now && may_end(call);
         let (over, left): (VecDeque<Call>, VecDeque<Call>) = waiting.drain(..).partition(is_over);
         *waiting = left;
         for call in over {
-            let _ = call.reply.send(CallOutcome::Consumed(self.figures(false)));
+            let _ = call.reply.send(CallOutcome::Consumed(self.response(false)));
         }
         if waiting.is_empty() {
             tokio::select! {
                 call = self.calls.recv() => waiting.extend(call),
-                () = tokio::time::sleep(IDLE) => {}
+                () = tokio::time::sleep(IDLE_TIMEOUT) => {}
                 () = self.stop.cancelled() => {}
             }
             return;
         }
         let ends = waiting.iter().filter(|call| may_end(call));
         let wait = ends.map(|call| call.until.saturating_duration_since(now)).min();
-        let wait = wait.unwrap_or(supply.again).min(supply.again);
+        let wait = wait.unwrap_or(supply.recheck_after).min(supply.recheck_after);
         let expects_match = self.expects_match();
         tokio::select! {
             () = self.matches.new_messages(&self.shared, supply.tail) => {}
             () = self.shared.coming.after(supply.proposed), if expects_match => {}
-            Some(call) = self.calls.recv() => self.take(call, waiting),
+            Some(call) = self.calls.recv() => self.enqueue(call, waiting),
             () = tokio::time::sleep(wait) => {}
             () = self.stop.cancelled() => {}
         }
@@ -440,15 +440,15 @@ impl Dispatcher {
     /// Proposes the selected calls as one log entry.
     async fn propose(&mut self, chosen: &[Call], supply: &Supply) -> Result<Pending, ProposeError> {
         let holder = self.shared.consumer(self.consumer).map_or(0, |status| status.holder.0);
-        let most = self.worth_claiming();
+        let max_useful = self.claim_limit();
         // Only one session may take over. A second in the same entry would displace the first.
-        let mut takes_over = holder != 0 && self.is_gone(holder);
+        let mut takes_over = holder != 0 && self.is_dead(holder);
         let mut claims = Vec::new();
         for claim in chosen
             .iter()
             .filter_map(|call| call.consume.claim.filter(|claim| claim.max > 0))
         {
-            let max = claim.max.min(most);
+            let max = claim.max.min(max_useful);
             claims.push(pb::Claim {
                 takes_over,
                 max,
@@ -487,16 +487,16 @@ impl Dispatcher {
             self.claiming.remove(&claim.session);
         }
         let answer: fn() -> CallOutcome = match outcome {
-            Ok(Applied::Command(GroupOutcome::Consumed(consumed))) => return self.answer(calls, consumed, waiting),
+            Ok(Applied::Command(GroupOutcome::Consumed(consumed))) => return self.respond(calls, consumed, waiting),
             Ok(Applied::Command(GroupOutcome::NoConsumer)) => || CallOutcome::NoConsumer,
-            Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || CallOutcome::Elsewhere,
+            Ok(Applied::Command(_)) | Err(ProposeError::NotLeader { .. }) => || CallOutcome::NotLeader,
             Ok(Applied::Done) | Err(_) => || CallOutcome::Unknown,
         };
-        answer_all(calls, answer);
+        respond_all(calls, answer);
     }
 
     /// Estimates how many messages the rate limit allows a claim to deliver. Any more would only be returned.
-    fn worth_claiming(&self) -> u64 {
+    fn claim_limit(&self) -> u64 {
         let Some(rate) = &self.pace.rate else {
             return u64::MAX;
         };
@@ -514,14 +514,14 @@ impl Dispatcher {
     }
 
     /// Records which client holds an exclusive consumer, for consumer info requests.
-    fn note_holder(&mut self) {
+    fn record_holder(&mut self) {
         let status = self.shared.consumer(self.consumer).unwrap_or_default();
         let (holder, _) = status.holder;
         if !status.is_exclusive() || holder == self.holder {
             return;
         }
         self.holder = holder;
-        if let (Some(broker), Some(client)) = (self.broker.upgrade(), self.ranks.client(holder)) {
+        if let (Some(broker), Some(client)) = (self.broker.upgrade(), self.priorities.client(holder)) {
             let holder = (holder, client.to_owned());
             broker
                 .dispatchers
@@ -530,7 +530,7 @@ impl Dispatcher {
         }
     }
 
-    fn note_times(&self, times: &AckTimes) {
+    fn record_ack_times(&self, times: &AckTimes) {
         if !times.counts().is_empty()
             && let Some(broker) = self.broker.upgrade()
         {
@@ -542,22 +542,22 @@ impl Dispatcher {
         }
     }
 
-    fn answer(&mut self, chosen: Vec<Call>, consumed: Consumed, waiting: &mut VecDeque<Call>) {
+    fn respond(&mut self, chosen: Vec<Call>, consumed: Consumed, waiting: &mut VecDeque<Call>) {
         let claiming = consumed.claims.iter().filter(|claimed| !claimed.is_empty()).count();
         let allowed = self.pace.rate.as_mut().map(|rate| rate.take(claiming));
         let (mut claims, mut counts) = (consumed.claims.into_iter(), consumed.settled.into_iter());
         let mut isolate = consumed.isolate.into_iter();
         let now = Instant::now();
-        self.note_holder();
-        self.note_times(&consumed.times);
+        self.record_holder();
+        self.record_ack_times(&consumed.times);
         for mut call in chosen {
             let settled = counts.by_ref().take(call.consume.settled.len()).sum();
             let has_claim = call.consume.claim.is_some_and(|claim| claim.max > 0);
             let claimed = if has_claim { claims.next() } else { None }.unwrap_or_default();
             let isolate = has_claim && isolate.next() == Some(true);
             if let Some(claim) = call.consume.claim {
-                self.ranks
-                    .got(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
+                self.priorities
+                    .record_claim(claim.session, claimed.iter().map(|claimed| claimed.count).sum());
             }
             // A session's claim is numbered, and its result is final even if it is empty.
             let may_wait = call.consume.claim.is_some_and(|claim| claim.session == 0);
@@ -573,14 +573,14 @@ impl Dispatcher {
                 isolate,
                 revision: consumed.revision,
                 bytes: allowed.filter(|_| !claimed.is_empty()),
-                ..self.figures(!claimed.is_empty())
+                ..self.response(!claimed.is_empty())
             };
             let _ = call.reply.send(CallOutcome::Consumed(answer));
         }
     }
 }
 
-fn answer_all(calls: impl IntoIterator<Item = Call>, answer: impl Fn() -> CallOutcome) {
+fn respond_all(calls: impl IntoIterator<Item = Call>, answer: impl Fn() -> CallOutcome) {
     for call in calls {
         let _ = call.reply.send(answer());
     }

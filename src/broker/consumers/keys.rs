@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::dispatcher::{Dispatcher, PAUSE};
+use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
 use crate::broker::error::ReadError;
 use crate::broker::reader::{ShardReader, Step};
 use crate::broker::{Broker, ShardSource};
@@ -16,9 +16,9 @@ use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
 /// Limits on the messages read for one entry.
-const MESSAGES: u64 = 4_096;
-const BYTES: u64 = 4 << 20;
-const BATCHES: usize = 64;
+const MESSAGES_MAX: u64 = 4_096;
+const BYTES_MAX: u64 = 4 << 20;
+const BATCHES_MAX: usize = 64;
 
 /// Returns the key slot, from 1 to 4,096, by which a keyed consumer assigns a message to a session.
 pub fn key_of(partitioning: &Partitioning, subject: &str, key: Option<&[u8]>) -> u32 {
@@ -39,13 +39,13 @@ impl KeyReader {
             true => None,
             false => Some(FilterSet::parse(&spec.filters).ok()?),
         };
-        let source = ShardSource::Here {
+        let source = ShardSource::Local {
             shared: shared.clone(),
             group: group.clone(),
         };
         Some(Self {
             stream,
-            reader: ShardReader::new(broker, source, Sequence::new(consumer.next), filters).but_waiting(),
+            reader: ShardReader::new(broker, source, Sequence::new(consumer.next), filters).skip_scheduled(),
         })
     }
 
@@ -60,12 +60,12 @@ impl KeyReader {
             ..pb::Keys::default()
         };
         // Read several batches, because retention on a full stream may trim the first ones before the entry is applied.
-        for _ in 0..BATCHES {
-            let left = MESSAGES.saturating_sub(keys.keys.len() as u64);
+        for _ in 0..BATCHES_MAX {
+            let left = MESSAGES_MAX.saturating_sub(keys.keys.len() as u64);
             if left == 0 || self.reader.next() >= until {
                 break;
             }
-            match self.reader.step(left, BYTES).await? {
+            match self.reader.step(left, BYTES_MAX).await? {
                 Step::Deliver(delivery) => delivery.visit(|sequence, record| {
                     keys.offsets.push(sequence.since(first) as u32);
                     keys.keys
@@ -120,7 +120,7 @@ impl Dispatcher {
             }
         }
         // The claims get nothing and are retried immediately, so avoid a busy loop.
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(READ_RETRY_DELAY).await;
         None
     }
 }

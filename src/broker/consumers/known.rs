@@ -11,25 +11,25 @@ use crate::raft::{ShardDirectory, ShardHandle};
 use crate::wire::internal as pb;
 
 /// Length of one window of ack times. Reports cover the current window and the previous one.
-const PERIOD: Duration = Duration::from_secs(300);
+const WINDOW_DURATION: Duration = Duration::from_secs(300);
 
-struct OfConsumer {
+struct Entry {
     /// The session that holds an exclusive consumer, and its client's name.
     holder: (u64, String),
     since: Instant,
     times: AckTimes,
-    before: AckTimes,
+    previous: AckTimes,
 }
 
-impl OfConsumer {
+impl Entry {
     /// Starts a new window if the current one has ended.
-    fn pass_time(&mut self, now: Instant) {
+    fn rotate(&mut self, now: Instant) {
         let passed = now.saturating_duration_since(self.since);
-        if passed < PERIOD {
+        if passed < WINDOW_DURATION {
             return;
         }
         let times = std::mem::take(&mut self.times);
-        self.before = if passed < 2 * PERIOD {
+        self.previous = if passed < 2 * WINDOW_DURATION {
             times
         } else {
             AckTimes::default()
@@ -39,24 +39,24 @@ impl OfConsumer {
 }
 
 #[derive(Default)]
-pub(super) struct Known(Mutex<BTreeMap<(ShardId, u64), OfConsumer>>);
+pub(super) struct ConsumerStats(Mutex<BTreeMap<(ShardId, u64), Entry>>);
 
-impl Known {
-    fn change(&self, shard: ShardId, consumer: u64, change: impl FnOnce(&mut OfConsumer)) {
+impl ConsumerStats {
+    fn update(&self, shard: ShardId, consumer: u64, change: impl FnOnce(&mut Entry)) {
         let now = Instant::now();
-        let mut known = self.0.lock();
-        let of_consumer = known.entry((shard, consumer)).or_insert_with(|| OfConsumer {
+        let mut entries = self.0.lock();
+        let entry = entries.entry((shard, consumer)).or_insert_with(|| Entry {
             holder: (0, String::new()),
             since: now,
             times: AckTimes::default(),
-            before: AckTimes::default(),
+            previous: AckTimes::default(),
         });
-        of_consumer.pass_time(now);
-        change(of_consumer);
+        entry.pass_time(now);
+        change(entry);
     }
 
     /// Removes the entries of consumers that no longer exist on this node.
-    pub fn keep(&self, shards: &ShardDirectory) {
+    pub fn prune(&self, shards: &ShardDirectory) {
         let is_here = |shard, consumer| {
             shards
                 .get(shard)
@@ -65,16 +65,16 @@ impl Known {
         self.0.lock().retain(|(shard, consumer), _| is_here(*shard, *consumer));
     }
 
-    pub fn note_holder(&self, shard: ShardId, consumer: u64, holder: (u64, String)) {
-        self.change(shard, consumer, |known| known.holder = holder);
+    pub fn record_holder(&self, shard: ShardId, consumer: u64, holder: (u64, String)) {
+        self.update(shard, consumer, |known| known.holder = holder);
     }
 
-    pub fn note_times(&self, shard: ShardId, consumer: u64, times: &AckTimes) {
-        self.change(shard, consumer, |known| known.times.merge(times));
+    pub fn record_ack_times(&self, shard: ShardId, consumer: u64, times: &AckTimes) {
+        self.update(shard, consumer, |known| known.times.merge(times));
     }
 
     /// Adds the holder and the ack times to a consumer's report.
-    pub fn complete(&self, shared: &ShardHandle, figures: &mut pb::ConsumerFigures) {
+    pub fn fill_report(&self, shared: &ShardHandle, figures: &mut pb::ConsumerFigures) {
         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
         let mut known = self.0.lock();
         let (Some(known), Some(shard)) = (known.get_mut(&(shared.shard, id)), &mut figures.shard) else {

@@ -6,11 +6,11 @@ use crate::raft::ShardHandle;
 use crate::raft::transport::CallFailure;
 use crate::wire::internal as pb;
 
-use super::refused;
+use super::rejected;
 
 impl Broker {
     /// Reads the dead letters for `found` from storage if the in-memory list may be incomplete.
-    pub(super) async fn more_letters(
+    pub(super) async fn load_dead_letters(
         &self,
         shared: &ShardHandle,
         look: &pb::RelayConsumerLook,
@@ -33,8 +33,8 @@ impl Broker {
         });
         let letters = read
             .await
-            .map_err(|error| refused(error.to_string()))?
-            .map_err(refused)?;
+            .map_err(|error| rejected(error.to_string()))?
+            .map_err(rejected)?;
         found.dead = Claimed::to_numbers(&letters);
         Ok(())
     }

@@ -31,7 +31,7 @@ impl Dispatcher {
         let Some(timeout) = status.consumer.spec.as_ref().and_then(silence_timeout) else {
             return Vec::new();
         };
-        let is_silent = |session: &u64| self.seen.get(session).is_none_or(|seen| seen.elapsed() > timeout);
+        let is_silent = |session: &u64| self.last_seen.get(session).is_none_or(|seen| seen.elapsed() > timeout);
         status
             .sessions
             .iter()

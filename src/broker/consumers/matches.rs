@@ -89,7 +89,7 @@ impl Dispatcher {
     /// Returns the backlog of a filtered consumer and whether the count is stale, or `None` if no session uses
     /// `min_behind`.
     pub(super) async fn counted_backlog(&mut self, status: &ConsumerStatus, at: &Positions) -> Option<(Backlog, bool)> {
-        let threshold = self.ranks.min_behind_max();
+        let threshold = self.priorities.min_behind_max();
         if threshold == 0 || self.matches.subscription.is_none() {
             return None;
         }

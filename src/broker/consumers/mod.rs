@@ -30,14 +30,14 @@ pub use self::liveness::silence_timeout;
 
 use self::changes::Changes;
 use self::dispatcher::{CALLS_MAX, Call, CallOutcome, Dispatcher};
-use self::known::Known;
+use self::known::ConsumerStats;
 use self::matches::Matches;
-use self::ranks::Ranks;
-use self::report::figures_of;
+use self::ranks::Priorities;
+use self::report::consumer_reports;
 use self::supply::Pace;
 use super::error::ReadError;
-use super::relay::{CallResult, encoded, malformed, refused};
-use super::route::{Ask, READ_PAUSE, Reply};
+use super::relay::{CallResult, encoded, malformed, rejected};
+use super::route::{Target, READ_RETRY_DELAY, Reply};
 use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
 use crate::machine::GroupOutcome;
@@ -50,30 +50,30 @@ use pb::relay_consumer::What;
 use pb::relay_consumer_answer::Result as Answered;
 
 /// Time to wait for a leader, in addition to the time that the request may wait for messages.
-const LEADER: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Consumer state that this node keeps for the shards that it leads.
 #[derive(Default)]
 pub(super) struct Dispatchers {
     open: Mutex<HashMap<(ShardId, u64), mpsc::Sender<Call>>>,
     /// Time of the last request to each consumer. Pruned to the consumers that have an inactivity timeout.
-    used: Mutex<BTreeMap<u64, Instant>>,
-    known: Known,
+    last_used: Mutex<BTreeMap<u64, Instant>>,
+    stats: ConsumerStats,
     changes: Changes,
 }
 
 impl Broker {
     /// Executes a consumer request on the shard's leader, with retries. The request may be executed more than once.
-    pub async fn ask_consumer(&self, access: &ShardAccess, what: What) -> Result<Answered, ReadError> {
-        let wait = match &what {
+    pub async fn consumer_request(&self, access: &ShardAccess, request: What) -> Result<Answered, ReadError> {
+        let wait = match &request {
             What::Consume(consume) => Duration::from_micros(consume.wait_us),
             What::Look(look) => Duration::from_micros(look.wait_us),
             What::Set(_) | What::Remove(_) => Duration::ZERO,
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         let shard = access.place.shard;
         // A failed attempt may still have been committed.
-        let is_change = match &what {
+        let is_change = match &request {
             What::Set(_) | What::Remove(_) => true,
             What::Consume(consume) => consume.settled.iter().any(|settled| {
                 use pb::SettledKind::{Dropped, Ended, Revived};
@@ -81,8 +81,8 @@ impl Broker {
             }),
             What::Look(_) => false,
         };
-        let mut may_have = false;
-        let failed = |error: ReadError, may_have: bool| match may_have {
+        let mut may_have_applied = false;
+        let failed = |error: ReadError, may_have_applied: bool| match may_have_applied {
             true => ReadError::Unknown(error.to_string()),
             false => error,
         };
@@ -91,34 +91,34 @@ impl Broker {
             let call = pb::RelayConsumer {
                 group_id: group.get(),
                 shard_id: shard.get(),
-                what: Some(what.clone()),
+                what: Some(request.clone()),
             };
-            let left = (LEADER + wait).saturating_sub(begun.elapsed());
+            let left = (LEADER_TIMEOUT + wait).saturating_sub(started.elapsed());
             let leads = self.groups().get(group).is_some_and(|group| group.leads());
-            let mut is_lost = false;
-            let answered = match leads {
+            let mut may_have_run = false;
+            let response = match leads {
                 // A leader without a quorum never responds.
-                true => match tokio::time::timeout(left, self.answer_consumer(call)).await {
+                true => match tokio::time::timeout(left, self.serve_consumer_request(call)).await {
                     Ok(answered) => answered.map_err(|failure| ReadError::Unreachable(failure.message)),
                     Err(_) => Err(ReadError::Unreachable(format!("{group} does not respond"))),
                 },
-                false => self.ask_leader(group, call, left, &mut is_lost).await,
+                false => self.forward_consumer_request(group, call, left, &mut may_have_run).await,
             };
-            may_have |= is_change && (is_lost || answered.is_err());
-            match answered {
+            may_have_applied |= is_change && (may_have_run || response.is_err());
+            match response {
                 Ok(Answered::Elsewhere(_)) if left.is_zero() => {
                     let error = ReadError::Unreachable(format!("{group} has no leader"));
-                    return Err(failed(error, may_have));
+                    return Err(failed(error, may_have_applied));
                 }
-                Err(error) if left.is_zero() => return Err(failed(error, may_have)),
-                Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_PAUSE).await,
+                Err(error) if left.is_zero() => return Err(failed(error, may_have_applied)),
+                Ok(Answered::Elsewhere(_)) | Err(_) => tokio::time::sleep(READ_RETRY_DELAY).await,
                 // The count would omit dead letters that an earlier attempt already settled.
-                Ok(Answered::Consumed(said)) if may_have && said.settled < letters_in(&what) => {
+                Ok(Answered::Consumed(consumed)) if may_have_applied && consumed.settled < dead_letter_count(&request) => {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
                 // The first attempt may have succeeded before the conflicting change.
                 Ok(Answered::Set(set))
-                    if may_have && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
+                    if may_have_applied && matches!(set.conflict, Some(pb::relay_consumer_set::Conflict::Revision(_))) =>
                 {
                     return Err(ReadError::Unknown("the leader's first response was lost".into()));
                 }
@@ -127,34 +127,34 @@ impl Broker {
         }
     }
 
-    async fn ask_leader(
+    async fn forward_consumer_request(
         &self,
         group: GroupId,
         call: pb::RelayConsumer,
         left: Duration,
-        is_lost: &mut bool,
+        may_have_run: &mut bool,
     ) -> Result<Answered, ReadError> {
         let parse = |answer: Bytes| match pb::RelayConsumerAnswer::decode(answer).ok().and_then(|a| a.result) {
-            Some(Answered::Elsewhere(elsewhere)) => Reply::Elsewhere(elsewhere),
-            Some(answer) => Reply::Answer(answer),
-            None => Reply::Nonsense,
+            Some(Answered::Elsewhere(elsewhere)) => Reply::Redirect(elsewhere),
+            Some(answer) => Reply::Served(answer),
+            None => Reply::Malformed,
         };
         let payload = call.encode_to_vec().into();
-        let asked = self.router().ask_noting(
-            (group, Ask::Leader),
+        let asked = self.router().call_tracked(
+            (group, Target::Leader),
             PeerMethod::Consumer,
             payload,
             left,
             parse,
-            is_lost,
+            may_have_run,
         );
         asked.await
     }
 
     /// Serves a consumer request if this node leads the shard, and returns a redirect otherwise.
-    async fn answer_consumer(&self, call: pb::RelayConsumer) -> Result<Answered, CallFailure> {
+    async fn serve_consumer_request(&self, call: pb::RelayConsumer) -> Result<Answered, CallFailure> {
         let id = GroupId::new(call.group_id);
-        let elsewhere = || Ok(Answered::Elsewhere(self.router().elsewhere(id)));
+        let elsewhere = || Ok(Answered::Elsewhere(self.router().redirect(id)));
         let what = call.what.ok_or_else(|| malformed("the request is empty"))?;
         let group = self.groups().get(id).filter(Group::leads);
         let shared = self.groups().directory().get(ShardId::new(call.shard_id));
@@ -167,7 +167,7 @@ impl Broker {
         if let What::Look(look) = &what {
             self.wait_for_change(&group, &shared, look).await;
         }
-        let answered = match what {
+        let response = match what {
             What::Consume(consume) => self.claim(group, shared, consume).await,
             What::Look(look) => match group.read_barrier().await {
                 // The stream was removed, and a new stream may have taken its name.
@@ -178,10 +178,10 @@ impl Broker {
                     Ok(Answered::NoConsumer(pb::RelayNoConsumer {}))
                 }
                 Ok(()) => {
-                    let mut found = figures_of(&shared, &look);
-                    self.more_letters(&shared, &look, &mut found).await?;
+                    let mut found = consumer_reports(&shared, &look);
+                    self.load_dead_letters(&shared, &look, &mut found).await?;
                     for figures in &mut found.consumers {
-                        self.dispatchers.known.complete(&shared, figures);
+                        self.dispatchers.stats.fill_report(&shared, figures);
                         let id = figures.consumer.as_ref().map_or(0, |consumer| consumer.id);
                         let unused = self.unused_for(&group, &shared, id);
                         figures.unused_us = u64::try_from(unused.as_micros()).unwrap_or(u64::MAX);
@@ -196,17 +196,17 @@ impl Broker {
             What::Set(set) => {
                 let consumer = set.consumer.as_ref().map_or(0, |consumer| consumer.id);
                 // Creating, editing and resetting a consumer all count as use.
-                self.dispatchers.used.lock().insert(consumer, Instant::now());
-                self.change(&group, consumer, pb::group_command::Op::SetConsumer(set))
+                self.dispatchers.last_used.lock().insert(consumer, Instant::now());
+                self.change_consumer(&group, consumer, pb::group_command::Op::SetConsumer(set))
                     .await
             }
             What::Remove(remove) => {
                 let consumer = remove.consumer;
-                self.change(&group, consumer, pb::group_command::Op::RemoveConsumer(remove))
+                self.change_consumer(&group, consumer, pb::group_command::Op::RemoveConsumer(remove))
                     .await
             }
         };
-        match answered {
+        match response {
             Err(ProposeError::NotLeader { .. }) => elsewhere(),
             answered => answered.map_err(|error| CallFailure {
                 message: error.to_string(),
@@ -215,7 +215,7 @@ impl Broker {
         }
     }
 
-    async fn change(&self, group: &Group, consumer: u64, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
+    async fn change_consumer(&self, group: &Group, consumer: u64, op: pb::group_command::Op) -> Result<Answered, ProposeError> {
         let (_, applied) = group.execute(self.view().feature_level(), op).await?;
         self.dispatchers.changes.notify(consumer);
         let not_here = ProposeError::NotLeader {
@@ -244,7 +244,7 @@ impl Broker {
         let id = group.id;
         let (reply, answer) = oneshot::channel();
         let call = Call {
-            until: Instant::now() + Duration::from_micros(consume.wait_us),
+            deadline: Instant::now() + Duration::from_micros(consume.wait_us),
             consume,
             reply,
         };
@@ -257,14 +257,14 @@ impl Broker {
         match answer.await {
             Ok(CallOutcome::Consumed(consumed)) => Ok(Answered::Consumed(consumed)),
             Ok(CallOutcome::NoConsumer) => Ok(Answered::NoConsumer(pb::RelayNoConsumer {})),
-            Ok(CallOutcome::Elsewhere) | Err(_) => Err(not_here()),
+            Ok(CallOutcome::NotLeader) | Err(_) => Err(not_here()),
             Ok(CallOutcome::Unknown) => Err(ProposeError::Unknown { group: id }),
         }
     }
 
     fn dispatcher(&self, group: Group, shared: Arc<ShardHandle>, consumer: u64) -> mpsc::Sender<Call> {
         let key = (shared.shard, consumer);
-        self.dispatchers.used.lock().insert(consumer, Instant::now());
+        self.dispatchers.last_used.lock().insert(consumer, Instant::now());
         let mut open = self.dispatchers.open.lock();
         if let Some(dispatcher) = open.get(&key).filter(|dispatcher| !dispatcher.is_closed()) {
             return dispatcher.clone();
@@ -284,13 +284,13 @@ impl Broker {
             keys: None,
             matches: Matches::default(),
             pace: Pace::default(),
-            ranks: Ranks::default(),
+            priorities: Priorities::default(),
             calls,
             stop: self.tasks.token(),
-            seen: HashMap::new(),
-            begun: Instant::now(),
+            last_seen: HashMap::new(),
+            started: Instant::now(),
             holder: 0,
-            claimed_behind: 0,
+            publishes_at_last_claim: 0,
             claiming: HashSet::new(),
         };
         self.tasks.spawn(name, dispatcher.run());
@@ -302,25 +302,25 @@ impl Broker {
 /// Serves a consumer request forwarded by another node.
 pub(super) async fn serve(broker: Arc<Broker>, payload: Bytes) -> CallResult {
     let call = pb::RelayConsumer::decode(payload).map_err(malformed)?;
-    let answered = broker
+    let response = broker
         .answer_consumer(call)
         .await
         .map_err(|failure| match failure.retry {
             // Consumer requests are safe to retry.
-            RetryClass::MayHaveHappened => refused(failure.message),
+            RetryClass::MayHaveHappened => rejected(failure.message),
             RetryClass::DidNotHappen | RetryClass::CannotWork => failure,
         })?;
-    encoded(&pb::RelayConsumerAnswer { result: Some(answered) })
+    encoded(&pb::RelayConsumerAnswer { result: Some(response) })
 }
 
 /// Returns the number of dead letters that a request drops or replays.
-fn letters_in(what: &What) -> u64 {
+fn dead_letter_count(what: &What) -> u64 {
     let What::Consume(consume) = what else { return 0 };
-    let is_of_letters = |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
+    let is_dead_letter_op = |it: &&pb::Settled| matches!(it.kind(), pb::SettledKind::Dropped | pb::SettledKind::Revived);
     let ranges = consume
         .settled
         .iter()
-        .filter(is_of_letters)
+        .filter(is_dead_letter_op)
         .flat_map(|it| it.ranges.chunks_exact(2));
     ranges.map(|pair| pair[1]).sum()
 }

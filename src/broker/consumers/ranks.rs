@@ -7,57 +7,57 @@ use crate::wire::internal as pb;
 use pb::SettledKind;
 
 /// A session that has not called for this long no longer blocks lower priorities.
-const FRESH: Duration = Duration::from_secs(5);
+const ACTIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A session that has not called for this long is forgotten.
-const GONE: Duration = Duration::from_secs(60);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Claims within this interval are treated as competing for the same burst of messages.
-const BURST: Duration = Duration::from_millis(250);
+const BURST_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The outstanding work of a consumer in one shard.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Stock {
+pub(super) struct Load {
     /// Number of messages that have never been delivered.
     pub behind: u64,
     pub unacknowledged: u64,
 }
 
-struct Known {
+struct SessionState {
     since: Instant,
-    at: Instant,
+    last_call: Instant,
     /// Number of messages that the client can still accept.
-    takes: u64,
+    credit: u64,
     standing: pb::Standing,
     /// Number of claims in the current burst.
     claims: u32,
 }
 
-impl Known {
+impl SessionState {
     fn is_waiting(&self, now: Instant) -> bool {
-        self.takes > 0 && now.saturating_duration_since(self.at) <= FRESH
+        self.credit > 0 && now.saturating_duration_since(self.last_call) <= ACTIVE_TIMEOUT
     }
 
     /// Returns the number of messages that the session's thresholds allow under this load.
-    fn wants(&self, stock: Stock) -> u64 {
+    fn wants(&self, load: Load) -> u64 {
         let (behind, unacknowledged) = (self.standing.min_behind, self.standing.min_ack_pending);
         match (behind, unacknowledged) {
             (0, 0) => u64::MAX,
-            (_, 1..) if stock.unacknowledged >= unacknowledged => u64::MAX,
-            (1.., _) => (stock.behind + 1).saturating_sub(behind),
+            (_, 1..) if load.unacknowledged >= unacknowledged => u64::MAX,
+            (1.., _) => (load.behind + 1).saturating_sub(behind),
             (0, _) => 0,
         }
     }
 }
 
 #[derive(Default)]
-pub(super) struct Ranks {
-    sessions: HashMap<u64, Known>,
+pub(super) struct Priorities {
+    sessions: HashMap<u64, SessionState>,
     burst_start: Option<Instant>,
 }
 
-impl Ranks {
+impl Priorities {
     /// Updates a session's state from one of its calls.
-    pub fn note(&mut self, consume: &pb::RelayConsume, now: Instant) {
+    pub fn record_call(&mut self, consume: &pb::RelayConsume, now: Instant) {
         for settled in &consume.settled {
             if matches!(settled.kind(), SettledKind::Ended | SettledKind::Left) {
                 self.sessions.remove(&settled.session);
@@ -66,24 +66,24 @@ impl Ranks {
         let (Some(claim), Some(standing)) = (&consume.claim, &consume.standing) else {
             return;
         };
-        let known = self.sessions.entry(claim.session).or_insert_with(|| Known {
+        let state = self.sessions.entry(claim.session).or_insert_with(|| SessionState {
             since: now,
-            at: now,
-            takes: 0,
+            last_call: now,
+            credit: 0,
             standing: pb::Standing::default(),
             claims: 0,
         });
-        known.at = now;
-        known.takes = standing.credit.saturating_add(claim.max);
-        known.standing = standing.clone();
+        state.at = now;
+        state.takes = standing.credit.saturating_add(claim.max);
+        state.standing = standing.clone();
         if self.sessions.len() > 1 {
             self.sessions
-                .retain(|_, known| now.saturating_duration_since(known.at) <= GONE);
+                .retain(|_, known| now.saturating_duration_since(known.at) <= SESSION_TIMEOUT);
         }
     }
 
     /// Deducts claimed messages from a session's credit.
-    pub fn got(&mut self, session: u64, count: u64) {
+    pub fn record_claim(&mut self, session: u64, count: u64) {
         if let Some(known) = self.sessions.get_mut(&session) {
             known.takes = known.takes.saturating_sub(count);
         }
@@ -94,7 +94,7 @@ impl Ranks {
     }
 
     /// Returns `true` if any session has a non-default priority.
-    pub fn matter(&self) -> bool {
+    pub fn has_priorities(&self) -> bool {
         self.sessions.values().any(|known| known.standing.priority > 0)
     }
 
@@ -127,16 +127,16 @@ impl Ranks {
     }
 
     /// Returns the number of messages that a session may receive now.
-    pub fn allow(&self, session: u64, stock: Stock, now: Instant) -> u64 {
+    pub fn allowance(&self, session: u64, load: Load, now: Instant) -> u64 {
         let Some(own) = self.sessions.get(&session) else {
             return u64::MAX;
         };
-        let goes_first = |other: &Known| {
-            other.standing.priority < own.standing.priority && other.is_waiting(now) && other.wants(stock) > 0
+        let goes_first = |other: &SessionState| {
+            other.standing.priority < own.standing.priority && other.is_waiting(now) && other.wants(load) > 0
         };
         match self.sessions.values().any(goes_first) {
             true => 0,
-            false => own.wants(stock),
+            false => own.wants(load),
         }
     }
 
@@ -145,20 +145,20 @@ impl Ranks {
     ///
     /// Nothing is reserved for the others, because their credit may have gone to another shard. The share doubles with each further claim
     /// until they have all claimed, which bounds the number of log entries for a burst.
-    pub fn share(&mut self, session: u64, available: u64, stock: Stock, now: Instant) -> u64 {
+    pub fn share(&mut self, session: u64, available: u64, load: Load, now: Instant) -> u64 {
         let Some(priority) = self.sessions.get(&session).map(|own| own.standing.priority) else {
             return u64::MAX;
         };
         let is_new_burst = self
             .burst_start
-            .is_none_or(|start| now.saturating_duration_since(start) > BURST);
+            .is_none_or(|start| now.saturating_duration_since(start) > BURST_INTERVAL);
         if is_new_burst {
             self.sessions.values_mut().for_each(|known| known.claims = 0);
             self.burst_start = Some(now);
         }
         let (mut peers, mut unserved) = (0, 0);
         for (id, known) in &self.sessions {
-            if *id != session && known.standing.priority == priority && known.is_waiting(now) && known.wants(stock) > 0
+            if *id != session && known.standing.priority == priority && known.is_waiting(now) && known.wants(load) > 0
             {
                 peers += 1;
                 unserved += u64::from(known.claims == 0);
@@ -184,7 +184,7 @@ impl Ranks {
     /// Returns `true` if the session is next in line for an exclusive consumer: it has the lowest priority value and,
     /// among those, has waited longest.
     pub fn is_next(&self, session: u64, now: Instant) -> bool {
-        let rank = |known: &Known| (known.standing.priority, known.since);
+        let rank = |known: &SessionState| (known.standing.priority, known.since);
         let own = self.sessions.get(&session).map(rank);
         let waiting = self
             .sessions
@@ -198,7 +198,7 @@ impl Ranks {
 mod tests {
     use super::*;
 
-    const STOCK: Stock = Stock {
+    const LOAD: Load = Load {
         behind: 100,
         unacknowledged: 10,
     };
@@ -222,8 +222,8 @@ mod tests {
     }
 
     #[test]
-    fn the_others_wait_while_a_higher_priority_takes_messages() {
-        let (mut ranks, now) = (Ranks::default(), Instant::now());
+    fn lower_priority_waits_while_higher_has_credit() {
+        let (mut ranks, now) = (Priorities::default(), Instant::now());
         ranks.note(&call(1, 5, priority(0)), now);
         assert!(!ranks.matter());
         ranks.note(&call(2, 5, priority(3)), now);
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn idle_sessions_share_a_burst() {
-        let (mut ranks, now) = (Ranks::default(), Instant::now());
+        let (mut ranks, now) = (Priorities::default(), Instant::now());
         ranks.note(&call(1, 100, priority(0)), now);
         assert_eq!(
             ranks.share(1, 40, STOCK, now),
@@ -274,15 +274,15 @@ mod tests {
         }
         let (mut available, mut claims) = (1_000_u64, 0);
         while available > 0 {
-            available = available.saturating_sub(ranks.share(1, available, STOCK, now));
+            available = available.saturating_sub(ranks.share(1, available, LOAD, now));
             claims += 1;
         }
         assert_eq!(claims, 4, "sessions that do not claim reserve nothing");
     }
 
     #[test]
-    fn others_help_when_there_is_much_to_do() {
-        let (mut ranks, now) = (Ranks::default(), Instant::now());
+    fn overflow_session_starts_at_its_threshold() {
+        let (mut ranks, now) = (Priorities::default(), Instant::now());
         let helper = |min_behind, min_ack_pending| pb::Standing {
             min_behind,
             min_ack_pending,
@@ -290,7 +290,7 @@ mod tests {
         };
         let mut allowed = |min_behind, min_ack_pending| {
             ranks.note(&call(1, 5, helper(min_behind, min_ack_pending)), now);
-            ranks.allow(1, STOCK, now)
+            ranks.allow(1, LOAD, now)
         };
         assert_eq!(allowed(101, 0), 0);
         assert_eq!(allowed(100, 0), 1);
@@ -300,8 +300,8 @@ mod tests {
     }
 
     #[test]
-    fn an_exclusive_consumer_goes_to_who_has_waited_longest() {
-        let (mut ranks, now) = (Ranks::default(), Instant::now());
+    fn exclusive_consumer_goes_to_longest_waiting_session() {
+        let (mut ranks, now) = (Priorities::default(), Instant::now());
         let later = now + Duration::from_secs(1);
         ranks.note(&call(1, 5, priority(0)), now);
         ranks.note(&call(2, 5, priority(0)), later);

@@ -4,27 +4,27 @@
 use std::time::{Duration, Instant};
 
 /// Capacity of the bucket, in seconds of the rate.
-const GATHER: f64 = 0.25;
+const BURST_SECONDS: f64 = 0.25;
 
-pub(super) struct Rate {
+pub(super) struct RateLimiter {
     per_second: f64,
     /// Available tokens, in bytes. Negative after a message that exceeded its share.
     level: f64,
     at: Instant,
 }
 
-impl Rate {
+impl RateLimiter {
     /// Returns `None` if `per_second` is zero, which means no limit.
     pub fn new(per_second: f64, now: Instant) -> Option<Self> {
         (per_second > 0.0).then_some(Self {
             per_second,
-            level: per_second * GATHER,
+            level: per_second * BURST_SECONDS,
             at: now,
         })
     }
 
     /// Changes the limit, creating or removing the limiter as needed.
-    pub fn limit(rate: &mut Option<Self>, per_second: f64, now: Instant) {
+    pub fn set_limit(rate: &mut Option<Self>, per_second: f64, now: Instant) {
         match rate {
             Some(rate) if per_second > 0.0 => rate.per_second = per_second,
             rate => *rate = Self::new(per_second, now),
@@ -34,11 +34,11 @@ impl Rate {
     /// Refills the bucket and returns how long delivery must pause. Waits for a half-full bucket, so that messages are
     /// delivered in batches.
     pub fn pause(&mut self, now: Instant) -> Option<Duration> {
-        let most = self.per_second * GATHER;
+        let capacity = self.per_second * BURST_SECONDS;
         let passed = now.saturating_duration_since(self.at).as_secs_f64();
-        self.level = (self.level + passed * self.per_second).min(most);
+        self.level = (self.level + passed * self.per_second).min(capacity);
         self.at = now;
-        let missing = most / 2.0 - self.level;
+        let missing = capacity / 2.0 - self.level;
         (missing > 0.0).then(|| Duration::from_secs_f64((missing / self.per_second).min(1e6)))
     }
 
@@ -56,8 +56,8 @@ impl Rate {
     }
 
     /// Refunds the unused part of a share. `unspent` is negative if the share was exceeded.
-    pub fn give_back(&mut self, unspent: i64) {
-        self.level = (self.level + unspent as f64).min(self.per_second * GATHER);
+    pub fn refund(&mut self, unspent: i64) {
+        self.level = (self.level + unspent as f64).min(self.per_second * BURST_SECONDS);
     }
 }
 
@@ -66,9 +66,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_delivered_keeps_to_the_limit() {
+    fn delivery_stays_within_rate_limit() {
         let begun = Instant::now();
-        let mut rate = Rate::new(1_000.0, begun).expect("there is a limit");
+        let mut rate = RateLimiter::new(1_000.0, begun).expect("there is a limit");
         let (mut now, mut sent) = (begun, 0);
         while now < begun + Duration::from_secs(60) {
             if let Some(pause) = rate.pause(now) {
@@ -87,21 +87,21 @@ mod tests {
     }
 
     #[test]
-    fn a_large_message_is_paid_off_later() {
+    fn large_message_delays_later_deliveries() {
         let now = Instant::now();
-        let mut rate = Rate::new(100.0, now);
+        let mut rate = RateLimiter::new(100.0, now);
         let held = rate.as_mut().expect("there is a limit");
         assert_eq!(held.pause(now), None);
         let part = held.take(1) as i64;
         held.give_back(part - 1_000);
         let pause = held.pause(now).expect("the share was exceeded").as_secs_f64();
         assert!((9.0..11.0).contains(&pause), "{pause} s");
-        Rate::limit(&mut rate, 1e6, now);
+        RateLimiter::set_limit(&mut rate, 1e6, now);
         assert!(
             rate.as_mut()
                 .is_some_and(|rate| rate.pause(now + Duration::from_secs(1)).is_none())
         );
-        Rate::limit(&mut rate, 0.0, now);
+        RateLimiter::set_limit(&mut rate, 0.0, now);
         assert!(rate.is_none());
     }
 }

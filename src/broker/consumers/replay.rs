@@ -13,8 +13,8 @@ use crate::model::{Sequence, TimeUs};
 use crate::raft::{Group, ShardHandle};
 
 /// If delivery falls behind by more than this, the schedule restarts from the present instead of catching up.
-const LATE: Duration = Duration::from_secs(1);
-const BYTES: u64 = 4 << 20;
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
+const READ_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) struct Replay {
     reader: ShardReader,
@@ -39,7 +39,7 @@ impl Replay {
             true => None,
             false => FilterSet::parse(&spec.filters).ok(),
         };
-        let source = || ShardSource::Here {
+        let source = || ShardSource::Local {
             shared: shared.clone(),
             group: group.clone(),
         };
@@ -49,7 +49,7 @@ impl Replay {
             let before = Sequence::new(consumer.next - 1);
             let mut reader = ShardReader::new(broker, source(), before, None);
             reader.read_range(before, next);
-            if let Step::Deliver(delivery) = reader.step(1, BYTES).await? {
+            if let Step::Deliver(delivery) = reader.step(1, READ_BYTES_MAX).await? {
                 // Count the time since the last delivery. Otherwise a client that calls only occasionally would wait
                 // forever.
                 let idle_us = broker.clock().window_us().saturating_sub(consumer.advanced.get());
@@ -66,7 +66,7 @@ impl Replay {
 
     /// Returns the sequence below which messages may be delivered to a consumer at `next`, and the time at which the
     /// next batch is due.
-    pub async fn look(&mut self, next: Sequence, now: Instant) -> Result<(Sequence, Option<Instant>), ReadError> {
+    pub async fn poll(&mut self, next: Sequence, now: Instant) -> Result<(Sequence, Option<Instant>), ReadError> {
         if next < self.until {
             return Ok((self.until, None));
         }
@@ -74,7 +74,7 @@ impl Replay {
             Some(ahead) if ahead.0 > next => ahead,
             Some(_) | None => {
                 self.reader.read_range(next, Sequence::new(u64::MAX));
-                match self.reader.step(u64::MAX, BYTES).await? {
+                match self.reader.step(u64::MAX, READ_BYTES_MAX).await? {
                     Step::Deliver(delivery) => (self.reader.next(), delivery.append_time),
                     // Skipped messages cause no delay.
                     Step::Skipped | Step::Truncated { .. } => {
@@ -100,7 +100,7 @@ fn due(last: Option<(Instant, TimeUs)>, time: TimeUs, now: Instant) -> Instant {
     let due = last.map_or(now, |(at, before)| {
         at + Duration::from_micros(time.get().saturating_sub(before.get()))
     });
-    match now.saturating_duration_since(due) > LATE {
+    match now.saturating_duration_since(due) > CATCH_UP_LIMIT {
         true => now,
         false => due,
     }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gaps_are_kept_and_a_delay_is_not_made_up_for() {
+    fn replay_keeps_gaps_without_catching_up() {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
         let stored = |seconds: u64| TimeUs::new(1_000_000 * seconds);
         assert_eq!(due(None, stored(500), now), now);

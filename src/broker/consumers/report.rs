@@ -7,16 +7,16 @@ use crate::machine::{Claimed, ConsumerStatus};
 use crate::raft::{Positions, ShardHandle};
 use crate::wire::{internal as pb, v1};
 
-pub(super) fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayConsumers {
+pub(super) fn consumer_reports(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> pb::RelayConsumers {
     if !look.ids.is_empty() {
         let revisions = look.revisions.iter().copied().chain(std::iter::repeat(0));
         let wanted = look.ids.iter().copied().zip(revisions);
-        let lacks = |(id, revision): &(u64, u64)| {
+        let is_missing = |(id, revision): &(u64, u64)| {
             let status = shared.consumer(*id);
             status.is_none_or(|status| status.consumer.revision < *revision)
         };
         return pb::RelayConsumers {
-            missing: wanted.filter(lacks).map(|(id, _)| id).collect(),
+            missing: wanted.filter(is_missing).map(|(id, _)| id).collect(),
             ..pb::RelayConsumers::default()
         };
     }
@@ -50,14 +50,14 @@ pub(super) fn figures_of(shared: &ShardHandle, look: &pb::RelayConsumerLook) -> 
         missing: Vec::new(),
         consumers: found
             .iter()
-            .map(|status| figures(shared, status, &at, is_list))
+            .map(|status| consumer_report(shared, status, &at, is_list))
             .collect(),
     }
 }
 
 /// Builds the report of one consumer. A list omits the start positions, because a page can have a thousand consumers
 /// with a thousand shards each.
-fn figures(shared: &ShardHandle, status: &ConsumerStatus, at: &Positions, is_list: bool) -> pb::ConsumerFigures {
+fn consumer_report(shared: &ShardHandle, status: &ConsumerStatus, at: &Positions, is_list: bool) -> pb::ConsumerFigures {
     let mut consumer = status.consumer.clone();
     if is_list {
         consumer.starts.clear();

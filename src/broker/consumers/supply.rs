@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use super::backlog::Backlog;
-use super::dispatcher::{Dispatcher, PAUSE};
+use super::dispatcher::{Dispatcher, READ_RETRY_DELAY};
 use super::matches::RECOUNT_INTERVAL;
-use super::rate::Rate;
+use super::rate::RateLimiter;
 use super::replay::Replay;
 use crate::broker::error::ReadError;
 use crate::machine::ConsumerStatus;
@@ -14,7 +14,7 @@ use crate::model::Sequence;
 use crate::wire::v1::ReplayPolicy;
 
 /// Interval at which a waiting dispatcher rechecks its consumer, which may have been changed.
-pub(super) const LOOK: Duration = Duration::from_secs(1);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Supply {
     /// The shard's tail.
@@ -30,7 +30,7 @@ pub(super) struct Supply {
     pub is_due: bool,
     /// A publish is in flight. A claim proposed now is applied after it and receives its messages, which saves one
     /// quorum round trip.
-    pub is_coming: bool,
+    pub has_in_flight: bool,
     /// Upper bound on the messages that in-flight claims will take.
     pub claimed: u64,
     /// Number of publishes proposed when the supply was computed.
@@ -38,13 +38,13 @@ pub(super) struct Supply {
     /// The rate limit currently allows no delivery.
     pub is_paused: bool,
     /// Time after which more messages may become deliverable without a new publish.
-    pub again: Duration,
+    pub recheck_after: Duration,
 }
 
 /// Rate limit and replay state of a consumer in one shard.
 #[derive(Default)]
 pub(super) struct Pace {
-    pub rate: Option<Rate>,
+    pub rate: Option<RateLimiter>,
     /// The replay, and the consumer revision that it was created for.
     replay: Option<(u64, Replay)>,
 }
@@ -60,7 +60,7 @@ impl Dispatcher {
     /// priority.
     pub(super) fn is_simple(&self, status: &ConsumerStatus) -> bool {
         let has_pace = self.pace.rate.is_some() || self.pace.is_replaying();
-        !has_pace && !status.is_keyed() && self.ranks.are_equal()
+        !has_pace && !status.is_keyed() && self.priorities.are_equal()
     }
 
     pub(super) async fn supply(&mut self, status: &ConsumerStatus) -> Supply {
@@ -70,7 +70,7 @@ impl Dispatcher {
         let counted = self.counted_backlog(status, &at).await;
         let now = Instant::now();
         let limit = self.bytes_per_second(status);
-        Rate::limit(&mut self.pace.rate, limit, now);
+        RateLimiter::set_limit(&mut self.pace.rate, limit, now);
         let pause = self.pace.rate.as_mut().and_then(|rate| rate.pause(now));
         let (until, due) = match self.replay(status, now).await {
             Ok(Some((until, due))) => (until.min(tail), due),
@@ -78,7 +78,7 @@ impl Dispatcher {
             Err(error) => {
                 tracing::debug!(shard = %self.shared.shard, %error, "failed to read messages for a replay");
                 self.pace.replay = None;
-                (Sequence::new(status.next), Some(now + PAUSE))
+                (Sequence::new(status.next), Some(now + READ_RETRY_DELAY))
             }
         };
         let time = self.now();
@@ -86,17 +86,17 @@ impl Dispatcher {
         let is_coming = self.is_simple(status)
             && status.takes_new(time)
             && self.expects_match()
-            && self.shared.coming.has_after(self.claimed_behind);
+            && self.shared.coming.has_after(self.publishes_at_last_claim);
         // Do not wait for a deadline that has already passed.
         let waiting = status.next_time.filter(|next| *next > time);
         let waiting = waiting.map(|next| Duration::from_micros(next.get() - time.get()));
         let due = due.map(|due| due.saturating_duration_since(now));
-        let again = match (pause, has_any) {
+        let recheck_after = match (pause, has_any) {
             (Some(pause), _) => pause,
             (None, true) if counted.is_some_and(|(_, is_stale)| is_stale) => RECOUNT_INTERVAL,
             // Messages are available, but not to the waiting sessions.
-            (None, true) => LOOK,
-            (None, false) => waiting.into_iter().chain(due).min().unwrap_or(LOOK),
+            (None, true) => RECHECK_INTERVAL,
+            (None, false) => waiting.into_iter().chain(due).min().unwrap_or(RECHECK_INTERVAL),
         };
         Supply {
             tail,
@@ -105,11 +105,11 @@ impl Dispatcher {
             backlog: counted.map(|(backlog, _)| backlog),
             has_any,
             is_due: status.is_due(time),
-            is_coming,
+            has_in_flight: is_coming,
             claimed: 0,
             proposed,
             is_paused: pause.is_some(),
-            again: again.clamp(Duration::from_millis(1), LOOK),
+            recheck_after: recheck_after.clamp(Duration::from_millis(1), RECHECK_INTERVAL),
         }
     }
 
@@ -142,8 +142,8 @@ impl Dispatcher {
             Some((_, replay)) => replay,
             None => Replay::new(&broker, &self.shared, &self.group, status).await?,
         };
-        let looked = replay.look(Sequence::new(status.next), now).await?;
+        let polled = replay.look(Sequence::new(status.next), now).await?;
         self.pace.replay = Some((revision, replay));
-        Ok(Some(looked))
+        Ok(Some(polled))
     }
 }

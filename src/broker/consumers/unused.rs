@@ -10,14 +10,14 @@ use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
 
 /// A leader that has had no response from a quorum for this long cannot tell whether a consumer is in use.
-const QUORUM_AGE: Duration = Duration::from_secs(1);
+const QUORUM_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Returns the time since a consumer's last request, or since its last ack wait, nak delay or pause ended. The
     /// timer restarts when this node becomes the leader or resumes from a process pause, because earlier requests are
     /// unknown.
     pub(super) fn unused_for(&self, group: &Group, shared: &ShardHandle, consumer: u64) -> Duration {
-        let last = self.dispatchers.used.lock().get(&consumer).copied();
+        let last = self.dispatchers.last_used.lock().get(&consumer).copied();
         let since = self.clock().last_pause();
         let last = last.max(since).max(Some(group.watch_leader().borrow().at));
         let since_request = last.map_or(Duration::ZERO, |last| last.elapsed());
@@ -31,7 +31,7 @@ impl Broker {
 
     /// Returns the consumers of locally led shards that have exceeded their inactivity timeout.
     pub fn unused_consumers(&self) -> Vec<(ShardId, pb::ConsumerRecord)> {
-        self.dispatchers.known.keep(self.groups().directory());
+        self.dispatchers.stats.prune(self.groups().directory());
         self.dispatchers.changes.prune();
         let mut unused = Vec::new();
         let mut known = HashSet::new();
@@ -40,16 +40,16 @@ impl Broker {
             let Some(group) = group.filter(Group::leads) else {
                 continue;
             };
-            let is_sure = group.leads_quorum(QUORUM_AGE);
+            let has_quorum = group.leads_quorum(QUORUM_SILENCE_LIMIT);
             for status in shared.consumers() {
                 let inactive = status.consumer.spec.as_ref().and_then(|spec| spec.inactive_us);
                 let Some(inactive) = inactive else { continue };
                 let id = status.consumer.id;
                 known.insert(id);
-                let mut used = self.dispatchers.used.lock();
+                let mut used = self.dispatchers.last_used.lock();
                 // A newly seen consumer counts as used.
                 let last = used.entry(id).or_insert_with(Instant::now);
-                if shared.positions().closed || !is_sure {
+                if shared.positions().closed || !has_quorum {
                     // Clients cannot use a consumer while its stream is removed or has no quorum, so that time does not
                     // count.
                     *last = Instant::now();
@@ -60,7 +60,7 @@ impl Broker {
                 }
             }
         }
-        self.dispatchers.used.lock().retain(|id, _| known.contains(id));
+        self.dispatchers.last_used.lock().retain(|id, _| known.contains(id));
         unused
     }
 
@@ -68,7 +68,7 @@ impl Broker {
     pub fn shards_with_consumers(&self) -> Vec<ShardId> {
         let mut shards: Vec<_> = self.groups().directory().all().iter().map(|s| s.shard).collect();
         shards.retain(|shard| {
-            self.led_surely(*shard)
+            self.confirmed_local_leader(*shard)
                 .is_some_and(|shared| !shared.consumers().is_empty())
         });
         shards
@@ -76,19 +76,19 @@ impl Broker {
 
     /// Returns the consumers of a shard, or nothing if this node is not its leader.
     pub fn consumers_of(&self, shard: ShardId) -> Vec<pb::ConsumerRecord> {
-        let consumers = self.led_surely(shard).map(|shared| shared.consumers());
+        let consumers = self.confirmed_local_leader(shard).map(|shared| shared.consumers());
         let consumers = consumers.into_iter().flatten();
         consumers.map(|status| status.consumer.clone()).collect()
     }
 
     /// Returns `true` if this node leads the shard and the shard has exactly this consumer record.
     pub fn has_consumer(&self, shard: ShardId, consumer: &pb::ConsumerRecord) -> bool {
-        let status = self.led_surely(shard).and_then(|shared| shared.consumer(consumer.id));
+        let status = self.confirmed_local_leader(shard).and_then(|shared| shared.consumer(consumer.id));
         status.is_some_and(|status| status.consumer == *consumer)
     }
 
-    fn led_surely(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
-        let (group, shared) = self.led_here(shard)?;
-        group.leads_quorum(QUORUM_AGE).then_some(shared)
+    fn confirmed_local_leader(&self, shard: ShardId) -> Option<Arc<ShardHandle>> {
+        let (group, shared) = self.local_leader(shard)?;
+        group.leads_quorum(QUORUM_SILENCE_LIMIT).then_some(shared)
     }
 }

@@ -1,6 +1,6 @@
 //! Slices a batch to the records that a reader requested.
 
-use super::{Ahead, Delivery, ShardReader, damaged};
+use super::{Prefetched, Delivery, ShardReader, damaged};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 use crate::model::batch::{BatchHeader, BatchView, Codec, HEADER_BYTES};
@@ -8,14 +8,14 @@ use crate::model::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::model::schedule::waits;
 
 /// Bytes that a frame needs to encode a record's position, which is below [`BATCH_RECORDS_MAX`].
-const PLACE_BYTES: usize = 3;
+const POSITION_BYTES: usize = 3;
 const _: () = assert!(BATCH_RECORDS_MAX < 1 << (7 * PLACE_BYTES));
 
 impl ShardReader {
     /// Returns the part of a batch to deliver and the position after it, or `None` if no record qualifies.
-    pub(super) fn cut(
+    pub(super) fn slice(
         &self,
-        ahead: &Ahead,
+        ahead: &Prefetched,
         holes: &[u32],
         messages: u64,
         bytes: u64,
@@ -29,11 +29,11 @@ impl ShardReader {
         let wanted = end.since(from);
         let size = match self.decoding {
             true => BatchHeader::peek(&batch.batch).map_err(damaged)?.body_bytes as usize,
-            false => batch.batch.len() + PLACE_BYTES * batch.rejected.len(),
+            false => batch.batch.len() + POSITION_BYTES * batch.rejected.len(),
         };
-        let may_pass = self.may_pass();
+        let may_skip = self.may_skip_scheduled();
         let is_whole =
-            !may_pass && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
+            !may_skip && self.filters.is_none() && self.only.is_empty() && holes.is_empty() && end == batch.end();
         let whole = is_whole && !self.is_in_snapshot() && wanted <= messages && size as u64 <= bytes;
         let delivery = Delivery {
             base: batch.base,
@@ -54,7 +54,7 @@ impl ShardReader {
         let mut chosen = Vec::new();
         let mut offsets = Vec::new();
         // The selected records of a compressed batch may not fit an uncompressed one.
-        let mut room = bytes.min((BATCH_BYTES_MAX - HEADER_BYTES) as u64);
+        let mut budget = bytes.min((BATCH_BYTES_MAX - HEADER_BYTES) as u64);
         let mut next = end;
         for record in view.records() {
             let record = record.map_err(damaged)?;
@@ -70,19 +70,19 @@ impl ShardReader {
             }
             if sequence < from
                 || holes.binary_search(&offset).is_ok()
-                || !self.is_meant(sequence)
-                || (may_pass && waits(record.headers))
+                || !self.is_in_ranges(sequence)
+                || (may_skip && waits(record.headers))
                 || self.filters.as_ref().is_some_and(|f| !f.matches(record.subject))
                 || self.omits(sequence, &record)
             {
                 continue;
             }
-            let size = (record.raw.len() + PLACE_BYTES) as u64;
-            if !chosen.is_empty() && (chosen.len() as u64 >= messages || size > room) {
+            let size = (record.raw.len() + POSITION_BYTES) as u64;
+            if !chosen.is_empty() && (chosen.len() as u64 >= messages || size > budget) {
                 next = sequence;
                 break;
             }
-            room = room.saturating_sub(size);
+            budget = budget.saturating_sub(size);
             chosen.push(record.position);
             offsets.push(offset);
         }

@@ -1,6 +1,6 @@
 //! Fills a reader's read-ahead from memory, the state database or another node.
 
-use super::{Ahead, FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
+use super::{Prefetched, FILL_BYTES_MIN, Scan, ShardReader, Source, storage};
 use crate::broker::error::ReadError;
 use crate::model::Sequence;
 
@@ -18,24 +18,24 @@ impl ShardReader {
         }
         // Without deletion reports, remote batches cannot be cached, so read only a little.
         let is_kept = match &self.source {
-            Source::Here { .. } => true,
-            Source::There(remote) => remote.reports_deletions(),
+            Source::Local { .. } => true,
+            Source::Remote(remote) => remote.reports_deletions(),
         };
         // After a jump, only a single message may be needed.
-        let has_leapt = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
-        let fill_bytes = match self.frugal || !is_kept || has_leapt {
+        let has_jumped = (self.filters.is_some() || self.is_in_snapshot()) && self.next != self.read_to;
+        let fill_bytes = match self.no_read_ahead || !is_kept || has_jumped {
             true => FILL_BYTES_MIN,
             false => self.fill_bytes,
         };
         match &self.source {
-            Source::Here { shared, groups } => {
-                if has_leapt {
+            Source::Local { shared, groups } => {
+                if has_jumped {
                     self.scan = Scan::default();
                 }
                 self.ahead = self.scan.take(self.next).await.into();
                 if self.ahead.is_empty() {
                     if let Some(recent) = shared.recent_from(self.next, fill_bytes) {
-                        self.ahead = recent.into_iter().map(Ahead::from).collect();
+                        self.ahead = recent.into_iter().map(Prefetched::from).collect();
                         self.read_to = self.end_of_ahead();
                         return Ok(());
                     }
@@ -43,19 +43,19 @@ impl ShardReader {
                     let read = tokio::task::spawn_blocking(move || state.read_batches(shard, from, fill_bytes)).await;
                     let batches = read.map_err(|e| ReadError::Storage(e.to_string()))?.map_err(storage)?;
                     let sizes = batches.iter().map(|batch| (batch.batch.len(), batch.stored_count()));
-                    self.scan.note_sizes(sizes);
-                    self.ahead = batches.into_iter().map(Ahead::from).collect();
+                    self.scan.record_sizes(sizes);
+                    self.ahead = batches.into_iter().map(Prefetched::from).collect();
                 }
-                let goes_on = !self.frugal && !has_leapt && !self.ahead.is_empty();
-                if let Some(filters) = self.filters.as_ref().filter(|_| goes_on) {
+                let is_sequential = !self.no_read_ahead && !has_jumped && !self.ahead.is_empty();
+                if let Some(filters) = self.filters.as_ref().filter(|_| is_sequential) {
                     let rest = (self.end_of_ahead(), self.positions().tail);
                     self.scan
-                        .go_on((groups.state(), shared.shard), filters, rest, fill_bytes);
+                        .prefetch((groups.state(), shared.shard), filters, rest, fill_bytes);
                 }
             }
-            Source::There(remote) => {
+            Source::Remote(remote) => {
                 let fetched = remote.fetch(self.next, fill_bytes).await?;
-                let ahead = fetched.batches.into_iter().map(|(batch, holes)| Ahead {
+                let ahead = fetched.batches.into_iter().map(|(batch, holes)| Prefetched {
                     batch,
                     offsets: None,
                     holes: Some(holes),

@@ -10,21 +10,21 @@ use crate::model::Sequence;
 impl ShardReader {
     /// Sets the epoch token of the message before the reader's position, if this replica does not have that message
     /// yet.
-    pub fn ahead(mut self, mark: Option<u64>) -> Self {
-        self.read_in = mark;
+    pub fn with_unverified_epoch(mut self, token: Option<u64>) -> Self {
+        self.unverified_epoch = token;
         self
     }
 
     /// Checks that the messages already read are still part of this shard's history. `tail` is a recent tail of the
     /// shard.
     pub(super) async fn check_history(&mut self, tail: Sequence) -> Result<(), ReadError> {
-        let Some(mark) = self.read_in else { return Ok(()) };
+        let Some(token) = self.unverified_epoch else { return Ok(()) };
         // These epochs cover at least everything below the tail.
         let epochs = match &self.source {
-            Source::Here { shared, .. } => shared.epochs().0,
-            Source::There(remote) => remote.fetch(tail.min(self.next), 1).await?.epochs.0,
+            Source::Local { shared, .. } => shared.epochs().0,
+            Source::Remote(remote) => remote.fetch(tail.min(self.next), 1).await?.epochs.0,
         };
-        if !epochs.continues(self.next, mark) {
+        if !epochs.continues(self.next, token) {
             return Err(ReadError::BadCursor(format!(
                 "its position {} is after messages that this copy of the stream does not have, because another \
                  cluster was promoted at an earlier sequence. Start from a time before the promotion",
@@ -32,7 +32,7 @@ impl ShardReader {
             )));
         }
         if self.next <= tail {
-            self.read_in = None;
+            self.unverified_epoch = None;
         }
         Ok(())
     }

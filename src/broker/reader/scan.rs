@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 
-use super::Ahead;
+use super::Prefetched;
 use crate::model::subject::FilterSet;
 use crate::model::{Sequence, ShardId};
 use crate::storage::{Selected, StateDb, StorageError};
@@ -34,7 +34,7 @@ impl Scan {
     ///
     /// If there are none, drops all prefetched ranges and returns nothing. Either the reader has moved, or it must read
     /// the range itself to get the error.
-    pub(super) async fn take(&mut self, next: Sequence) -> Vec<Ahead> {
+    pub(super) async fn take(&mut self, next: Sequence) -> Vec<Prefetched> {
         while let Some(part) = self.parts.front_mut() {
             let read = part.await;
             self.parts.pop_front();
@@ -44,8 +44,8 @@ impl Scan {
                 Some(first) if first.batch.base > next => break,
                 Some(_) => {
                     let sizes = found.iter().map(|one| (one.stored_bytes, one.batch.stored_count()));
-                    self.note_sizes(sizes);
-                    return found.into_iter().map(Ahead::from).collect();
+                    self.record_sizes(sizes);
+                    return found.into_iter().map(Prefetched::from).collect();
                 }
                 None => {}
             }
@@ -55,13 +55,13 @@ impl Scan {
     }
 
     /// Updates the average message size from the `(bytes, messages)` of the batches just read.
-    pub(super) fn note_sizes(&mut self, sizes: impl Iterator<Item = (usize, u64)>) {
+    pub(super) fn record_sizes(&mut self, sizes: impl Iterator<Item = (usize, u64)>) {
         let (bytes, messages) = sizes.fold((0, 0), |sum, size| (sum.0 + size.0, sum.1 + size.1 as usize));
         self.message_bytes = bytes / messages.max(1);
     }
 
     /// Starts searching the ranges between `read_to` and `until`.
-    pub(super) fn go_on(
+    pub(super) fn prefetch(
         &mut self,
         (state, shard): (&StateDb, ShardId),
         filters: &Arc<FilterSet>,

@@ -11,32 +11,32 @@ use crate::raft::{Groups, Positions, ShardHandle};
 
 pub(super) enum Source {
     /// The local replica.
-    Here {
+    Local {
         shared: Arc<ShardHandle>,
         groups: Arc<Groups>,
     },
     /// A replica on another node.
-    There(Arc<RemoteShard>),
+    Remote(Arc<RemoteShard>),
 }
 
 impl Source {
     pub fn of(source: ShardSource, groups: &Arc<Groups>) -> (Self, watch::Receiver<Positions>) {
         match source {
-            ShardSource::Here { shared, .. } => {
+            ShardSource::Local { shared, .. } => {
                 let (positions, groups) = (shared.watch(), groups.clone());
-                (Source::Here { shared, groups }, positions)
+                (Source::Local { shared, groups }, positions)
             }
-            ShardSource::There(remote) => {
+            ShardSource::Remote(remote) => {
                 let positions = remote.watch();
-                (Source::There(remote), positions)
+                (Source::Remote(remote), positions)
             }
         }
     }
 
     pub fn shard(&self) -> ShardId {
         match self {
-            Source::Here { shared, .. } => shared.shard,
-            Source::There(remote) => remote.shard,
+            Source::Local { shared, .. } => shared.shard,
+            Source::Remote(remote) => remote.shard,
         }
     }
 }

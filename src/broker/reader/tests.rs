@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::base::{Alarms, ByteBudget, Clock, Tasks};
-use crate::broker::get::Wanted;
+use crate::broker::get::MessageSelector;
 use crate::control::view::View;
 use crate::machine::{FEATURE_LEVEL, GroupOutcome};
 use crate::model::batch::{BatchBuilder, Codec, RecordFields};
@@ -28,7 +28,7 @@ const TIME: u64 = 1 << 60;
 const MAX_AGE_US: u64 = 1_000;
 
 /// A broker with one shard on a single node.
-pub(crate) struct Lab {
+pub(crate) struct TestBroker {
     pub(crate) broker: Arc<Broker>,
     group: Group,
     tasks: Tasks,
@@ -61,7 +61,7 @@ fn catalog() -> [MetaChange; 2] {
     [MetaChange::Group(Arc::new(group)), MetaChange::Stream(Arc::new(stream))]
 }
 
-impl Lab {
+impl TestBroker {
     /// Starts the broker. The newest `recent_bytes` of batches are read from memory.
     pub(crate) async fn start(recent_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ impl Lab {
         lab
     }
 
-    pub(crate) async fn end(self) {
+    pub(crate) async fn shutdown(self) {
         self.tasks.cancel();
         self.tasks.drain(Duration::from_secs(30)).await.unwrap();
         self.broker.groups().shutdown().await;
@@ -124,7 +124,7 @@ impl Lab {
             op: Some(op),
         };
         let command: Bytes = command.encode_to_vec().into();
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         loop {
             let proposed = match self.group.propose(command.clone()).await {
                 Ok(mut pending) => pending.wait().await,
@@ -236,8 +236,8 @@ fn message(sequence: u64, subject: &str) -> ReceivedEvent {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
-    let lab = Lab::start(0).await;
+async fn trim_after_sampling_positions_is_reported_as_gap() {
+    let lab = TestBroker::start(0).await;
     for _ in 0..3 {
         lab.publish(&["a", "b"], 0).await;
     }
@@ -258,13 +258,13 @@ async fn a_gap_that_opens_behind_the_look_at_the_positions_is_reported() {
             [ReceivedEvent::Truncated(gap)]
         );
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_deleted_stays_so_when_the_batch_that_was_read_is_trimmed() {
+async fn deleted_messages_stay_hidden_when_prefetched_batch_is_trimmed() {
     for recent_bytes in [0, 1 << 20] {
-        let lab = Lab::start(recent_bytes).await;
+        let lab = TestBroker::start(recent_bytes).await;
         lab.publish(&["a", "b"], 0).await;
         lab.purge(None, "a").await;
         for _ in 0..3 {
@@ -285,15 +285,15 @@ async fn what_was_deleted_stays_so_when_the_batch_that_was_read_is_trimmed() {
             [ReceivedEvent::Truncated(3..7)]
         );
         assert_eq!(events(reader.step(1, 1).await.unwrap(), 0), [message(8, "b")]);
-        lab.end().await;
+        lab.shutdown().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_read_does_not_return_a_deleted_message_of_a_batch_that_is_trimmed_meanwhile() {
+async fn point_read_hides_deleted_message_of_trimmed_batch() {
     use crate::machine::port::ShardView as _;
 
-    let lab = Lab::start(0).await;
+    let lab = TestBroker::start(0).await;
     lab.publish(&["a", "b", "a"], 0).await;
     lab.purge(None, "b").await;
     let (state, deleted) = (lab.store.state().clone(), Sequence::new(2));
@@ -306,17 +306,17 @@ async fn a_single_read_does_not_return_a_deleted_message_of_a_batch_that_is_trim
             .is_none()
     );
     drop(state);
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn several_messages_are_read_only_as_far_as_there_is_room() {
-    let lab = Lab::start(0).await;
+async fn get_many_stops_at_byte_limit() {
+    let lab = TestBroker::start(0).await;
     lab.publish(&["a"], 0).await;
     let stream = lab.broker.stream("", "s").unwrap();
     let access = lab.broker.shard(&stream, 0).unwrap();
     // The first selector uses the fast path and the second uses a reader. The message has two bytes.
-    for one in [Wanted::Sequence(Sequence::FIRST), Wanted::Next(Sequence::FIRST, None)] {
+    for one in [MessageSelector::Sequence(Sequence::FIRST), MessageSelector::Next(Sequence::FIRST, None)] {
         for (room, count) in [(0, 1), (9, 5), (1 << 20, 100)] {
             let wanted = vec![one.clone(); 100].into();
             let found = lab.broker.get_many(&stream, &access, wanted, room, Consistency::Local);
@@ -324,13 +324,13 @@ async fn several_messages_are_read_only_as_far_as_there_is_room() {
         }
     }
     drop(access);
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// An entry that removes a message may also store its replacement.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_is_not_reported_before_the_entry_that_removed_a_message_is_published() {
-    let lab = Lab::start(0).await;
+async fn tail_sync_waits_for_concurrent_apply() {
+    let lab = TestBroker::start(0).await;
     lab.publish(&["a", "b"], 0).await;
     lab.purge(None, "b").await;
     let (mut reader, _shown) = lab.reader(Some("b"));
@@ -344,18 +344,18 @@ async fn the_end_is_not_reported_before_the_entry_that_removed_a_message_is_publ
         let _ = published.blocking_recv();
     });
     is_locked.await.unwrap();
-    let early = tokio::time::timeout(Duration::from_millis(100), reader.settle()).await;
+    let early = tokio::time::timeout(Duration::from_millis(100), reader.sync_tail()).await;
     drop(publish);
     assert!(early.is_err());
-    reader.settle().await;
+    reader.sync_tail().await;
     apply.await.unwrap();
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// Prefetched ranges are defined by sequence, so they start and end inside batches.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_filter_finds_each_match_once_whatever_is_read_at_a_time() {
-    let lab = Lab::start(0).await;
+async fn filter_finds_each_match_once_for_any_read_size() {
+    let lab = TestBroker::start(0).await;
     let mut rng = StdRng::seed_from_u64(7);
     let mut all = Vec::new();
     for _ in 0..120 {
@@ -380,13 +380,13 @@ async fn a_filter_finds_each_match_once_whatever_is_read_at_a_time() {
         }
         assert_eq!(received, expected, "{fill_bytes} bytes at a time");
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// The subject index skips non-matching batches in one step.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_no_filter_matches_is_not_read() {
-    let lab = Lab::start(0).await;
+async fn subject_index_skips_unmatched_batches() {
+    let lab = TestBroker::start(0).await;
     for subject in ["a.x", "c"] {
         for _ in 0..10 {
             lab.publish(&["b", "b.x.y"], 0).await;
@@ -407,12 +407,12 @@ async fn what_no_filter_matches_is_not_read() {
             reader.next = reader.next.plus(1).min(tail);
         }
     }
-    lab.end().await;
+    lab.shutdown().await;
 }
 
 /// Reads while messages are published, trimmed, deleted by subject and expired.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_get_what_a_plain_model_says() {
+async fn readers_match_reference_model() {
     const SUBJECTS: [&str; 3] = ["a", "b", "c"];
     for round in 0..4 {
         let seed = match std::env::var("SEED") {
@@ -421,7 +421,7 @@ async fn readers_get_what_a_plain_model_says() {
         };
         println!("SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let lab = Lab::start([0, 400][round % 2]).await;
+        let lab = TestBroker::start([0, 400][round % 2]).await;
         let mut model = Retained::default();
         let kinds = [(None, 1), (None, 3), (None, 100), (Some("b"), 1), (Some("b"), 100)];
         let mut readers: Vec<_> = kinds
@@ -470,6 +470,6 @@ async fn readers_get_what_a_plain_model_says() {
             }
             retained::check(&model, filter, &received);
         }
-        lab.end().await;
+        lab.shutdown().await;
     }
 }

@@ -5,13 +5,13 @@ use super::ShardReader;
 
 impl ShardReader {
     /// Makes the reader skip scheduled messages.
-    pub fn but_waiting(mut self) -> Self {
-        self.but_waiting = true;
+    pub fn skip_scheduled(mut self) -> Self {
+        self.skip_scheduled = true;
         self
     }
 
     /// Returns `true` if the reader skips scheduled messages and the shard may contain some.
-    pub fn may_pass(&self) -> bool {
-        self.but_waiting && self.positions.borrow().has_schedules
+    pub fn may_skip_scheduled(&self) -> bool {
+        self.skip_scheduled && self.positions.borrow().has_schedules
     }
 }

@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::{ShardReader, Source, Step, damaged, storage};
 use crate::broker::error::ReadError;
-use crate::broker::lookup::left;
+use crate::broker::lookup::replica_unavailable;
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::batch::RecordView;
 use crate::model::instruction::is_removal;
@@ -74,7 +74,7 @@ impl Plan {
 /// Returns the highest sequence of a delete marker that has expired in the local replica, or 0. It is written
 /// atomically with the expiry, so it covers every gap that was read before this call.
 pub(in crate::broker) fn expired_marker(state: &StateDb, shard: ShardId) -> Result<u64, ReadError> {
-    let (_, record) = state.shard_record(shard).map_err(storage)?.ok_or_else(left)?;
+    let (_, record) = state.shard_record(shard).map_err(storage)?.ok_or_else(replica_unavailable)?;
     Ok(pb::ShardRecord::decode(record).map_err(damaged)?.expired_marker)
 }
 
@@ -143,7 +143,7 @@ impl ShardReader {
         } else {
             0
         };
-        let has_gap = self.has_passed && self.next > first_change.plus(delivered);
+        let has_gap = self.skipped_deleted && self.next > first_change.plus(delivered);
         if has_gap && self.last_expired_marker()? >= first_change.get() {
             return Err(ReadError::WatchExpired);
         }
@@ -156,8 +156,8 @@ impl ShardReader {
     /// Returns the highest sequence of an expired delete marker as of the last read, or 0 if there is none.
     pub(in crate::broker) fn last_expired_marker(&self) -> Result<u64, ReadError> {
         match &self.source {
-            Source::Here { shared, groups } => expired_marker(groups.state(), shared.shard),
-            Source::There(remote) => Ok(remote.expired_marker()),
+            Source::Local { shared, groups } => expired_marker(groups.state(), shared.shard),
+            Source::Remote(remote) => Ok(remote.expired_marker()),
         }
     }
 
@@ -192,15 +192,15 @@ impl ShardReader {
     /// Adds one page of the subject index to the plan.
     async fn extend_plan(&mut self, place: ShardPlace, after: &str) -> Result<(), ReadError> {
         self.find_replica().await?;
-        let broker = self.broker.upgrade().ok_or_else(left)?;
+        let broker = self.broker.upgrade().ok_or_else(replica_unavailable)?;
         let filters = self.filters.iter().flat_map(|filters| filters.filters());
         let filters: Vec<String> = filters.map(|filter| filter.as_str().to_owned()).collect();
         let access = self.access(place)?;
         let page = broker.subjects(&access, &filters, after, PAGE_SUBJECTS).await?;
         let next = self.next;
         // A value may be omitted for a replacement whose sequence is not yet below the published tail.
-        self.has_passed = true;
-        if let (Source::There(remote), Some(last)) = (&self.source, page.subjects.iter().map(|s| s.last).max()) {
+        self.skipped_deleted = true;
+        if let (Source::Remote(remote), Some(last)) = (&self.source, page.subjects.iter().map(|s| s.last).max()) {
             remote.reaches(Sequence::new(last));
         }
         if let Some((_, plan)) = self.plan() {
@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_plan_ends_at_the_first_sequence_that_it_omits() {
+    fn full_plan_ends_at_first_omitted_sequence() {
         let mut plan = Plan::until(Sequence::new(100));
         plan.sequences = [9, 3, 7, 5].map(Sequence::new).into();
         plan.limit_to(4);

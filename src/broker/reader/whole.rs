@@ -1,6 +1,6 @@
 //! Reads batches in their stored form, for mirrors.
 
-use super::{ShardReader, Source, left};
+use super::{ShardReader, Source, replica_unavailable};
 use crate::broker::error::ReadError;
 use crate::machine::Epochs;
 use crate::model::{Sequence, StoredBatch};
@@ -10,14 +10,14 @@ impl ShardReader {
     ///
     /// Returns the batches with the offsets of their deleted records, the writer epochs, and the sequence below which
     /// the epochs are complete.
-    pub(in crate::broker) async fn whole(
+    pub(in crate::broker) async fn read_stored(
         &mut self,
         floor: Sequence,
     ) -> Result<(Vec<(StoredBatch, Vec<u32>)>, Epochs, Sequence), ReadError> {
         self.find_replica().await?;
         self.positions.borrow_and_update();
         self.next = self.next.max(floor);
-        if let Source::There(remote) = &self.source {
+        if let Source::Remote(remote) = &self.source {
             let fetched = remote.fetch(self.next, self.fill_bytes).await?;
             let (epochs, below) = fetched.epochs;
             return Ok((fetched.batches, epochs, below));
@@ -32,13 +32,13 @@ impl ShardReader {
                 None => found.clear(),
             }
         }
-        let Source::Here { shared, .. } = &self.source else {
-            return Err(left());
+        let Source::Local { shared, .. } = &self.source else {
+            return Err(replica_unavailable());
         };
         let (epochs, below) = shared.epochs();
-        match self.is_orphan() {
+        match self.needs_other_replica() {
             // The data may be missing only from this replica.
-            true => Err(left()),
+            true => Err(replica_unavailable()),
             false => Ok((found, epochs, below)),
         }
     }

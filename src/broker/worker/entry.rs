@@ -3,7 +3,7 @@
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{Waiting, Worker};
+use super::{PendingBatch, Worker};
 use crate::broker::error::PublishError;
 use crate::broker::ingest::work;
 use crate::model::batch::BatchHeader;
@@ -28,10 +28,10 @@ impl Worker {
     }
 
     /// Collects the batches for the next entry.
-    pub(super) fn gather(&mut self, first: Option<Waiting>) -> Vec<Waiting> {
+    pub(super) fn build_entry(&mut self, first: Option<PendingBatch>) -> Vec<PendingBatch> {
         let (mut bytes, mut body_bytes, mut entry_work) = (0, 0, 0u32);
         let stream = self.router.view.stream_of(self.shard);
-        let mut gathered = Vec::new();
+        let mut batches = Vec::new();
         let resumed = self.clock.last_pause();
         let mut next = first.or_else(|| self.next());
         while let Some(mut waiting) = next {
@@ -43,25 +43,25 @@ impl Worker {
                 // The process was paused, or the deadline has passed. The client may have resent the batch to another
                 // node, and its message IDs may have left the deduplication window.
                 let (group, waited) = (self.group(), waiting.submitted.elapsed());
-                self.conclude(waiting, Err(PublishError::NoLeader { group, waited }));
-            } else if self.is_behind(&waiting) {
-                self.refuse_behind(waiting);
+                self.complete(waiting, Err(PublishError::NoLeader { group, waited }));
+            } else if self.is_blocked(&waiting) {
+                self.reject_blocked(waiting);
             } else {
                 bytes += waiting.item.encoded_len();
                 body_bytes += body_of(&waiting.item);
-                let of_item = stream.as_ref().map(|stream| work::of_item(&stream.spec, &waiting.item));
-                waiting.work = of_item.unwrap_or(waiting.item.work);
+                let item_work = stream.as_ref().map(|stream| work::of_item(&stream.spec, &waiting.item));
+                waiting.work = item_work.unwrap_or(waiting.item.work);
                 entry_work = entry_work.saturating_add(waiting.work);
-                gathered.push(self.taken(waiting));
+                batches.push(self.begin_attempt(waiting));
             }
             let has_room = bytes < ENTRY_BYTES
                 && body_bytes < ENTRY_BODY_BYTES
                 && entry_work < ENTRY_WORK_MAX
-                && gathered.len() < ENTRY_ITEMS_MAX;
+                && batches.len() < ENTRY_ITEMS_MAX;
             next = if has_room { self.next() } else { None };
         }
-        self.linger.sent(gathered.len(), bytes, Instant::now());
-        gathered
+        self.linger.sent(batches.len(), bytes, Instant::now());
+        batches
     }
 }
 

@@ -13,15 +13,15 @@ use crate::wire::internal as pb;
 
 /// Time that a producer has to resend a batch with an unknown outcome. After that, its later batches are accepted
 /// again.
-const BEHIND_FOR: Duration = Duration::from_secs(10);
+const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that an unknown outcome is remembered, unless the batch gets a definite one.
-const KNOWN_FOR: Duration = Duration::from_secs(600);
+const RETENTION_LIMIT: Duration = Duration::from_secs(600);
 /// Number of producers at which expired entries are removed. If that is not enough, entries that no longer block later
 /// batches are removed too.
-const MANY: usize = 1_024;
+const PRUNE_THRESHOLD: usize = 1_024;
 
 #[derive(Debug)]
-struct Mark {
+struct UnknownRange {
     /// The next sequence that must be resent.
     next: u64,
     /// The highest sequence with an unknown outcome.
@@ -31,38 +31,38 @@ struct Mark {
 
 /// Ranges of sequences with an unknown outcome, by producer and epoch.
 #[derive(Debug, Default)]
-pub(super) struct GivenUp(HashMap<(u64, u64), Mark>);
+pub(super) struct UnknownOutcomes(HashMap<(u64, u64), UnknownRange>);
 
-impl GivenUp {
+impl UnknownOutcomes {
     /// Records a batch with an unknown outcome. Returns `true` if it is now the producer's first batch to resend.
     pub fn add(&mut self, stamp: &pb::ProducerStamp) -> bool {
-        if self.0.len() >= MANY {
-            self.0.retain(|_, mark| mark.since.elapsed() < KNOWN_FOR);
+        if self.0.len() >= PRUNE_THRESHOLD {
+            self.0.retain(|_, mark| mark.since.elapsed() < RETENTION_LIMIT);
         }
-        if self.0.len() >= MANY {
-            self.0.retain(|_, mark| mark.since.elapsed() < BEHIND_FOR);
+        if self.0.len() >= PRUNE_THRESHOLD {
+            self.0.retain(|_, mark| mark.since.elapsed() < RESEND_TIMEOUT);
         }
         let (sequence, since) = (stamp.sequence, Instant::now());
-        let mark = self.0.entry((stamp.producer_id, stamp.epoch)).or_insert(Mark {
+        let range = self.0.entry((stamp.producer_id, stamp.epoch)).or_insert(UnknownRange {
             next: u64::MAX,
             last: sequence,
             since,
         });
-        mark.last = mark.last.max(sequence);
-        let is_first = sequence < mark.next;
+        range.last = range.last.max(sequence);
+        let is_first = sequence < range.next;
         if is_first {
-            (mark.next, mark.since) = (sequence, since);
+            (range.next, range.since) = (sequence, since);
         }
         is_first
     }
 
     /// Returns `true` if an earlier batch must be resent before this one.
-    pub fn is_behind(&self, stamp: &pb::ProducerStamp) -> bool {
-        self.mark(stamp)
-            .is_some_and(|mark| stamp.sequence > mark.next && mark.since.elapsed() < BEHIND_FOR)
+    pub fn is_blocked(&self, stamp: &pb::ProducerStamp) -> bool {
+        self.range(stamp)
+            .is_some_and(|mark| stamp.sequence > mark.next && mark.since.elapsed() < RESEND_TIMEOUT)
     }
 
-    fn mark(&self, stamp: &pb::ProducerStamp) -> Option<&Mark> {
+    fn range(&self, stamp: &pb::ProducerStamp) -> Option<&UnknownRange> {
         // Called for each batch, so the common case must be cheap.
         if self.0.is_empty() {
             return None;
@@ -76,25 +76,25 @@ impl GivenUp {
         if self.0.is_empty() {
             return false;
         }
-        let Some(mark) = self.0.get_mut(&(stamp.producer_id, stamp.epoch)) else {
+        let Some(range) = self.0.get_mut(&(stamp.producer_id, stamp.epoch)) else {
             return false;
         };
-        mark.next = stamp.sequence.saturating_add(1);
-        stamp.sequence <= mark.last
+        range.next = stamp.sequence.saturating_add(1);
+        stamp.sequence <= range.last
     }
 
     /// Returns `true` if an earlier attempt of the batch had an unknown outcome.
     pub fn was_unknown(&self, stamp: &pb::ProducerStamp) -> bool {
-        self.mark(stamp).is_some_and(|mark| stamp.sequence <= mark.last)
+        self.range(stamp).is_some_and(|mark| stamp.sequence <= mark.last)
     }
 
     /// Forgets a producer epoch that has queried its used sequences, which resolves all its unknown outcomes.
-    pub fn came_back(&mut self, producer: (u64, u64)) {
+    pub fn on_resume(&mut self, producer: (u64, u64)) {
         self.0.remove(&producer);
     }
 
     /// Records a definite outcome. The producer is forgotten after its last unknown batch is resolved.
-    pub fn answered(&mut self, stamp: &pb::ProducerStamp) {
+    pub fn on_outcome(&mut self, stamp: &pb::ProducerStamp) {
         let producer = (stamp.producer_id, stamp.epoch);
         if !self.0.is_empty() && self.0.get(&producer).is_some_and(|mark| stamp.sequence >= mark.last) {
             self.0.remove(&producer);
@@ -115,8 +115,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_behind_waits_for_the_first_that_was_given_up() {
-        let mut given_up = GivenUp::default();
+    async fn later_batches_wait_for_resend_of_unknown_batch() {
+        let mut given_up = UnknownOutcomes::default();
         assert!(given_up.add(&stamp(1, 1, 7)));
         assert!(!given_up.add(&stamp(1, 1, 8)));
         assert!(given_up.is_behind(&stamp(1, 1, 8)));
@@ -145,35 +145,35 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_may_be_given_up_again_and_does_not_wait_for_ever() {
-        let mut given_up = GivenUp::default();
+    async fn blocking_restarts_on_repeat_and_times_out() {
+        let mut given_up = UnknownOutcomes::default();
         given_up.add(&stamp(1, 1, 7));
         given_up.add(&stamp(1, 1, 9));
         given_up.take(&stamp(1, 1, 7));
         given_up.take(&stamp(1, 1, 8));
         assert!(given_up.add(&stamp(1, 1, 7)), "later in-flight batches fail with it");
-        tokio::time::advance(BEHIND_FOR / 2).await;
+        tokio::time::advance(RESEND_TIMEOUT / 2).await;
         assert!(given_up.is_behind(&stamp(1, 1, 8)));
-        tokio::time::advance(BEHIND_FOR / 2).await;
+        tokio::time::advance(RESEND_TIMEOUT / 2).await;
         assert!(!given_up.is_behind(&stamp(1, 1, 8)));
         assert!(given_up.take(&stamp(1, 1, 8)), "the unknown outcome is remembered");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_has_come_back_has_nothing_to_send_again() {
-        let mut given_up = GivenUp::default();
+    async fn resumed_producer_is_not_blocked() {
+        let mut given_up = UnknownOutcomes::default();
         given_up.add(&stamp(1, 1, 7));
         given_up.came_back((1, 1));
         assert!(!given_up.is_behind(&stamp(1, 1, 8)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn producers_that_went_away_are_forgotten() {
-        let mut given_up = GivenUp::default();
-        for producer in 0..MANY as u64 {
+    async fn inactive_producers_are_pruned() {
+        let mut given_up = UnknownOutcomes::default();
+        for producer in 0..PRUNE_THRESHOLD as u64 {
             given_up.add(&stamp(producer, 1, 1));
         }
-        tokio::time::advance(BEHIND_FOR).await;
+        tokio::time::advance(RESEND_TIMEOUT).await;
         given_up.add(&stamp(u64::MAX, 1, 1));
         assert_eq!(given_up.0.len(), 1);
     }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const SMALL_BYTES: usize = 32 << 10;
 /// Maximum time to linger. An entry that takes longer is waiting for disk or network, and the next one can overlap with
 /// it.
-const WAIT_MAX: Duration = Duration::from_millis(5);
+const LINGER_LIMIT: Duration = Duration::from_millis(5);
 /// Number of consecutive single-batch entries after which lingering stops.
 const LONE_ENTRIES: u8 = 4;
 
@@ -30,7 +30,7 @@ impl Linger {
             0 | 1 => self.crowded.saturating_sub(1),
             _ => LONE_ENTRIES,
         };
-        self.until = (self.crowded > 0 && bytes <= SMALL_BYTES).then(|| now + WAIT_MAX);
+        self.until = (self.crowded > 0 && bytes <= SMALL_BYTES).then(|| now + LINGER_LIMIT);
     }
 
     /// Returns the time until which the next entry waits for the one in flight, if any.
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_small_entries_of_many_callers_wait() {
+    fn only_small_entries_of_many_callers_linger() {
         let (mut linger, now) = (Linger::default(), Instant::now());
         let mut waits_after = |batches, bytes| {
             linger.sent(batches, bytes, now);

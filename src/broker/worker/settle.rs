@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use super::{ELECTION, NO_QUORUM, PAUSE_MIN, RELAY_TIMEOUT, Waiting, Worker};
+use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, RETRY_DELAY_MIN, RELAY_TIMEOUT, PendingBatch, Worker};
 use crate::base::RetryClass;
-use crate::broker::error::{PublishError, Reach};
+use crate::broker::error::{PublishError, Reachability};
 use crate::broker::ingest::{Outcome, send_outcome};
 use crate::machine::{ItemOutcome, Refusal};
 use crate::raft::ProposeError;
 
 impl Worker {
     /// Reports an outcome to the caller, or queues the batch for a retry.
-    pub(super) fn settle(&mut self, mut waiting: Waiting, outcome: Outcome) {
+    pub(super) fn handle_outcome(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         // The caller has already been told that the outcome is unknown.
         if waiting.reply.is_none() {
             return;
@@ -20,14 +20,14 @@ impl Worker {
             self.target = Some(*to);
         }
         if outcome.is_ok() && self.failed.is_empty() {
-            self.pause = PAUSE_MIN;
+            self.retry_delay = RETRY_DELAY_MIN;
         }
         if self.router.peers.is_none() || waiting.relayed {
-            return self.conclude(waiting, outcome);
+            return self.complete(waiting, outcome);
         }
-        if self.is_behind(&waiting) {
+        if self.is_blocked(&waiting) {
             waiting.uncertain |= may_be_stored(&outcome);
-            return self.refuse_behind(waiting);
+            return self.reject_blocked(waiting);
         }
         // An earlier batch of this producer is being retried. Retry this one too, whatever its outcome, to keep
         // responses in order. The shard repeats the original result for a used sequence.
@@ -37,7 +37,7 @@ impl Worker {
             self.failed.push_back(waiting);
             return;
         }
-        let again = match &outcome {
+        let is_retryable = match &outcome {
             Ok(_) => false,
             Err(e) if e.retry_class() == RetryClass::MayHaveHappened => {
                 // A retry is safe only with a producer sequence.
@@ -54,46 +54,46 @@ impl Worker {
             ) => true,
             Err(_) => false,
         };
-        if again && !waiting.is_abandoned() && waiting.submitted.elapsed() < self.timeout(&waiting, &outcome) {
+        if is_retryable && !waiting.is_abandoned() && waiting.submitted.elapsed() < self.timeout(&waiting, &outcome) {
             self.failed.push_back(waiting);
         } else {
-            self.conclude(waiting, outcome);
+            self.complete(waiting, outcome);
         }
     }
 
     /// Returns how long a batch with this outcome is retried. A batch with a producer sequence outlasts typical
     /// failovers, because its producer would only resend it.
-    fn timeout(&self, waiting: &Waiting, outcome: &Outcome) -> Duration {
+    fn timeout(&self, waiting: &PendingBatch, outcome: &Outcome) -> Duration {
         if reported_reach(outcome).is_some() || self.router.without_quorum(self.group()).is_some() {
-            NO_QUORUM
+            NO_QUORUM_TIMEOUT
         } else if waiting.producer().is_some() {
             RELAY_TIMEOUT
         } else {
-            ELECTION
+            LEADER_TIMEOUT
         }
     }
 
     /// Fails a batch that no leader accepted. The outcome is unknown if an earlier attempt may have stored it.
-    pub(super) fn refuse(&mut self, waiting: Waiting) {
-        self.conclude(waiting, Err(self.no_leader()));
+    pub(super) fn reject(&mut self, waiting: PendingBatch) {
+        self.complete(waiting, Err(self.no_leader()));
     }
 
     /// Rejects a batch that follows one of the same producer with an unknown outcome.
-    pub(super) fn refuse_behind(&mut self, waiting: Waiting) {
+    pub(super) fn reject_blocked(&mut self, waiting: PendingBatch) {
         let group = self.group();
         let why = match self.router.without_quorum(group) {
             Some(reach) => PublishError::NoQuorum { group, reach },
             None => PublishError::EarlierUnknown,
         };
-        self.conclude(waiting, Err(why));
+        self.complete(waiting, Err(why));
     }
 
     /// Reports the final outcome of a batch.
-    pub(super) fn conclude(&mut self, mut waiting: Waiting, outcome: Outcome) {
+    pub(super) fn complete(&mut self, mut waiting: PendingBatch, outcome: Outcome) {
         let group = self.group();
         let stamp = waiting.stamp().copied();
         // This also applies to a batch that is still blocked. A query changes no state, so it is never uncertain.
-        waiting.uncertain |= stamp.is_some_and(|stamp| self.given_up.was_unknown(&stamp));
+        waiting.uncertain |= stamp.is_some_and(|stamp| self.unknown_outcomes.was_unknown(&stamp));
         waiting.uncertain &= !waiting.is_query;
         let reported = reported_reach(&outcome);
         let unknown = || match reported.or_else(|| self.router.without_quorum(group)) {
@@ -102,10 +102,10 @@ impl Worker {
         };
         let outcome = match outcome {
             // A rejection of the last attempt may say nothing about earlier attempts.
-            Ok(ItemOutcome::Refused(refusal)) if waiting.uncertain => match weigh(refusal, waiting.astray) {
-                Weight::Final => Ok(ItemOutcome::Refused(refusal)),
-                Weight::ForNow => Err(PublishError::Undecided(refusal)),
-                Weight::None => unknown(),
+            Ok(ItemOutcome::Refused(refusal)) if waiting.uncertain => match finality(refusal, waiting.may_be_in_transit) {
+                Finality::Final => Ok(ItemOutcome::Refused(refusal)),
+                Finality::Provisional => Err(PublishError::Undecided(refusal)),
+                Finality::Inconclusive => unknown(),
             },
             Err(_) if waiting.uncertain => unknown(),
             // Report the lost quorum if this node knows of it. A forwarding node retries `NotLeader`, but cannot see
@@ -125,7 +125,7 @@ impl Worker {
             && let Some(producer) = waiting.producer()
         {
             // The producer resumes after its in-flight batches and has nothing to resend.
-            self.given_up.came_back(producer);
+            self.unknown_outcomes.on_resume(producer);
         }
         let counted = !waiting.relayed && !waiting.is_query;
         if let Some((reply, permit)) = waiting.reply.take() {
@@ -133,8 +133,8 @@ impl Worker {
             let is_stored = outcome.is_ok();
             send_outcome(&self.metrics, counted, reply, permit, outcome);
             match stamp {
-                Some(stamp) if is_stored => self.given_up.answered(&stamp),
-                Some(stamp) if is_unknown && self.given_up.add(&stamp) => self.end_behind(&stamp),
+                Some(stamp) if is_stored => self.unknown_outcomes.on_outcome(&stamp),
+                Some(stamp) if is_unknown && self.unknown_outcomes.add(&stamp) => self.fail_later_batches(&stamp),
                 Some(_) | None => {}
             }
         }
@@ -143,17 +143,17 @@ impl Worker {
 
 /// The meaning of a rejection for a batch that an earlier attempt may have stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Weight {
+enum Finality {
     /// No attempt is stored or ever will be.
     Final,
     /// No attempt is stored yet, but one may be stored later.
-    ForNow,
+    Provisional,
     /// The rejection says nothing about earlier attempts.
-    None,
+    Inconclusive,
 }
 
 /// Classifies a rejection. `may_be_in_transit` means that an attempt may still be queued on another node.
-fn weigh(refusal: Refusal, astray: bool) -> Weight {
+fn finality(refusal: Refusal, may_be_in_transit: bool) -> Finality {
     match refusal {
         // The sequence is used up, if only by this rejection, so any later attempt is rejected too.
         Refusal::TooManyIds { .. }
@@ -171,9 +171,9 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
         | Refusal::SubjectFull { divisible: false, .. }
         | Refusal::RollupTooLarge { divisible: false, .. }
         // This rejection already tells the client that the outcome is unknown.
-        | Refusal::AnswerForgotten { .. } => Weight::Final,
+        | Refusal::AnswerForgotten { .. } => Finality::Final,
         // A shard that is closed or written by another cluster does not check for duplicates.
-        Refusal::StreamChanged { .. } => Weight::ForNow,
+        Refusal::StreamChanged { .. } => Finality::Provisional,
         // An attempt that was already in the log would have been recognized as a duplicate. The sequence is still free,
         // and a client that is told "did not happen" may use it for another batch.
         Refusal::OutOfOrder { .. }
@@ -181,25 +181,25 @@ fn weigh(refusal: Refusal, astray: bool) -> Weight {
         | Refusal::SubjectFull { divisible: true, .. }
         | Refusal::RollupTooLarge { divisible: true, .. }
         | Refusal::CounterFull { divisible: true, .. }
-        | Refusal::IdsFull { .. } => match astray {
-            true => Weight::ForNow,
-            false => Weight::Final,
+        | Refusal::IdsFull { .. } => match may_be_in_transit {
+            true => Finality::Provisional,
+            false => Finality::Final,
         },
         // A client that receives this error renumbers the batch.
-        Refusal::UnknownProducer => match astray {
-            true => Weight::None,
-            false => Weight::Final,
+        Refusal::UnknownProducer => match may_be_in_transit {
+            true => Finality::Inconclusive,
+            false => Finality::Final,
         },
         // These are also returned for the retry of a batch that was stored.
         Refusal::SourceAt { .. }
         | Refusal::Fenced { .. }
         | Refusal::TooManyProducers { .. }
-        | Refusal::ProducerSequenceZero => Weight::None,
+        | Refusal::ProducerSequenceZero => Finality::Inconclusive,
     }
 }
 
 /// Returns the reachability that the leader reported if it had no quorum.
-fn reported_reach(outcome: &Outcome) -> Option<Reach> {
+fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
     match outcome {
         Err(PublishError::NoQuorum { reach, .. } | PublishError::Unconfirmed { reach, .. }) => Some(*reach),
         Ok(_) | Err(_) => None,
@@ -221,7 +221,7 @@ mod tests {
 
     /// A sequence that is reported as free must not be taken by a late attempt.
     #[test]
-    fn a_number_is_free_only_when_no_attempt_is_left() {
+    fn sequence_is_free_only_without_attempts_in_transit() {
         let free = [
             Refusal::StreamFull,
             Refusal::IdsFull { max: 1 },

@@ -10,7 +10,7 @@ use tokio::sync::SemaphorePermit;
 
 use super::Origin;
 use super::store::next_entry;
-use crate::broker::copy::ProposedCopy;
+use crate::broker::copy::PendingMirror;
 use crate::gateway::Gateway;
 use crate::machine::MirrorOutcome;
 use crate::raft::{Group, ShardHandle};
@@ -26,7 +26,7 @@ pub(super) struct Pipeline<'a> {
     gateway: &'a Gateway,
     shard: (&'a Group, &'a Arc<ShardHandle>),
     origin: &'a Origin,
-    in_flight: VecDeque<(ProposedCopy, pb::FollowFrame, Option<SemaphorePermit<'a>>)>,
+    in_flight: VecDeque<(PendingMirror, pb::FollowFrame, Option<SemaphorePermit<'a>>)>,
 }
 
 impl<'a> Pipeline<'a> {

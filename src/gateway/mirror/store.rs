@@ -4,7 +4,7 @@ use std::iter::Peekable;
 use std::sync::Arc;
 
 use super::{ENTRY_BYTES, Origin};
-use crate::broker::instructions::of_accepted;
+use crate::broker::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
 use crate::gateway::Gateway;
 use crate::machine::{MirrorOutcome, MirrorRefusal};
@@ -21,7 +21,7 @@ pub(super) fn next_entry(
     let (mut entry, mut bytes) = (Vec::new(), 0);
     while let Some(batch) = batches.next_if(|batch| entry.is_empty() || bytes + batch.batch.len() <= ENTRY_BYTES) {
         bytes += batch.batch.len();
-        let instructions = stream.and_then(|stream| of_accepted(stream, &batch.batch, has_schedules));
+        let instructions = stream.and_then(|stream| for_accepted_batch(stream, &batch.batch, has_schedules));
         entry.push(pb::MirroredBatch { instructions, ..batch });
     }
     entry

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use crate::base::RetryClass;
-use crate::broker::ingest::{Item, ReplyTo, Wishes};
-use crate::broker::instructions::of_accepted;
+use crate::broker::ingest::{Item, ReplyTo, BatchOptions};
+use crate::broker::instructions::for_accepted_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::gateway::gather::{Gathered, Skipped};
@@ -30,7 +30,7 @@ async fn submit(
     for (tag, (shard, batch, stamp)) in items.into_iter().enumerate() {
         let permit = broker.publish_memory().try_acquire(batch.len());
         // The source's pending scheduled messages are never copied.
-        let instructions = of_accepted(stream, &batch, false);
+        let instructions = for_accepted_batch(stream, &batch, false);
         let access = accesses.get(shard).ok_or("the stream has changed")?;
         let item = Item {
             batch,
@@ -39,13 +39,13 @@ async fn submit(
             expect: None,
             stream_revision: stream.revision,
             source: Some(stamp),
-            wishes: Wishes {
+            options: BatchOptions {
                 instructions,
-                ..Wishes::default()
+                ..BatchOptions::default()
             },
             permit: permit.ok_or("this node's publish buffer is full")?,
             relayed: false,
-            until: None,
+            deadline: None,
             reply: ReplyTo {
                 tag: tag as u64,
                 submitted: Instant::now(),

@@ -149,7 +149,7 @@ impl Claimer {
 
     /// Divides the read-ahead budget among `claimers` shards.
     pub fn among(mut self, claimers: usize) -> Self {
-        self.reader = self.reader.among(claimers);
+        self.reader = self.reader.share_read_ahead(claimers);
         self
     }
 
@@ -227,7 +227,7 @@ impl Claimer {
         let claim = pb::Claim {
             session: self.session,
             number,
-            max: match self.has_filters || self.reader.may_pass() {
+            max: match self.has_filters || self.reader.may_skip_scheduled() {
                 true => self.window.max(messages).min(WINDOW_MAX),
                 false => messages,
             },
@@ -377,7 +377,7 @@ impl Claimer {
                     let error = self.broker.record_damage(self.reader.shard(), error);
                     if matches!(error, ReadError::Unreachable(_)) {
                         // Another replica has the messages too.
-                        self.reader.move_on().await?;
+                        self.reader.switch_replica().await?;
                     }
                     return Err(error.into());
                 }
@@ -422,8 +422,8 @@ impl Claimer {
                 }
                 // The replica has not yet applied all the messages that the leader assigned.
                 Step::AtTail(_) => {
-                    if tokio::time::timeout(BEHIND, self.reader.reached()).await.is_err() {
-                        self.reader.move_on().await?;
+                    if tokio::time::timeout(BEHIND, self.reader.wait_for_message()).await.is_err() {
+                        self.reader.switch_replica().await?;
                     }
                 }
             }
@@ -484,7 +484,7 @@ impl Claimer {
 
     /// Drops the read-ahead while nothing is claimed.
     pub fn rest(&mut self) {
-        self.reader.forget_ahead();
+        self.reader.drop_read_ahead();
     }
 
     /// Acknowledges delivered messages on behalf of a consumer whose ack policy is `none`.

@@ -11,7 +11,7 @@ use super::{Known, unexpected};
 use crate::base::reason;
 use crate::broker::ShardAccess;
 use crate::broker::error::ReadError;
-use crate::broker::get::Wanted;
+use crate::broker::get::MessageSelector;
 use crate::broker::lookup::Consistency;
 use crate::machine::Claimed;
 use crate::model::Sequence;
@@ -80,7 +80,7 @@ impl Service {
                     if answer.letters.len() >= max as usize {
                         return Ok(answer);
                     }
-                    let wanted = Wanted::Sequence(Sequence::new(sequence));
+                    let wanted = MessageSelector::Sequence(Sequence::new(sequence));
                     let found = self
                         .broker
                         .get(&known.stream, access, wanted, Consistency::Linearizable);
