@@ -45,7 +45,7 @@ fn main() -> ExitCode {
         Mainstem::command().error(ErrorKind::ArgumentConflict, text).exit();
     }
     match command {
-        Command::Dev(args) => node::dev(&args, cli::goes_elsewhere()),
+        Command::Dev(args) => node::dev(&args, cli::default_server_is_overridden()),
         Command::Server(args) => node::server(&args),
         Command::Rescue(args) => node::rescue(&args).into(),
         Command::Client(command) => cli::run(*command, &globals, tree, &matches),

@@ -13,7 +13,7 @@ const VALUE_CHARS_MAX: usize = 200;
 /// Describes a message's server-defined headers, followed by the other headers as `NAME: VALUE`.
 fn describe(headers: &[(&str, &[u8])], append_time_us: u64) -> Vec<String> {
     let mut notes = Vec::new();
-    let schedule = Schedule::of(headers.iter().copied(), append_time_us);
+    let schedule = Schedule::from_headers(headers.iter().copied(), append_time_us);
     if let Some(schedule) = &schedule {
         let mut note = format!("scheduled for {}", show_time_s(schedule.next_us));
         note.extend(

@@ -99,7 +99,7 @@ pub(super) fn env(name: &str) -> Option<String> {
 }
 
 /// Returns whether a context or the environment selects a server other than [`DEFAULT_ADDRESS`].
-pub(super) fn goes_elsewhere() -> bool {
+pub(super) fn default_server_is_overridden() -> bool {
     let named = |name| env(name).is_some_and(|servers| servers != DEFAULT_ADDRESS);
     let in_use = || match context::current() {
         Ok(context) => context.is_some_and(|context| context.servers != [DEFAULT_ADDRESS]),
@@ -114,7 +114,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 
 impl Connect {
     pub(super) fn client(&self, globals: &Globals) -> Result<Client, Failure> {
-        let client = Client::new(self.with(globals).config(env)?)?;
+        let client = Client::new(self.merged_with(globals).config(env)?)?;
         match &self.cluster {
             Some(cluster) => Ok(client.of_cluster(cluster)?),
             None => Ok(client),
@@ -123,13 +123,13 @@ impl Connect {
 
     /// Returns the effective namespace.
     pub(super) fn namespace(&self, globals: &Globals) -> Result<String, Failure> {
-        let named = self.with(globals).config(env)?.namespace;
+        let named = self.merged_with(globals).config(env)?.namespace;
         Ok(if named.is_empty() { "default".to_owned() } else { named })
     }
 
     /// Returns the flags that another command needs to reach the same streams, each with a leading space.
     pub(super) fn flags(&self, globals: &Globals) -> String {
-        let connect = self.with(globals);
+        let connect = self.merged_with(globals);
         let path = |path: Option<PathBuf>| path.map(|path| path.display().to_string());
         let flags = [
             ("server", Some(connect.server.join(",")).filter(|list| !list.is_empty())),
@@ -150,7 +150,7 @@ impl Connect {
     }
 
     /// Fills in the flags from before the command that were not repeated after it.
-    fn with(&self, globals: &Globals) -> Self {
+    fn merged_with(&self, globals: &Globals) -> Self {
         let mut connect = self.clone();
         if connect.server.is_empty() {
             connect.server.clone_from(&globals.server);

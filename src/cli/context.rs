@@ -28,7 +28,7 @@ pub(super) struct Context {
 
 impl Context {
     /// Returns whether `address` is one of the context's servers.
-    pub(super) fn has(&self, address: &str) -> bool {
+    pub(super) fn has_server(&self, address: &str) -> bool {
         let bare = |address: &str| {
             let address = address.trim().trim_end_matches('/');
             let scheme = address.split_once("://").map_or(address, |(_, rest)| rest);
@@ -107,11 +107,11 @@ enum ContextCommand {
     },
 }
 
-fn home() -> Result<PathBuf, Failure> {
-    home_of(|name| std::env::var_os(name))
+fn config_dir() -> Result<PathBuf, Failure> {
+    config_dir_from(|name| std::env::var_os(name))
 }
 
-fn home_of(env: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, Failure> {
+fn config_dir_from(env: impl Fn(&str) -> Option<OsString>) -> Result<PathBuf, Failure> {
     // The XDG specification says to ignore relative paths. Otherwise contexts would depend on the working directory.
     let set = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
     set("XDG_CONFIG_HOME")
@@ -139,7 +139,7 @@ fn path_of(home: &Path, name: &str) -> Result<PathBuf, Failure> {
 /// Returns the current context, if any.
 pub(super) fn current() -> Result<Option<Context>, Failure> {
     // A missing home directory is not an error: it only means that there are no contexts.
-    let Ok(home) = home() else { return Ok(None) };
+    let Ok(home) = config_dir() else { return Ok(None) };
     current_in(&home)?.map(|name| load_in(&home, &name)).transpose()
 }
 
@@ -158,7 +158,7 @@ fn current_in(home: &Path) -> Result<Option<String>, Failure> {
 
 /// Reads a context.
 pub(super) fn load(name: &str) -> Result<Context, Failure> {
-    load_in(&home()?, name)
+    load_in(&config_dir()?, name)
 }
 
 fn load_in(home: &Path, name: &str) -> Result<Context, Failure> {
@@ -209,7 +209,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
 
 impl ContextArgs {
     pub(super) fn run(self) -> Result<(), Failure> {
-        self.run_in(&home()?)
+        self.run_in(&config_dir()?)
     }
 
     fn run_in(self, home: &Path) -> Result<(), Failure> {
@@ -260,8 +260,8 @@ impl ContextArgs {
                 list(home, format.format)?;
                 // An unreadable current context is ignored: the list is useful without it.
                 let current = current_in(home)?.and_then(|name| Some((load_in(home, &name).ok()?, name)));
-                let outweighed = current.and_then(|(context, name)| outweighed(&name, &context, env));
-                outweighed.into_iter().for_each(output::status);
+                let overridden = current.and_then(|(context, name)| override_notice(&name, &context, env));
+                overridden.into_iter().for_each(output::status);
                 Ok(())
             }
             ContextCommand::Use { name } if name == "-" => write(&home.join("current-context"), ""),
@@ -291,17 +291,17 @@ impl ContextArgs {
 }
 
 fn print_current(name: &str, context: &Context) {
-    match outweighed(name, context, env) {
+    match override_notice(name, context, env) {
         None => output::status(format!("the current context is now {name}")),
         Some(why) => output::status(format!("the current context is now {name}, but {why}")),
     }
 }
 
 /// Returns an explanation if an environment variable overrides the current context.
-fn outweighed(name: &str, context: &Context, env: impl Fn(&str) -> Option<String>) -> Option<String> {
+fn override_notice(name: &str, context: &Context, env: impl Fn(&str) -> Option<String>) -> Option<String> {
     if let Some(servers) = env("MAINSTEM_SERVER") {
         // If the environment names the context's own servers, the whole context is used.
-        let elsewhere = servers.split(',').any(|server| !context.has(server));
+        let elsewhere = servers.split(',').any(|server| !context.has_server(server));
         return elsewhere.then(|| {
             format!(
                 "MAINSTEM_SERVER overrides the current context: commands go to {servers}; run `unset \
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn contexts_come_and_go() {
+    fn contexts_can_be_added_selected_and_removed() {
         let home = tempfile::tempdir().unwrap();
         let home = home.path();
         run(home, "add one -s a:1,b:2 --namespace n").unwrap();
@@ -390,13 +390,13 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_outweighs_the_context_in_use() {
+    fn environment_overrides_the_current_context() {
         let context = Context {
             servers: vec!["a:1".into(), "b:2".into()],
             ..Context::default()
         };
         let why = |name: &str, value: &str| {
-            outweighed("one", &context, |requested| {
+            override_notice("one", &context, |requested| {
                 (requested == name).then(|| value.to_owned())
             })
         };
@@ -411,9 +411,9 @@ mod tests {
     }
 
     #[test]
-    fn contexts_are_in_one_place_whatever_folder_one_is_in() {
+    fn config_dir_ignores_relative_paths() {
         let home = |xdg: &str, home: &str| {
-            let found = home_of(|name| match name {
+            let found = config_dir_from(|name| match name {
                 "XDG_CONFIG_HOME" => Some(xdg.into()),
                 _ => Some(home.into()),
             });
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_cannot_be_read_has_no_contexts() {
+    fn inaccessible_config_dir_has_no_contexts() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_in_a_context_are_refused() {
+    fn unknown_keys_in_a_context_are_rejected() {
         let home = tempfile::tempdir().unwrap();
         write(&path_of(home.path(), "x").unwrap(), "servers = [\"a:1\"]\nserver = 1\n").unwrap();
         let e = load_in(home.path(), "x").unwrap_err();

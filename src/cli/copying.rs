@@ -7,11 +7,11 @@ use super::units::show_size;
 use crate::client::proto::GroupReport;
 
 /// Minimum interval between progress lines that differ only in their numbers.
-const FIGURES_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Formats the bytes that the new replicas of these groups have yet to receive, and the transfer rate. Returns an empty
 /// string if nothing remains or the amount is unknown.
-pub(super) fn left<'a>(groups: impl Iterator<Item = &'a GroupReport>) -> String {
+pub(super) fn remaining_bytes_text<'a>(groups: impl Iterator<Item = &'a GroupReport>) -> String {
     let (mut left, mut rate) = (0, 0);
     for change in groups.filter_map(|group| group.change.as_ref()) {
         left += change.bytes_left.unwrap_or(0);
@@ -41,7 +41,7 @@ impl ProgressPrinter {
         let is_due = match &self.last {
             Some((last_text, _, _)) if last_text != text => true,
             Some((_, last_figures, at)) => {
-                last_figures != figures && now.saturating_duration_since(*at) >= FIGURES_EVERY
+                last_figures != figures && now.saturating_duration_since(*at) >= PROGRESS_INTERVAL
             }
             None => true,
         };
@@ -58,7 +58,7 @@ mod tests {
     use crate::client::proto::ReplicaChangeReport;
 
     #[test]
-    fn what_all_have_yet_to_get_is_summed() {
+    fn remaining_bytes_are_summed_over_groups() {
         let group = |bytes_left, bytes_per_second| GroupReport {
             change: Some(ReplicaChangeReport {
                 bytes_left,
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_printed_at_once_and_figures_from_time_to_time() {
+    fn status_is_printed_immediately_and_numbers_periodically() {
         let mut printer = ProgressPrinter::default();
         let begun = Instant::now();
         let mut is_due = |text, figures, after| printer.is_due(text, figures, begun + Duration::from_secs(after));

@@ -16,7 +16,7 @@ pub struct CounterArgs {
 }
 
 #[derive(Debug, Args)]
-struct Which {
+struct CounterRef {
     /// Stream name
     stream: String,
     /// Subject of the counter, e.g. `hits.home`
@@ -29,7 +29,7 @@ enum CounterCommand {
     #[command(visible_alias = "incr")]
     Add {
         #[command(flatten)]
-        which: Which,
+        which: CounterRef,
         /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
         by: i64,
@@ -37,7 +37,7 @@ enum CounterCommand {
     /// Print a counter's total
     Get {
         #[command(flatten)]
-        which: Which,
+        which: CounterRef,
     },
 }
 

@@ -13,8 +13,8 @@ use crate::client::Client;
 use crate::client::proto::{GatewayLink, LinkState, ListRemotesResponse, Remote, RemoteRight, RemoteStatus};
 
 /// Maximum time that `add`, `pause` and `resume` wait for the link to change state.
-const LINKED_IN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const LINK_STATE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Manage links to other clusters
 #[derive(Debug, Args)]
@@ -124,7 +124,7 @@ fn state_name(state: LinkState) -> &'static str {
 
 /// Returns the connection that best represents the whole cluster: one that is up, or else one that has a failure
 /// reason.
-fn best(status: &RemoteStatus) -> Option<&GatewayLink> {
+fn representative_link(status: &RemoteStatus) -> Option<&GatewayLink> {
     let rank = |link: &&GatewayLink| match link.state() {
         LinkState::Up => 0,
         LinkState::Refused => 1,
@@ -158,7 +158,7 @@ fn status_json(status: &RemoteStatus) -> Value {
     json!({
         "name": remote.name, "cluster_id": remote.cluster_id, "addresses": remote.addresses, "paused": remote.paused,
         "allow": remote.rights().map(RemoteRight::word).collect::<Vec<_>>(),
-        "state": best(status).map_or("unknown", |link| state_name(link.state())),
+        "state": representative_link(status).map_or("unknown", |link| state_name(link.state())),
         "links": status.links.iter().map(link_json).collect::<Vec<_>>(),
     })
 }
@@ -213,7 +213,7 @@ fn links_table<'a>(links: impl Iterator<Item = (&'a str, &'a GatewayLink)>) -> o
     table
 }
 
-fn warn_silent(report: &ListRemotesResponse) {
+fn warn_of_unresponsive_nodes(report: &ListRemotesResponse) {
     if !report.silent_nodes.is_empty() {
         output::status(format!("no response from {}", report.silent_nodes.join(", ")));
     }
@@ -232,20 +232,20 @@ async fn find(client: &Client, name: &str) -> Result<RemoteStatus, Failure> {
 
 /// Waits until the link reaches a final state: paused if `paused` is set, otherwise up, refused or not called. Returns
 /// its status at that point, or after [`LINK_STATE_TIMEOUT`].
-async fn outcome(client: &Client, name: &str, paused: bool) -> Result<RemoteStatus, Failure> {
-    let begun = Instant::now();
+async fn await_link_state(client: &Client, name: &str, paused: bool) -> Result<RemoteStatus, Failure> {
+    let started = Instant::now();
     loop {
         let status = find(client, name).await?;
-        let state = best(&status).map_or(LinkState::Unspecified, GatewayLink::state);
+        let state = representative_link(&status).map_or(LinkState::Unspecified, GatewayLink::state);
         let is_final = match state {
             LinkState::Up | LinkState::Refused | LinkState::NotCalled => !paused,
             LinkState::Paused => paused,
             LinkState::Down | LinkState::Unspecified => false,
         };
-        if is_final || begun.elapsed() >= LINKED_IN {
+        if is_final || started.elapsed() >= LINK_STATE_TIMEOUT {
             return Ok(status);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -254,7 +254,7 @@ fn print_outcome(status: &RemoteStatus, format: FormatArg) -> Result<(), Failure
         return output::json(&status_json(status));
     }
     let remote = remote_of(status);
-    let text = match best(status) {
+    let text = match representative_link(status) {
         Some(link) if link.state() == LinkState::Up => format!("up, {}", round_trip(link)),
         Some(link) => format!("{}: {}", state_name(link.state()), link.reason),
         None => "no node has reported yet".to_owned(),
@@ -288,7 +288,7 @@ impl GatewayArgs {
                     remote.rights = allow.into_iter().filter_map(Right::to_proto).map(i32::from).collect();
                 }
                 client.set_remote(remote, renew).await?;
-                print_outcome(&outcome(&client, &name, false).await?, format)
+                print_outcome(&await_link_state(&client, &name, false).await?, format)
             }
             GatewayCommand::Rm { name } => {
                 find(&client, &name).await?;
@@ -327,7 +327,7 @@ async fn pause(client: &Client, name: &str, paused: bool) -> Result<(), Failure>
     remote.paused = paused;
     client.set_remote(remote, false).await?;
     print_outcome(
-        &outcome(client, name, paused).await?,
+        &await_link_state(client, name, paused).await?,
         FormatArg { format: Format::Table },
     )
 }
@@ -336,7 +336,7 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
     if format.format == Format::Json {
         return output::json(&report_json(report));
     }
-    warn_silent(report);
+    warn_of_unresponsive_nodes(report);
     if report.remotes.is_empty() {
         output::status(format!(
             "cluster {:?} has no links; create one with `mainstem gateway add`",
@@ -348,7 +348,7 @@ fn list(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure> 
     for status in &report.remotes {
         let remote = remote_of(status);
         let up = status.links.iter().filter(|link| link.state() == LinkState::Up).count();
-        let best = best(status).cloned().unwrap_or_default();
+        let best = representative_link(status).cloned().unwrap_or_default();
         table.add_row([
             remote.name.clone(),
             state_name(best.state()).to_owned(),
@@ -366,7 +366,7 @@ fn report(report: &ListRemotesResponse, format: FormatArg) -> Result<(), Failure
     if format.format == Format::Json {
         return output::json(&report_json(report));
     }
-    warn_silent(report);
+    warn_of_unresponsive_nodes(report);
     let links = report.remotes.iter().flat_map(|status| {
         let name = status.remote.as_ref().map_or("", |remote| remote.name.as_str());
         status.links.iter().map(move |link| (name, link))

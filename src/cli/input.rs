@@ -23,14 +23,14 @@ pub(super) enum Separator {
 /// The input uses bare `\r` line endings, so it would be read as one record where several are expected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the input has {returns} carriage returns and no line feed, so it probably uses classic Mac line endings")]
-pub(super) struct OldLines {
+pub(super) struct CarriageReturnLines {
     returns: usize,
     paragraphs: bool,
 }
 
-impl OldLines {
+impl CarriageReturnLines {
     /// Extracts this error from an I/O error that wraps it.
-    pub(super) fn of(e: &io::Error) -> Option<Self> {
+    pub(super) fn from_io_error(e: &io::Error) -> Option<Self> {
         e.get_ref()?.downcast_ref().copied()
     }
 
@@ -78,7 +78,7 @@ impl<R: BufRead> Records<R> {
         if self.has_lines || returns < 2 {
             return Ok(());
         }
-        let old = OldLines { returns, paragraphs };
+        let old = CarriageReturnLines { returns, paragraphs };
         Err(io::Error::new(io::ErrorKind::InvalidData, old))
     }
 
@@ -100,7 +100,7 @@ impl<R: BufRead> Records<R> {
     }
 
     /// Returns how many more bytes the current record may hold, or an error if it is full.
-    fn left(&self) -> io::Result<u64> {
+    fn remaining_capacity(&self) -> io::Result<u64> {
         match RECORD_BYTES_MAX.saturating_sub(self.buffer.len() as u64) {
             0 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -111,13 +111,13 @@ impl<R: BufRead> Records<R> {
     }
 
     fn read_until(&mut self, last: u8) -> io::Result<usize> {
-        let left = self.left()?;
+        let left = self.remaining_capacity()?;
         (&mut self.reader).take(left).read_until(last, &mut self.buffer)
     }
 
     fn any_line(&mut self) -> io::Result<Option<&[u8]>> {
         loop {
-            self.left()?;
+            self.remaining_capacity()?;
             let mut read = self.reader.fill_buf()?;
             if read.is_empty() {
                 return Ok(Some(&self.buffer[..]).filter(|b| !b.is_empty()));
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn no_part_of_an_input_is_taken_for_all_of_it() {
+    fn oversized_input_is_rejected_not_truncated() {
         let endless = io::BufReader::new(io::repeat(b'x'));
         let mut records = Records::new(endless, Separator::Bytes(vec![]));
         let error = records.next().unwrap_err().to_string();
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_kept_as_they_are() {
+    fn lines_are_split_and_otherwise_unchanged() {
         let lines = || Separator::Line;
         assert_eq!(cut("a\n\nb\r\nc", lines()), ["a", "", "b", "c"]);
         assert_eq!(cut("a\n", lines()), ["a"]);
@@ -260,10 +260,10 @@ mod tests {
     }
 
     #[test]
-    fn an_input_with_the_line_ends_of_an_old_mac_is_no_single_line() {
+    fn bare_carriage_returns_are_detected() {
         let read = |input: &str, separator| {
             let mut records = Records::new(io::BufReader::with_capacity(3, input.as_bytes()), separator);
-            records.next().map(drop).map_err(|e| OldLines::of(&e).unwrap())
+            records.next().map(drop).map_err(|e| CarriageReturnLines::from_io_error(&e).unwrap())
         };
         let lines = || Separator::Bytes(b"\n".to_vec());
         assert_eq!(read("a\rb\rc", lines()).unwrap_err().returns, 2);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_any_system() {
+    fn any_line_accepts_all_line_endings() {
         let lines = || Separator::AnyLine;
         for text in ["a\nb\n\nc", "a\r\nb\r\n\r\nc\r\n", "a\rb\r\rc\r"] {
             assert_eq!(cut(text, lines()), ["a", "b", "", "c"], "{text:?}");

@@ -26,7 +26,7 @@ pub struct KvArgs {
 }
 
 #[derive(Debug, Args)]
-struct Which {
+struct KeyRef {
     /// Bucket name
     bucket: String,
     /// Key, e.g. `shop.currency`
@@ -36,7 +36,7 @@ struct Which {
 #[derive(Debug, Args)]
 struct GetArgs {
     #[command(flatten)]
-    which: Which,
+    which: KeyRef,
     /// Print this revision from the key's history
     #[arg(long, value_name = "N")]
     revision: Option<u64>,
@@ -50,7 +50,7 @@ struct GetArgs {
 #[derive(Debug, Args)]
 struct PutArgs {
     #[command(flatten)]
-    which: Which,
+    which: KeyRef,
     /// Value; `-` reads standard input [default: -]
     #[arg(allow_negative_numbers = true)]
     value: Option<String>,
@@ -129,7 +129,7 @@ enum KvCommand {
     /// Set a value if the key is at the given revision, and print the new revision
     Update {
         #[command(flatten)]
-        which: Which,
+        which: KeyRef,
         /// Value; `-` reads standard input
         #[arg(allow_negative_numbers = true)]
         value: String,
@@ -139,7 +139,7 @@ enum KvCommand {
     /// Show the retained revisions of a key
     History {
         #[command(flatten)]
-        which: Which,
+        which: KeyRef,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -162,7 +162,7 @@ enum KvCommand {
     /// Remove a key together with its history
     Purge {
         #[command(flatten)]
-        which: Which,
+        which: KeyRef,
         /// Accepted for compatibility with NATS; this command does not ask
         #[arg(long, short = 'y', alias = "force", short_alias = 'f', hide = true)]
         yes: bool,
@@ -203,7 +203,7 @@ fn entry_text(entry: &Entry) -> String {
     format!("{time} {revision} {} {value}", entry.key)
 }
 
-fn no_value(which: &Which) -> Failure {
+fn no_value(which: &KeyRef) -> Failure {
     Failure::new(
         Exit::NotFound,
         format!("{} has no value for {}", which.bucket, which.key),
@@ -245,7 +245,7 @@ async fn list_keys(client: &Client, bucket: &str, filter: &str, format: FormatAr
     print_names(keys.map_err(|error| failure(bucket, error))?, format)
 }
 
-async fn remove_key(client: &Client, which: Which, purge: bool) -> Result<(), Failure> {
+async fn remove_key(client: &Client, which: KeyRef, purge: bool) -> Result<(), Failure> {
     let (bucket, key) = (client.bucket(&which.bucket), &which.key);
     let failed = |error| failure(&which.bucket, error);
     if purge {
@@ -260,7 +260,7 @@ async fn remove_key(client: &Client, which: Which, purge: bool) -> Result<(), Fa
 
 impl GetArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
-        let Which { bucket, key } = &self.which;
+        let KeyRef { bucket, key } = &self.which;
         let is_json = self.format.format == Format::Json;
         if self.raw && is_json {
             return Err(Failure::usage(
@@ -294,7 +294,7 @@ impl GetArgs {
 
 impl PutArgs {
     async fn run(self, client: &Client) -> Result<(), Failure> {
-        let Which { bucket: name, key } = &self.which;
+        let KeyRef { bucket: name, key } = &self.which;
         let value = match self.value.filter(|value| value != "-") {
             Some(value) => value.into_bytes(),
             None => read_value(key)?,
@@ -400,7 +400,7 @@ impl KvArgs {
                 key: Some(key),
                 purge,
                 ..
-            } => remove_key(&client, Which { bucket, key }, purge).await,
+            } => remove_key(&client, KeyRef { bucket, key }, purge).await,
             KvCommand::Rm {
                 bucket, key: None, yes, ..
             } => {

@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
-use super::signals::{Ask, Signals};
+use super::signals::{StopSignal, Signals};
 use super::units;
 use crate::client::{BucketSettings, Client, Lock};
 
@@ -17,8 +17,8 @@ use crate::client::{BucketSettings, Client, Lock};
 const REPLICAS_MAX: u32 = 3;
 const LEASE_MIN: Duration = Duration::from_secs(1);
 /// Shell exit codes for a program that is not executable (126) or not found (127).
-const CANNOT_RUN: u8 = 126;
-const NOT_THERE: u8 = 127;
+const EXIT_NOT_EXECUTABLE: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
 
 /// Run a command while holding a distributed lock
 ///
@@ -62,7 +62,7 @@ fn signal(group: Option<u32>, signal: libc::c_int) {
     }
 }
 
-async fn end(child: &mut Child, grace: Duration) -> Result<(), Failure> {
+async fn terminate(child: &mut Child, grace: Duration) -> Result<(), Failure> {
     let group = child.id();
     signal(group, libc::SIGTERM);
     let ended = tokio::time::timeout(grace, child.wait()).await;
@@ -81,8 +81,8 @@ impl LockArgs {
         let client = self.connect.client(globals)?;
         let mut signals = Signals::watch()?;
         let lock = tokio::select! {
-            lock = self.take(&client) => lock?,
-            ask = signals.next() => return Err(ended_by(ask)),
+            lock = self.acquire(&client) => lock?,
+            ask = signals.next() => return Err(signal_failure(ask)),
         };
         let Some(lock) = lock else {
             return Err(Failure::new(
@@ -109,8 +109,8 @@ impl LockArgs {
             Err(error) => {
                 lock.release().await?;
                 let code = match error.kind() == std::io::ErrorKind::NotFound {
-                    true => NOT_THERE,
-                    false => CANNOT_RUN,
+                    true => EXIT_NOT_FOUND,
+                    false => EXIT_NOT_EXECUTABLE,
                 };
                 let failure = Failure::new(Exit::Failed, format!("cannot start {program}: {error}"));
                 return Err(failure.with_code(code));
@@ -119,14 +119,14 @@ impl LockArgs {
         let status = tokio::select! {
             status = child.wait() => status?,
             () = lock.lost() => {
-                end(&mut child, self.grace.min(self.lease / 4)).await?;
+                terminate(&mut child, self.grace.min(self.lease / 4)).await?;
                 let message = format!("lost lock {}, so the command was stopped", self.name);
                 return Err(Failure::new(Exit::Unavailable, message));
             }
             ask = signals.next() => {
-                end(&mut child, self.grace).await?;
+                terminate(&mut child, self.grace).await?;
                 lock.release().await?;
-                return Err(ended_by(ask));
+                return Err(signal_failure(ask));
             }
         };
         lock.release().await?;
@@ -137,7 +137,7 @@ impl LockArgs {
     }
 
     /// Acquires the lock, first creating its bucket if necessary. Returns `None` if `--wait` elapses.
-    async fn take(&self, client: &Client) -> Result<Option<Lock>, Failure> {
+    async fn acquire(&self, client: &Client) -> Result<Option<Lock>, Failure> {
         if !client.buckets().await?.contains(&self.bucket) {
             let nodes = u32::try_from(client.nodes(false).await?.len()).unwrap_or(REPLICAS_MAX);
             let settings = BucketSettings {
@@ -154,9 +154,9 @@ impl LockArgs {
     }
 }
 
-fn ended_by(ask: Ask) -> Failure {
+fn signal_failure(ask: StopSignal) -> Failure {
     match ask {
-        Ask::Interrupt => Failure::new(Exit::Interrupted, "interrupted"),
-        Ask::Terminate => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
+        StopSignal::Interrupt => Failure::new(Exit::Interrupted, "interrupted"),
+        StopSignal::Terminate => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
     }
 }

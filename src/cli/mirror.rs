@@ -16,9 +16,9 @@ use crate::client::proto::{
 };
 
 /// Interval at which `failback` checks whether the mirror has caught up.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which `failback` prints its progress.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum lag at which `failback` starts the promotion.
 const CAUGHT_UP_US: u64 = 1_000_000;
 
@@ -124,19 +124,19 @@ pub(super) fn role_name(role: MirrorRole) -> &'static str {
 }
 
 /// Returns the shard's lag in messages at the last contact with its origin, or `None` if there was no contact yet.
-fn missing_then(shard: &MirrorShard) -> Option<u64> {
+fn last_known_lag(shard: &MirrorShard) -> Option<u64> {
     Some(shard.origin_tail?.saturating_sub(shard.tail))
 }
 
 /// Returns the shard's current lag in messages, or `None` if its origin is out of contact.
-fn missing(shard: &MirrorShard) -> Option<u64> {
+fn current_lag(shard: &MirrorShard) -> Option<u64> {
     shard.behind_us?;
-    missing_then(shard)
+    last_known_lag(shard)
 }
 
 /// Describes the replication state of a shard.
 fn state(mirror: &Mirror, shard: &MirrorShard) -> &'static str {
-    match missing(shard) {
+    match current_lag(shard) {
         _ if mirror.role() != MirrorRole::Mirror => "-",
         None if !shard.problem.is_empty() => "not following",
         Some(0) => "up to date",
@@ -150,7 +150,7 @@ fn mirror_json(mirror: &Mirror) -> Value {
         "stream": mirror.name, "namespace": mirror.namespace, "stream_id": mirror.stream_id,
         "role": role_name(mirror.role()), "cluster": mirror.cluster, "epoch": mirror.epoch, "promoting": mirror.promoting,
         "shards": mirror.shards.iter().map(|shard| json!({
-            "shard": shard.index, "tail": shard.tail, "origin_tail": shard.origin_tail, "missing": missing(shard),
+            "shard": shard.index, "tail": shard.tail, "origin_tail": shard.origin_tail, "missing": current_lag(shard),
             "behind_bytes": shard.behind_bytes, "state": state(mirror, shard),
             "behind_us": shard.behind_us, "problem": shard.problem, "heard_us": shard.heard_us,
         })).collect::<Vec<_>>(),
@@ -158,11 +158,11 @@ fn mirror_json(mirror: &Mirror) -> Value {
 }
 
 /// Describes the mirror's total lag over all shards.
-fn behind(mirror: &Mirror) -> String {
+fn describe_lag(mirror: &Mirror) -> String {
     if mirror.role() != MirrorRole::Mirror {
         return "-".to_owned();
     }
-    let messages: Option<u64> = mirror.shards.iter().map(missing).sum();
+    let messages: Option<u64> = mirror.shards.iter().map(current_lag).sum();
     let time = mirror.shards.iter().filter_map(|shard| shard.behind_us).max();
     match (messages, time) {
         (Some(0), _) => "nothing".to_owned(),
@@ -248,14 +248,14 @@ fn list(found: &ListMirrorsResponse, format: FormatArg) -> Result<(), Failure> {
                 cluster => cluster.to_owned(),
             },
             mirror.epoch.to_string(),
-            behind(mirror),
+            describe_lag(mirror),
             problem(mirror).to_owned(),
         ]);
     }
     output::line(table)
 }
 
-async fn one(client: &Client, stream: &str) -> Result<Mirror, Failure> {
+async fn find_mirror(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let found = client.mirrors(Some(stream)).await?;
     found.mirrors.into_iter().next().ok_or_else(|| no_stream(stream))
 }
@@ -292,7 +292,7 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
             state(mirror, shard).to_owned(),
             shard.tail.to_string(),
             shard.origin_tail.map_or("-".to_owned(), |tail| tail.to_string()),
-            missing(shard).map_or("-".to_owned(), show_count),
+            current_lag(shard).map_or("-".to_owned(), show_count),
             shard.behind_bytes.map_or("-".to_owned(), show_size),
             shard.behind_us.map_or("-".to_owned(), show_age_us),
             shard.problem.clone(),
@@ -303,8 +303,8 @@ fn status(found: &ListMirrorsResponse, stream: &str, format: FormatArg) -> Resul
 }
 
 /// Describes the messages that a forced promotion may leave behind.
-fn at_stake(mirror: &Mirror) -> String {
-    let messages: Option<u64> = mirror.shards.iter().map(missing_then).sum();
+fn forced_promotion_warning(mirror: &Mirror) -> String {
+    let messages: Option<u64> = mirror.shards.iter().map(last_known_lag).sum();
     let heard = mirror.shards.iter().filter_map(|shard| shard.heard_us).min();
     let heard = heard.map_or_else(String::new, |heard| format!(" ({})", show_time_us(heard)));
     let lacks = match messages {
@@ -364,15 +364,15 @@ async fn rejoin(client: &Client, stream: &str) -> Result<Mirror, Failure> {
 }
 
 /// Waits until every shard of the mirror lags by at most [`CAUGHT_UP_US`].
-async fn caught_up(client: &Client, stream: &str) -> Result<Mirror, Failure> {
+async fn wait_until_caught_up(client: &Client, stream: &str) -> Result<Mirror, Failure> {
     let mut last_report = Instant::now();
     loop {
-        let mirror = one(client, stream).await?;
+        let mirror = find_mirror(client, stream).await?;
         let is_late = |shard: &MirrorShard| shard.behind_us.is_none_or(|behind| behind > CAUGHT_UP_US);
         if mirror.role() != MirrorRole::Mirror || !mirror.shards.iter().any(is_late) {
             return Ok(mirror);
         }
-        if last_report.elapsed() >= REPORT_EVERY {
+        if last_report.elapsed() >= PROGRESS_INTERVAL {
             last_report = Instant::now();
             let why = problem(&mirror);
             let why = if why.is_empty() {
@@ -382,7 +382,7 @@ async fn caught_up(client: &Client, stream: &str) -> Result<Mirror, Failure> {
             };
             output::status(format!("behind: {}{why}", behind(&mirror)));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -416,8 +416,8 @@ impl MirrorArgs {
                 format,
             } => {
                 if force {
-                    let mirror = one(&client, &stream).await?;
-                    output::status(at_stake(&mirror));
+                    let mirror = find_mirror(&client, &stream).await?;
+                    output::status(forced_promotion_warning(&mirror));
                     warn_of_unchecked_consumers(&client, &mirror).await?;
                     confirm(yes, &format!("Make this cluster the writer of {stream}?"))?;
                 }
@@ -427,7 +427,7 @@ impl MirrorArgs {
                 })
             }
             MirrorCommand::Rejoin { stream, yes, format } => {
-                let mirror = one(&client, &stream).await?;
+                let mirror = find_mirror(&client, &stream).await?;
                 confirm(yes, &format!("Make {stream} a mirror of {}?", mirror.cluster))?;
                 let mirror = rejoin(&client, &stream).await?;
                 print(&mirror, format, || {
@@ -435,7 +435,7 @@ impl MirrorArgs {
                 })
             }
             MirrorCommand::Failback { stream, yes, format } => {
-                let mirror = one(&client, &stream).await?;
+                let mirror = find_mirror(&client, &stream).await?;
                 confirm(
                     yes,
                     &format!(
@@ -446,7 +446,7 @@ impl MirrorArgs {
                 if mirror.role() == MirrorRole::Fenced {
                     rejoin(&client, &stream).await?;
                 }
-                caught_up(&client, &stream).await?;
+                wait_until_caught_up(&client, &stream).await?;
                 let promoted = client.promote_mirror(&stream, false).await;
                 let mirror = promoted.map_err(|error| {
                     let done = format!("{stream} now mirrors {}, but was not promoted", mirror.cluster);
@@ -457,7 +457,7 @@ impl MirrorArgs {
                 })
             }
             MirrorCommand::Detach { stream, yes, format } => {
-                let mirror = one(&client, &stream).await?;
+                let mirror = find_mirror(&client, &stream).await?;
                 let question = format!(
                     "Stop mirroring {stream} from {} and make it an independent stream?",
                     mirror.cluster

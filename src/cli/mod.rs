@@ -92,8 +92,8 @@ pub enum Command {
 }
 
 /// Returns whether a context or the environment selects a server other than the default one of `mainstem dev`.
-pub fn goes_elsewhere() -> bool {
-    connect::goes_elsewhere()
+pub fn default_server_is_overridden() -> bool {
+    connect::default_server_is_overridden()
 }
 
 /// Runs a command to completion. `globals` are the flags before the command, `tree` is the definition of the whole
@@ -138,8 +138,8 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
         .enable_all()
         .build()
         .map_err(|e| Failure::new(Exit::Failed, format!("cannot start: {e}")))?;
-    let ended = runtime.block_on(command);
+    let result = runtime.block_on(command);
     // A thread may be blocked on input that never arrives.
     runtime.shutdown_background();
-    ended
+    result
 }

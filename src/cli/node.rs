@@ -65,12 +65,12 @@ fn print_result(node: &Node, format: FormatArg, text: &str) -> Result<(), Failur
 }
 
 /// Formats a node as `n4 (#6)`.
-fn named(node: &Node) -> String {
+fn node_label(node: &Node) -> String {
     format!("{} (#{})", node.name, node.node_id)
 }
 
 /// Looks up a current member by name or id. Callers then address it by name, which is unique among members.
-async fn present(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
+async fn find_member(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
     let node = client.node(name_or_id).await?;
     if node.state() == NodeState::Removed {
         let text = format!("node {} was removed from the cluster", named(&node));
@@ -80,7 +80,7 @@ async fn present(client: &Client, name_or_id: &str) -> Result<Node, Failure> {
 }
 
 /// Returns the confirmation prompt for removing a node.
-fn question(node: &Node) -> String {
+fn removal_prompt(node: &Node) -> String {
     let at = match node.peer_address.as_str() {
         "" => String::new(),
         address => format!(" at {address}"),
@@ -108,7 +108,7 @@ impl NodeArgs {
             NodeCommand::Ls(args) => args.run(&client).await,
             NodeCommand::Drain(args) => args.run(&client).await,
             NodeCommand::Undrain { node, format } => {
-                let node = present(&client, &node).await?;
+                let node = find_member(&client, &node).await?;
                 let node = client.undrain_node(&node.name).await?;
                 print_result(&node, format, "accepts leaders and replicas again")
             }
@@ -123,7 +123,7 @@ impl NodeArgs {
                 if node.state() == NodeState::Removed {
                     return print_result(&node, format, "was already removed");
                 }
-                confirm(yes, &question(&node))?;
+                confirm(yes, &removal_prompt(&node))?;
                 // Remove by id, because another node may take the name while the prompt is open.
                 let id = format!("#{}", node.node_id);
                 let removed = client.remove_node(&id, force, accept_loss).await?;

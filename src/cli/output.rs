@@ -161,14 +161,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_shown_without_harm() {
+    fn printable_escapes_and_truncates() {
         assert_eq!(printable("a\x1b[31m\né".as_bytes(), 100), "a\\u{1b}[31m\\né");
         assert_eq!(printable(b"\xff\x00a", 100), "\\xff\\u{0}a");
         assert_eq!(printable(b"abcdef", 3), "abc…");
     }
 
     #[test]
-    fn a_message_has_the_names_of_the_protocol_too() {
+    fn message_json_includes_protocol_field_names() {
         let message = StoredMessage {
             append_time_us: 7,
             ..StoredMessage::default()

@@ -22,21 +22,21 @@ use tokio::task::spawn_blocking;
 
 use self::checks::{Checks, schedule_replaced_by};
 use self::ledger::Ledger;
-use self::stop::Stops;
+use self::stop::StopWatcher;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::input::encoding::Input;
-use super::input::{Defaults, OldLines, Records};
+use super::input::{Defaults, CarriageReturnLines, Records};
 use super::units::{self, show_count};
 use super::{output, suggest};
 use crate::client::{Client, Codec, Expect, Message, Publisher, RecordFields};
 
 /// Default for `--retry-for`.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const DEFAULT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Base limit on unacknowledged bytes. It is kept small because an interrupted import must wait for them.
-const WAITING_BYTES: usize = 16 << 20;
+const IN_FLIGHT_BYTES: usize = 16 << 20;
 /// Number of input bytes between two checkpoints of the input position.
-const MARK_BYTES: u64 = 64 << 10;
+const CHECKPOINT_BYTES: u64 = 64 << 10;
 
 /// With MESSAGE, publishes that message and prints its shard and sequence. Otherwise, publishes each record of --file
 /// or standard input, and prints how many were acknowledged as durable. It stops at the first record that cannot be
@@ -76,7 +76,7 @@ pub struct PubArgs {
     msg_id: Option<String>,
 
     #[command(flatten)]
-    timed: timed::Timed,
+    timed: timed::ScheduleArgs,
 
     #[command(flatten)]
     rollup: rollup::RollupArg,
@@ -191,7 +191,7 @@ pub(super) fn codec(text: &str) -> Result<Codec, String> {
 }
 
 /// Escapes `{n}` in help texts: clap would turn it into a line break.
-fn braces(help: &str) -> String {
+fn escape_placeholder(help: &str) -> String {
     help.replace("{n}", "{\u{1b}[0mn}")
 }
 
@@ -199,28 +199,28 @@ fn braces(help: &str) -> String {
 #[derive(Debug)]
 struct Template {
     parts: Vec<String>,
-    made: String,
+    rendered: String,
 }
 
 impl Template {
     fn new(text: &str) -> Self {
         Template {
             parts: text.split("{n}").map(str::to_owned).collect(),
-            made: text.to_owned(),
+            rendered: text.to_owned(),
         }
     }
 
-    fn with(&mut self, n: u64) -> &str {
+    fn render(&mut self, n: u64) -> &str {
         if self.parts.len() > 1 {
-            self.made = self.parts.join(&n.to_string());
+            self.rendered = self.parts.join(&n.to_string());
         }
-        &self.made
+        &self.rendered
     }
 }
 
 impl PubArgs {
     pub(super) async fn run(mut self, globals: &Globals) -> Result<(), Failure> {
-        self.add_asked()?;
+        self.add_flag_headers()?;
         let client = self.connect.client(globals)?;
         self.resolve_subject(&client).await?;
         suggest::for_missing_stream(&client, self.publish(&client).await).await
@@ -232,7 +232,7 @@ impl PubArgs {
         let checks = Checks::new(&self, client).await;
         match &self.message {
             _ if self.atomic => Arc::new(self).together(client, checks).await,
-            Some(message) if message != "-" => self.one(client, checks, message.clone()).await,
+            Some(message) if message != "-" => self.publish_one(client, checks, message.clone()).await,
             Some(_) | None => Arc::new(self).many(client, checks).await,
         }
     }
@@ -272,13 +272,13 @@ impl PubArgs {
             last_sequence: self.expect_last_sequence,
             subject_last_sequence: self
                 .expect_last_subject_sequence
-                .map(|s| (Template::new(self.subject()).with(1).to_owned(), s)),
+                .map(|s| (Template::new(self.subject()).render(1).to_owned(), s)),
         })
     }
 
-    async fn one(&self, client: &Client, mut checks: Checks, payload: String) -> Result<(), Failure> {
-        let mut templates = Templates::of(self);
-        let defaults = templates.with(1);
+    async fn publish_one(&self, client: &Client, mut checks: Checks, payload: String) -> Result<(), Failure> {
+        let mut templates = Templates::from_args(self);
+        let defaults = templates.render(1);
         let message = if self.jsonl {
             checks.parse(1, payload.as_bytes(), &defaults).map_err(Failure::usage)?
         } else {
@@ -322,7 +322,7 @@ impl PubArgs {
         Ok(())
     }
 
-    async fn many(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
+    async fn publish_records(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         if self.expect().is_some() {
             return Err(Failure::usage(
                 "--expect-… applies to a single message; pass that message as MESSAGE",
@@ -354,18 +354,18 @@ impl PubArgs {
             .memory_bytes(
                 (self.batch_bytes as usize)
                     .saturating_mul(4)
-                    .clamp(WAITING_BYTES, 64 << 20),
+                    .clamp(IN_FLIGHT_BYTES, 64 << 20),
             )
             .linger(self.linger)
-            .retry_for(self.retry_for.unwrap_or(RETRY_FOR))
+            .retry_for(self.retry_for.unwrap_or(DEFAULT_RETRY_TIMEOUT))
             .stop_at_failure(true)
             .on_batch(move |report| on_batch.note(report))
             .on_wait(move |report| on_wait.waits(report))
             .open()
             .await?;
         let publisher = Arc::new(publisher);
-        let mut stops = Stops::watch(self.retry_for)?;
-        let begun = Instant::now();
+        let mut stops = StopWatcher::watch(self.retry_for)?;
+        let started = Instant::now();
         let records = Records::new(input, separator);
         let (args, to, outcomes) = (Arc::clone(&self), Arc::clone(&publisher), Arc::clone(&ledger));
         // Reading the input can block indefinitely, so it runs on its own thread, which cannot delay the exit.
@@ -395,17 +395,17 @@ impl PubArgs {
             };
         }
         let is_typed = self.file.is_none() && io::stdin().is_terminal();
-        let taken = publisher.taken();
-        ledger.summary(begun.elapsed(), taken);
+        let accepted = publisher.taken();
+        ledger.summary(started.elapsed(), accepted);
         // A rejected message is the root cause, so report it in preference to the error that stopped the input.
-        if let Some(failure) = ledger.failure(taken) {
+        if let Some(failure) = ledger.failure(accepted) {
             return Err(failure);
         }
         let (fed, stored) = match (done, ended) {
             // All work finished before the stop took effect.
             (Some((Ok(Ok(records)), Ok(()))), _) => (Ok(records), Ok(())),
             (_, Some(cause)) => {
-                let mut failure = ledger.ended(cause.failure(), taken, self.from_record);
+                let mut failure = ledger.ended(cause.failure(), accepted, self.from_record);
                 if is_typed {
                     // Interactive input cannot be replayed, so a hint to resume is useless.
                     failure.hint = None;
@@ -419,8 +419,8 @@ impl PubArgs {
         let records = fed?;
         stored?;
         let acked = ledger.acked.load(Ordering::Relaxed);
-        if acked < taken {
-            return Err(not_all(acked, taken, &ledger.again()));
+        if acked < accepted {
+            return Err(unacknowledged_failure(acked, accepted, &ledger.again()));
         }
         if records < self.from_record && self.from_record > 1 {
             output::status(format!(
@@ -440,17 +440,17 @@ impl PubArgs {
         ledger: &Ledger,
         mut checks: Checks,
     ) -> Result<u64, Failure> {
-        let mut templates = Templates::of(self);
+        let mut templates = Templates::from_args(self);
         let headers: Vec<(&str, &[u8])> = self.header.iter().map(|(n, v)| (n.as_str(), v.as_bytes())).collect();
         let (mut n, mut read, mut marked) = (0, 0, 0);
         loop {
             n += 1;
-            if read - marked >= MARK_BYTES {
-                ledger.mark(publisher.taken(), read);
+            if read - marked >= CHECKPOINT_BYTES {
+                ledger.checkpoint(publisher.taken(), read);
                 marked = read;
             }
             let stop = |e: Failure| ledger.stopped_at(n, e);
-            let record = records.next().map_err(|e| match OldLines::of(&e) {
+            let record = records.next().map_err(|e| match CarriageReturnLines::from_io_error(&e) {
                 Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
                 None => stop(e.into()),
             })?;
@@ -462,18 +462,18 @@ impl PubArgs {
                 ledger.skip(n);
                 continue;
             }
-            let defaults = templates.with(n);
+            let defaults = templates.render(n);
             let given = if self.jsonl {
                 let message = checks
                     .parse(n, record, &defaults)
                     .map_err(|e| stop(Failure::usage(e)))?;
                 if message.message_id.is_none() {
-                    ledger.note_nameless();
+                    ledger.note_message_without_id();
                 }
                 publisher.send_all(std::slice::from_ref(&message)).await
             } else {
                 if defaults.message_id.is_none() {
-                    ledger.note_nameless();
+                    ledger.note_message_without_id();
                 }
                 checks.note_schedule(n, defaults.subject, self.target());
                 let fields = RecordFields {
@@ -500,7 +500,7 @@ struct Templates<'a> {
 }
 
 impl<'a> Templates<'a> {
-    fn of(args: &'a PubArgs) -> Self {
+    fn from_args(args: &'a PubArgs) -> Self {
         Templates {
             subject: Template::new(args.subject()),
             key: args.key.as_deref().map(Template::new),
@@ -509,9 +509,9 @@ impl<'a> Templates<'a> {
         }
     }
 
-    fn with(&mut self, n: u64) -> Defaults<'_> {
+    fn render(&mut self, n: u64) -> Defaults<'_> {
         Defaults {
-            subject: self.subject.with(n),
+            subject: self.subject.render(n),
             key: self.key.as_mut().map(|key| key.with(n)),
             message_id: self.message_id.as_mut().map(|id| id.with(n)),
             headers: self.headers,
@@ -520,7 +520,7 @@ impl<'a> Templates<'a> {
 }
 
 /// Fails the command, so that a script that checks only the exit code does not assume that all messages were stored.
-fn not_all(acked: u64, taken: u64, again: &str) -> Failure {
+fn unacknowledged_failure(acked: u64, taken: u64, again: &str) -> Failure {
     Failure::new(
         Exit::Failed,
         format!(

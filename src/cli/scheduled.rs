@@ -30,7 +30,7 @@ pub(super) struct Schedule {
 
 impl Schedule {
     /// Parses the schedule headers. Returns `None` if the message is not scheduled.
-    pub(super) fn of<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> Option<Self> {
+    pub(super) fn from_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>, append_time_us: u64) -> Option<Self> {
         let (mut when, mut target) = (None, None);
         for (name, value) in headers {
             if name.eq_ignore_ascii_case(SCHEDULE) {
@@ -71,7 +71,7 @@ pub(super) struct Scheduled {
 
 impl Scheduled {
     /// Scans a stream for scheduled messages. Returns `None` if the stream does not allow schedules.
-    pub(super) async fn of(client: &Client, stream: &Stream) -> Option<Self> {
+    pub(super) async fn find(client: &Client, stream: &Stream) -> Option<Self> {
         let spec = stream.spec.as_ref().filter(|spec| spec.allow_schedules)?;
         let mut found = Scheduled::default();
         if stream.shards.iter().all(|shard| shard.leader_node.is_some()) {
@@ -81,8 +81,8 @@ impl Scheduled {
         Some(found)
     }
 
-    pub(super) async fn of_name(client: &Client, name: &str) -> Option<Self> {
-        Self::of(client, &client.get_stream(name).await.ok()?).await
+    pub(super) async fn find_by_name(client: &Client, name: &str) -> Option<Self> {
+        Self::find(client, &client.get_stream(name).await.ok()?).await
     }
 
     /// Returns whether the whole stream was read.
@@ -100,7 +100,7 @@ impl Scheduled {
         let mut reader = reader.retry_for(Duration::ZERO).open().await?;
         while let Some(batch) = reader.next_batch().await? {
             for (_, record) in &batch {
-                let schedule = Schedule::of(record.headers.into_iter(), batch.append_time_us);
+                let schedule = Schedule::from_headers(record.headers.into_iter(), batch.append_time_us);
                 self.messages
                     .extend(schedule.map(|schedule| (record.subject.to_owned(), schedule)));
             }

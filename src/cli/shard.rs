@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shards_and_groups_by_name() {
+    fn shards_and_groups_are_parsed() {
         assert_eq!(shard("ORDERS/3"), Ok(("ORDERS".to_owned(), Some(3))));
         assert_eq!(shard("ORDERS"), Ok(("ORDERS".to_owned(), None)));
         assert!(shard("ORDERS/x").is_err());

@@ -5,7 +5,7 @@ use std::future::pending;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum StopSignal {
     Interrupt,
     Terminate,
 }
@@ -31,15 +31,15 @@ impl Signals {
     }
 
     /// Waits for the next signal.
-    pub(super) async fn next(&mut self) -> Ask {
+    pub(super) async fn next(&mut self) -> StopSignal {
         tokio::select! {
-            () = came(&mut self.interrupts) => Ask::Interrupt,
-            () = came(&mut self.terminations) => Ask::Terminate,
+            () = receive(&mut self.interrupts) => StopSignal::Interrupt,
+            () = receive(&mut self.terminations) => StopSignal::Terminate,
         }
     }
 }
 
-async fn came(signal: &mut Option<Signal>) {
+async fn receive(signal: &mut Option<Signal>) {
     let Some(signal) = signal else { return pending().await };
     if signal.recv().await.is_none() {
         pending().await

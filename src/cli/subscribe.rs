@@ -11,7 +11,7 @@ use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::output::{self, message_json, printable};
 use super::scheduled::Schedule;
-use super::stream::messages::{ends, unmatched};
+use super::stream::messages::{describe_tails, explain_unmatched_filters};
 use super::suggest;
 use super::units::{self, Begin, Position, Subjects, show_age_us, show_count, show_size, show_time_us};
 use crate::client::proto;
@@ -157,22 +157,22 @@ pub(super) fn freshness_json(fresh: &proto::Freshness) -> serde_json::Value {
 
 /// Counters of the printed messages.
 #[derive(Debug, Default)]
-struct Done {
+struct ReadStats {
     messages: u64,
     bytes: u64,
     /// The shard and its next sequence, if the read stopped in the middle of a batch.
-    within: Option<(u32, u64)>,
+    stopped_at: Option<(u32, u64)>,
     /// The tail of each shard when the reader caught up. It may be past the last printed message because of filters.
     tails: BTreeMap<u32, u64>,
 }
 
-impl Done {
+impl ReadStats {
     /// Formats the sequences at which a later read would resume, as in `shard 0: 17`.
     fn next(&self, reader: &Reader) -> String {
         const NAMED_MAX: usize = 16;
         let positions = reader.positions();
         let next_sequences = positions.iter().take(NAMED_MAX).map(|(&shard, &next)| {
-            let within = self.within.filter(|(at, _)| *at == shard);
+            let within = self.stopped_at.filter(|(at, _)| *at == shard);
             let next = next.max(self.tails.get(&shard).copied().unwrap_or(0));
             format!("shard {shard}: {}", within.map_or(next, |(_, next)| next))
         });
@@ -219,8 +219,8 @@ impl SubArgs {
             // A filter that can never match would otherwise wait silently.
             self.explain_no_match(&client, &filters).await;
         }
-        let begun = Instant::now();
-        let mut done = Done::default();
+        let started = Instant::now();
+        let mut done = ReadStats::default();
         let result = tokio::select! {
             result = self.print(&mut reader, &mut done) => result,
             _ = tokio::signal::ctrl_c() => Ok(()),
@@ -247,7 +247,7 @@ impl SubArgs {
     }
 
     async fn explain_no_match(&self, client: &Client, filters: &[String]) {
-        if let Some(why) = unmatched(client, &self.stream, filters).await {
+        if let Some(why) = explain_unmatched_filters(client, &self.stream, filters).await {
             output::status(why);
         }
     }
@@ -274,7 +274,7 @@ impl SubArgs {
         Ok(())
     }
 
-    async fn print(&self, reader: &mut Reader, done: &mut Done) -> Result<(), Failure> {
+    async fn print(&self, reader: &mut Reader, done: &mut ReadStats) -> Result<(), Failure> {
         let mut out = BufWriter::with_capacity(1 << 18, io::stdout());
         if self.count == Some(0) {
             return Ok(());
@@ -287,7 +287,7 @@ impl SubArgs {
                         done.messages += 1;
                         done.bytes += record.payload.len() as u64;
                         if Some(done.messages) == self.count {
-                            done.within = Some((batch.shard, sequence + 1));
+                            done.stopped_at = Some((batch.shard, sequence + 1));
                             return Ok(out.flush()?);
                         }
                     }
@@ -356,7 +356,7 @@ pub(super) fn describe(m: &StoredMessage) -> String {
     if let Some(time) = m.event_time_us {
         pairs.push(("event time", show_time_us(time)));
     }
-    if let Some(schedule) = Schedule::of(annotations::headers_of(m), m.append_time_us) {
+    if let Some(schedule) = Schedule::from_headers(annotations::headers_of(m), m.append_time_us) {
         pairs.push(("scheduled for", show_time_us(schedule.next_us)));
     }
     for (name, value) in &m.headers {

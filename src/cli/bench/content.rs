@@ -23,7 +23,7 @@ pub(super) struct Content {
 
 /// The header of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct PayloadHeader {
     pub(super) publisher: u32,
     pub(super) number: u64,
     /// Microseconds since the Unix epoch.
@@ -51,7 +51,7 @@ impl Content {
     }
 
     /// Writes a payload into the buffer.
-    pub(super) fn write(&self, mark: Mark, payload: &mut Vec<u8>) {
+    pub(super) fn write(&self, mark: PayloadHeader, payload: &mut Vec<u8>) {
         let id = u64::from(mark.publisher) << NUMBER_BITS | mark.number;
         payload.clear();
         payload.extend_from_slice(&id.to_le_bytes());
@@ -60,14 +60,14 @@ impl Content {
     }
 
     /// Reads and verifies a payload; `None` if the content is wrong.
-    pub(super) fn read(&self, payload: &[u8]) -> Option<Mark> {
+    pub(super) fn read(&self, payload: &[u8]) -> Option<PayloadHeader> {
         let (id, rest) = payload.split_first_chunk::<8>()?;
         let (time, filler) = rest.split_first_chunk::<8>()?;
         let id = u64::from_le_bytes(*id);
         if filler != self.filler(id, filler.len()) {
             return None;
         }
-        Some(Mark {
+        Some(PayloadHeader {
             publisher: (id >> NUMBER_BITS) as u32,
             number: id & ((1 << NUMBER_BITS) - 1),
             time_us: u64::from_le_bytes(*time),
@@ -80,12 +80,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_is_read_back_and_damage_is_seen() {
+    fn payloads_round_trip_and_corruption_is_detected() {
         for size in [16, 17, 128, 4_096] {
             let content = Content::new(size);
             let mut payload = Vec::new();
             for number in [0, 1, 77, 1 << 39] {
-                let mark = Mark {
+                let mark = PayloadHeader {
                     publisher: 3,
                     number,
                     time_us: 5,

@@ -134,7 +134,7 @@ impl Load {
 }
 
 /// The stream that a benchmark uses. A temporary stream is removed at the end.
-struct Stage {
+struct BenchStream {
     client: Client,
     name: String,
     /// Subjects of the messages, used round-robin.
@@ -142,8 +142,8 @@ struct Stage {
     temporary: bool,
 }
 
-impl Stage {
-    async fn set(load: &Load, globals: &Globals) -> Result<Self, Failure> {
+impl BenchStream {
+    async fn open(load: &Load, globals: &Globals) -> Result<Self, Failure> {
         let client = load.connect.client(globals)?;
         let temporary = load.stream.is_none();
         let name = match &load.stream {
@@ -164,15 +164,15 @@ impl Stage {
             }
             Err(e) => return Err(e.into()),
         };
-        let taken = stream.spec.unwrap_or_default().subjects;
-        let subjects = subjects(&taken, load.subjects).ok_or_else(|| {
+        let filters = stream.spec.unwrap_or_default().subjects;
+        let subjects = subjects(&filters, load.subjects).ok_or_else(|| {
             Failure::usage(format!(
                 "--subjects {}: stream {name} does not accept that many subjects; its subjects are {}",
                 load.subjects,
                 taken.join(", ")
             ))
         })?;
-        Ok(Stage {
+        Ok(BenchStream {
             client,
             name,
             subjects,
@@ -180,7 +180,7 @@ impl Stage {
         })
     }
 
-    async fn clear(self) -> Result<(), Failure> {
+    async fn remove_if_temporary(self) -> Result<(), Failure> {
         if self.temporary {
             self.client.delete_stream(&self.name, Some(0)).await?;
         }
@@ -227,13 +227,13 @@ impl BenchArgs {
                 "--count, --subjects and --publishers must be at least 1",
             ));
         }
-        let stage = Stage::set(load, globals).await?;
+        let stage = BenchStream::open(load, globals).await?;
         let measured = tokio::select! {
             measured = measure(&self.command, load, &stage) => measured,
             _ = tokio::signal::ctrl_c() => Err(Failure::new(Exit::Failed, "interrupted")),
         };
         // Remove the stream even if the benchmark failed. The benchmark's error takes precedence.
-        let cleared = stage.clear().await;
+        let cleared = stage.remove_if_temporary().await;
         let report = measured?;
         if load.json {
             output::json(&report.json(kind, load))?;
@@ -244,7 +244,7 @@ impl BenchArgs {
     }
 }
 
-async fn measure(command: &BenchCommand, load: &Load, stage: &Stage) -> Result<Report, Failure> {
+async fn measure(command: &BenchCommand, load: &Load, stage: &BenchStream) -> Result<Report, Failure> {
     let content = load.content();
     match command {
         BenchCommand::Pub(_) => {
@@ -317,7 +317,7 @@ mod tests {
     use super::subjects;
 
     #[test]
-    fn subjects_are_those_that_the_stream_takes() {
+    fn generated_subjects_match_the_stream() {
         let of = |filters: &[&str], count| {
             let filters: Vec<String> = filters.iter().map(|f| (*f).to_owned()).collect();
             subjects(&filters, count).map(|all| all.join(" "))

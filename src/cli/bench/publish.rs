@@ -8,7 +8,7 @@ use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
 use super::Load;
-use super::content::{Content, Mark, now_us};
+use super::content::{Content, PayloadHeader, now_us};
 use super::report::{Latency, Published};
 use crate::cli::failure::Failure;
 use crate::cli::output;
@@ -44,11 +44,11 @@ pub(super) async fn run(
             .await?;
         publishers.push(publisher);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     // Messages are created in one task; each publisher's session, which encodes and sends, has a task of its own.
     let shares = (0u32..)
         .zip(publishers)
-        .map(|(index, p)| one(load, index, p, content, subjects));
+        .map(|(index, p)| publish_share(load, index, p, content, subjects));
     let mut latency = Latency::new();
     for part in try_join_all(shares).await? {
         latency.add(&part);
@@ -56,13 +56,13 @@ pub(super) async fn run(
     Ok(Published {
         messages: load.count,
         bytes: load.count * load.size,
-        took: begun.elapsed(),
+        took: started.elapsed(),
         latency,
     })
 }
 
 /// Publishes one publisher's share of the messages.
-async fn one(
+async fn publish_share(
     load: &Load,
     index: u32,
     publisher: Publisher,
@@ -72,7 +72,7 @@ async fn one(
     let share =
         load.count / u64::from(load.publishers) + u64::from(u64::from(index) < load.count % u64::from(load.publishers));
     if load.sync {
-        return one_by_one(load, index, share, publisher, content, subjects).await;
+        return publish_synchronously(load, index, share, publisher, content, subjects).await;
     }
     let (samples, mut waiting) = mpsc::channel::<(Instant, PendingAck)>(SAMPLES);
     let collect = async {
@@ -108,7 +108,7 @@ async fn feed(
     let mut id = String::new();
     for number in 0..share {
         content.write(
-            Mark {
+            PayloadHeader {
                 publisher: index,
                 number,
                 time_us: now_us(),
@@ -158,7 +158,7 @@ fn message(load: &Load, subject: &str, publisher: u32, number: u64, payload: &[u
     }
 }
 
-async fn one_by_one(
+async fn publish_synchronously(
     load: &Load,
     index: u32,
     share: u64,
@@ -170,7 +170,7 @@ async fn one_by_one(
     let mut payload = Vec::new();
     for number in 0..share {
         content.write(
-            Mark {
+            PayloadHeader {
                 publisher: index,
                 number,
                 time_us: now_us(),

@@ -57,12 +57,12 @@ struct Seen {
     messages: u64,
     /// Bitmap of the received message numbers.
     numbers: Vec<u64>,
-    twice: u64,
+    duplicates: u64,
 }
 
 impl Reading {
     pub(super) async fn run(mut self, load: &Load, content: &Arc<Content>, bar: &ProgressBar) -> Result<Read, Failure> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut read = Read::default();
         let mut seen: HashMap<u32, Seen> = HashMap::new();
         let mut latency = Latency::new();
@@ -97,15 +97,15 @@ impl Reading {
                         format!("message {sequence} of shard {} is out of order", batch.shard),
                     ));
                 }
-                let of = seen.entry(mark.publisher).or_default();
-                of.messages += 1;
+                let received = seen.entry(mark.publisher).or_default();
+                received.messages += 1;
                 let word = (mark.number / 64) as usize;
-                if word >= of.numbers.len() {
-                    of.numbers.resize(word + 1, 0);
+                if word >= received.numbers.len() {
+                    received.numbers.resize(word + 1, 0);
                 }
                 let bit = 1 << (mark.number % 64);
-                of.twice += u64::from(of.numbers[word] & bit != 0);
-                of.numbers[word] |= bit;
+                received.twice += u64::from(received.numbers[word] & bit != 0);
+                received.numbers[word] |= bit;
                 if matches!(self.until, Until::Count(_)) {
                     latency.record_us(arrived.saturating_sub(mark.time_us));
                 }
@@ -115,7 +115,7 @@ impl Reading {
                 break;
             }
         }
-        read.took = begun.elapsed();
+        read.took = started.elapsed();
         read.repeated = seen.values().map(|s| s.twice).sum();
         read.distinct = seen.values().map(|s| s.messages - s.twice).sum();
         read.latency = matches!(self.until, Until::Count(_)).then_some(latency);

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::{json, may_pass};
+use super::{json, is_transient};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units::{self, show_age_us, show_time_ms};
@@ -12,7 +12,7 @@ use crate::client::proto::ClusterEvent;
 use crate::client::{Client, ClientError, ClusterEvents};
 
 /// Delay before each reconnection attempt.
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Follow cluster events: leader elections, node status, replica changes and problems
 #[derive(Debug, Args)]
@@ -33,7 +33,7 @@ pub(super) struct EventsArgs {
 
 impl EventsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let mut events = self.begin(client).await?;
+        let mut events = self.connect(client).await?;
         let mut printed = 0;
         loop {
             let end = match events.next().await {
@@ -46,27 +46,27 @@ impl EventsArgs {
                     continue;
                 }
                 Ok(None) => "the server closed the event stream".to_owned(),
-                Err(e) if may_pass(&e) => e.message,
+                Err(e) if is_transient(&e) => e.message,
                 Err(e) => return Err(e.into()),
             };
             output::status(format!("disconnected, retrying: {end}"));
-            events = self.begin_again(client).await?;
+            events = self.reconnect(client).await?;
         }
     }
 
-    async fn begin(&self, client: &Client) -> Result<ClusterEvents, ClientError> {
+    async fn connect(&self, client: &Client) -> Result<ClusterEvents, ClientError> {
         let interval = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX);
         client.watch_cluster(Some(interval)).await
     }
 
     /// Retries until a server responds. Events are not stored, so any that occur in the meantime are lost; the user is
     /// warned.
-    async fn begin_again(&self, client: &Client) -> Result<ClusterEvents, Failure> {
-        let cut = Instant::now();
+    async fn reconnect(&self, client: &Client) -> Result<ClusterEvents, Failure> {
+        let disconnected = Instant::now();
         loop {
             // Sleep before the first attempt too, because a server may accept the call and close it immediately.
-            tokio::time::sleep(AGAIN_AFTER).await;
-            match self.begin(client).await {
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            match self.connect(client).await {
                 Ok(events) => {
                     output::status(format!(
                         "watching again after {}; events in between may be missing, and `mainstem cluster report` \
@@ -75,7 +75,7 @@ impl EventsArgs {
                     ));
                     return Ok(events);
                 }
-                Err(e) if may_pass(&e) => {}
+                Err(e) if is_transient(&e) => {}
                 Err(e) => return Err(e.into()),
             }
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::{json, may_pass, show};
+use super::{json, is_transient, show};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units;
@@ -12,9 +12,9 @@ use crate::client::proto::{GetReportResponse, Problem, ProblemKind};
 use crate::client::{Client, ClientError};
 
 /// Hints for an unhealthy cluster, for mirror problems, and for a cluster that does not respond.
-const LOOK_CLOSER: &str = "`mainstem cluster report --problems` shows the affected shards";
-const SEE_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
-const LOOK_ELSEWHERE: &str = "check that the servers are running, or select others with --server ADDRESS";
+const HINT_REPORT: &str = "`mainstem cluster report --problems` shows the affected shards";
+const HINT_MIRRORS: &str = "`mainstem mirror ls` shows the affected streams; --ignore-mirrors checks only this cluster";
+const HINT_UNREACHABLE: &str = "check that the servers are running, or select others with --server ADDRESS";
 
 /// Check cluster health; exits with 0 if healthy, or lists the problems and exits with 10
 #[derive(Debug, Args)]
@@ -48,23 +48,23 @@ fn is_about_mirrors(problem: &Problem) -> bool {
 
 impl HealthArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let begun = Instant::now();
+        let started = Instant::now();
         // A time limit implies waiting for a healthy cluster, not a single check.
         let waits = self.exit_when_healthy || (self.within.is_some() && !self.watch);
         let repeats = self.watch || waits;
         let mut last_text = String::new();
         loop {
-            let (well, text, next) = match client.cluster_health().await {
+            let (healthy, text, next) = match client.cluster_health().await {
                 Ok(mut report) => {
                     if self.ignore_mirrors {
                         report.problems.retain(|problem| !is_about_mirrors(problem));
                     }
-                    let (well, text) = self.describe(&report);
+                    let (healthy, text) = self.describe(&report);
                     let only_mirrors = !report.problems.is_empty() && report.problems.iter().all(is_about_mirrors);
-                    (well, text, if only_mirrors { SEE_MIRRORS } else { LOOK_CLOSER })
+                    (healthy, text, if only_mirrors { HINT_MIRRORS } else { HINT_REPORT })
                 }
                 // A server that is starting, or has no leader at the moment, is not healthy yet.
-                Err(e) if repeats && may_pass(&e) => (false, self.silent(&e), LOOK_ELSEWHERE),
+                Err(e) if repeats && is_transient(&e) => (false, self.describe_error(&e), HINT_UNREACHABLE),
                 Err(e) => return Err(e.into()),
             };
             // Prints each change once.
@@ -72,9 +72,9 @@ impl HealthArgs {
                 output::data(text.as_bytes())?;
                 last_text = text;
             }
-            let left = self.within.map(|within| within.saturating_sub(begun.elapsed()));
+            let left = self.within.map(|within| within.saturating_sub(started.elapsed()));
             let is_last = !repeats || left == Some(Duration::ZERO);
-            if well && (is_last || waits) {
+            if healthy && (is_last || waits) {
                 return Ok(());
             }
             if is_last {
@@ -87,16 +87,16 @@ impl HealthArgs {
     fn describe(&self, report: &GetReportResponse) -> (bool, String) {
         let live = report.summary.as_ref().map_or(0, |s| s.live_nodes);
         let enough = self.nodes.is_none_or(|nodes| live >= nodes);
-        let well = report.problems.is_empty() && enough;
+        let healthy = report.problems.is_empty() && enough;
         let text = match self.format.format {
             Format::Json => format!("{}\n", json::health_json(report, well)),
-            Format::Table => show::health(report, well),
+            Format::Table => show::health(report, healthy),
         };
-        (well, text)
+        (healthy, text)
     }
 
     /// Formats the status when the request for a report failed.
-    fn silent(&self, e: &ClientError) -> String {
+    fn describe_error(&self, e: &ClientError) -> String {
         match self.format.format {
             Format::Json => format!("{}\n", json::silence_json(e)),
             Format::Table => format!("unhealthy: {}\n", e.message),

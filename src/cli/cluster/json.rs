@@ -140,16 +140,16 @@ pub(super) fn report_json(report: &GetReportResponse, planned: &PlanResponse) ->
     })
 }
 
-pub(super) fn health_json(report: &GetReportResponse, well: bool) -> Value {
+pub(super) fn health_json(report: &GetReportResponse, healthy: bool) -> Value {
     json!({
-        "healthy": well,
+        "healthy": healthy,
         "summary": summary_json(report),
         "problems": report.problems.iter().map(problem_json).collect::<Value>(),
     })
 }
 
 /// The output of `cluster health` when the request for a report failed.
-pub(super) fn silence_json(e: &ClientError) -> Value {
+pub(super) fn health_error_json(e: &ClientError) -> Value {
     json!({ "healthy": false, "summary": null, "problems": [], "error": e.message })
 }
 

@@ -59,7 +59,7 @@ enum ClusterCommand {
 }
 
 /// Returns whether a failed request may succeed later or on another server. Commands that watch the cluster retry then.
-fn may_pass(e: &ClientError) -> bool {
+fn is_transient(e: &ClientError) -> bool {
     e.retry != RetryClass::CannotWork
 }
 

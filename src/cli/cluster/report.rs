@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{json, may_pass, show};
+use super::{json, is_transient, show};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, FormatArg};
 use crate::cli::units;
@@ -35,14 +35,14 @@ impl ReportArgs {
         let mut shown = false;
         let mut last_error = String::new();
         loop {
-            match look(client).await {
+            match fetch_report(client).await {
                 Ok((report, planned)) => {
                     self.show(&report, &planned)?;
                     shown = true;
                     last_error.clear();
                 }
                 // Prints each error once.
-                Err(e) if shown && may_pass(&e) => {
+                Err(e) if shown && is_transient(&e) => {
                     if e.message != last_error {
                         output::status(format!("cannot refresh the report, retrying: {}", e.message));
                         last_error = e.message;
@@ -71,7 +71,7 @@ impl ReportArgs {
 }
 
 /// Fetches the cluster report and the planner's next actions.
-async fn look(client: &Client) -> Result<(GetReportResponse, PlanResponse), ClientError> {
+async fn fetch_report(client: &Client) -> Result<(GetReportResponse, PlanResponse), ClientError> {
     let report = client.cluster_report(None, Vec::new()).await?;
     Ok((report, client.plan().await?))
 }

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_read_or_refused_with_what_there_is() {
+    fn changes_are_parsed_or_rejected_with_a_hint() {
         assert_eq!(
             change("replace-after=1h"),
             Ok(Change::ReplaceAfter(Duration::from_secs(3_600)))
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_named_once() {
+    fn repeated_setting_is_rejected() {
         let both = [Change::MetaVoters(3), Change::MovesPerNode(4)];
         let sent = request(&both).map(|r| (r.meta_voters_max, r.moves_per_node_max, r.replace_after_us));
         assert!(matches!(sent, Ok((Some(3), Some(4), None))));

@@ -61,11 +61,11 @@ fn replicas(group: &GroupReport) -> String {
 /// Describes lagging replicas and changes in progress.
 fn notes(group: &GroupReport, now_us: u64) -> String {
     // A replica that counts as current may still be slightly behind. The leader is the reference.
-    let lacks = |r: &&ReplicaReport| !r.leader && r.lag_entries.is_some_and(|entries| entries > 0);
+    let lags = |r: &&ReplicaReport| !r.leader && r.lag_entries.is_some_and(|entries| entries > 0);
     let behind = group
         .replicas
         .iter()
-        .filter(|r| r.state() != ReplicaState::Current || lacks(r))
+        .filter(|r| r.state() != ReplicaState::Current || lags(r))
         .map(|r| replica_note(r, now_us));
     let mut notes: Vec<_> = behind.collect();
     if let Some(change) = &group.change {
@@ -114,7 +114,7 @@ pub(super) fn reason(change: &ReplicaChangeReport) -> &'static str {
 }
 
 /// Formats the nodes that a change adds and removes, as in ` +n4 -n3`.
-fn signs(group: &GroupReport, change: &ReplicaChangeReport) -> String {
+fn added_and_removed(group: &GroupReport, change: &ReplicaChangeReport) -> String {
     let name = |id: &u64| {
         let known = group.replicas.iter().find(|r| r.node_id == *id);
         let name = known.map(|r| r.node_name.clone()).filter(|name| !name.is_empty());
@@ -128,7 +128,7 @@ fn signs(group: &GroupReport, change: &ReplicaChangeReport) -> String {
 }
 
 /// Returns a table of the replica changes and shard moves in progress, if there are any.
-fn on_its_way(report: &GetReportResponse) -> Option<Table> {
+fn changes_table(report: &GetReportResponse) -> Option<Table> {
     let changing: Vec<_> = report
         .meta
         .iter()
@@ -206,13 +206,13 @@ pub(in crate::cli) fn last_quorum_ack(group: &GroupReport, now_us: u64) -> Strin
 }
 
 /// Indexes the report's groups by id.
-fn group_names(report: &GetReportResponse) -> HashMap<u64, &GroupReport> {
+fn groups_by_id(report: &GetReportResponse) -> HashMap<u64, &GroupReport> {
     report.groups.iter().map(|g| (g.group_id, g)).collect()
 }
 
 /// Shards with the state of their groups.
 fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetReportResponse) -> Table {
-    let groups = group_names(report);
+    let groups = groups_by_id(report);
     let mut table = output::table(&[
         "shard",
         "?group",
@@ -254,7 +254,7 @@ fn shard_table<'a>(shards: impl Iterator<Item = &'a ShardReport>, report: &GetRe
 /// Formats the shard table and the changes in progress.
 pub(in crate::cli) fn shard_page(report: &GetReportResponse) -> String {
     let mut page = format!("{}\n", shard_table(report.shards.iter(), report));
-    if let Some(table) = on_its_way(report) {
+    if let Some(table) = changes_table(report) {
         page.push_str(&format!("\n{table}\n"));
     }
     page
@@ -262,12 +262,12 @@ pub(in crate::cli) fn shard_page(report: &GetReportResponse) -> String {
 
 fn summary_line(report: &GetReportResponse) -> String {
     let s = report.summary.unwrap_or_default();
-    let so_many = |nodes: u32, what: &str| match nodes {
+    let optional_count = |nodes: u32, what: &str| match nodes {
         0 => String::new(),
         nodes => format!(", {nodes} {what}"),
     };
-    let maintained = so_many(s.maintenance_nodes, "in maintenance");
-    let drained = so_many(s.draining_nodes, "being drained");
+    let maintained = optional_count(s.maintenance_nodes, "in maintenance");
+    let drained = optional_count(s.draining_nodes, "being drained");
     format!(
         "{} of {} nodes online{maintained}{drained} · {} shards in {} groups: {} leaderless, {} under-replicated · \
          {} changes and {} moves in progress",
@@ -289,7 +289,7 @@ pub(super) fn report(
     only_problems: bool,
     with_groups: bool,
 ) -> String {
-    let groups = group_names(report);
+    let groups = groups_by_id(report);
     let mut page = format!("{}\n", output::wrapped(&summary_line(report)));
     if let Some(meta) = &report.meta {
         page.push_str(&format!(
@@ -327,7 +327,7 @@ pub(super) fn report(
         }
         page.push_str(&format!("\n{table}\n"));
     }
-    if let Some(table) = on_its_way(report) {
+    if let Some(table) = changes_table(report) {
         page.push_str(&format!("\n{table}\n"));
     }
     if !planned.actions.is_empty() {
@@ -347,10 +347,10 @@ fn problems(problems: &[Problem]) -> String {
     text
 }
 
-pub(super) fn health(report: &GetReportResponse, well: bool) -> String {
+pub(super) fn health(report: &GetReportResponse, healthy: bool) -> String {
     // Leave out numbers that change continuously, because `--watch` prints this text whenever it changes.
     let line = summary_line(report);
-    let verdict = if well { "healthy" } else { "unhealthy" };
+    let verdict = if healthy { "healthy" } else { "unhealthy" };
     let line = output::wrapped(&format!("{verdict}: {line}"));
     format!("{line}\n{}", problems(&report.problems))
 }
@@ -485,7 +485,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replicas_are_shown_with_their_marks() {
+    fn replica_list_marks_leader_lag_and_learners() {
         let replica = |name: &str, leader, voter, state: ReplicaState| ReplicaReport {
             node_name: name.into(),
             leader,
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_of_a_current_replica_is_shown_too() {
+    fn lag_of_a_current_replica_is_shown() {
         let replica = |name: &str, leader, lag_entries| ReplicaReport {
             node_name: name.into(),
             leader,

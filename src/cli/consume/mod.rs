@@ -21,7 +21,7 @@ use super::units::{self, show_count, show_time_us};
 use crate::client::model::limits::ACK_PENDING_DEFAULT;
 use crate::client::proto::{AckPolicy, Consumer, ConsumerSharing, ConsumerSpec};
 use crate::client::{Client, StoredMessage};
-use source::{Fate, Source, Taken};
+use source::{Outcome, Source, Received};
 
 /// Maximum number of messages per fetch.
 const PAGE: u32 = 100;
@@ -93,7 +93,7 @@ fn command(text: &str) -> Result<String, String> {
 
 /// Counters for the summary.
 #[derive(Debug, Default)]
-struct Done {
+struct ConsumeStats {
     messages: u64,
     failed: u64,
     /// Failed messages that reached the delivery limit.
@@ -137,7 +137,7 @@ impl ConsumeArgs {
             }
             false => Source::calls(&client, (&self.stream, &self.name), page),
         };
-        let mut done = Done::default();
+        let mut done = ConsumeStats::default();
         let consumed = self.consume(&mut source, &spec, &mut done).await;
         // Check this before the unacknowledged messages are returned to the consumer.
         let blocked = if done.is_drained {
@@ -145,14 +145,14 @@ impl ConsumeArgs {
         } else {
             None
         };
-        let ended = source.end().await;
+        let ended = source.close().await;
         consumed?;
         ended?;
         if !self.quiet {
             output::status(self.summary(&spec, &done));
             if done.messages == 0 && left > 0 && !self.follow && blocked.is_none() {
-                output::status(why_none(&client, &consumer).await);
-                let scheduled = Scheduled::of_name(&client, &self.stream).await;
+                output::status(explain_no_messages(&client, &consumer).await);
+                let scheduled = Scheduled::find_by_name(&client, &self.stream).await;
                 if let Some(note) = scheduled.and_then(|scheduled| scheduled.matching(&spec.filters).note()) {
                     output::status(note);
                 }
@@ -244,7 +244,7 @@ impl ConsumeArgs {
         Ok(())
     }
 
-    fn summary(&self, spec: &ConsumerSpec, done: &Done) -> String {
+    fn summary(&self, spec: &ConsumerSpec, done: &ConsumeStats) -> String {
         let what = match (spec.ack(), self.ack || self.exec.is_some()) {
             _ if done.failed > 0 => {
                 let again = done.failed - done.dead;
@@ -261,7 +261,7 @@ impl ConsumeArgs {
         format!("{} messages, {what}", show_count(done.messages))
     }
 
-    async fn consume(&self, source: &mut Source<'_>, spec: &ConsumerSpec, done: &mut Done) -> Result<(), Failure> {
+    async fn consume(&self, source: &mut Source<'_>, spec: &ConsumerSpec, done: &mut ConsumeStats) -> Result<(), Failure> {
         let mut out = BufWriter::new(io::stdout());
         let mut signals = Signals::watch()?;
         let bounds_retries = !self.follow && spec.max_deliver == 0;
@@ -281,7 +281,7 @@ impl ConsumeArgs {
                 .get(&position)
                 .is_some_and(|runs| *runs >= RUNS_PER_MESSAGE_MAX)
             {
-                source.settle(taken, Fate::Unused, Duration::ZERO);
+                source.settle(taken, Outcome::Unused, Duration::ZERO);
                 continue;
             }
             let mut is_over = false;
@@ -299,7 +299,7 @@ impl ConsumeArgs {
                             tokio::select! {
                                 fate = &mut running => fate?,
                                 // Dropping `running` kills the command. Its message is returned, and does not count.
-                                _ = signals.next() => Fate::Unused,
+                                _ = signals.next() => Outcome::Unused,
                             }
                         }
                     }
@@ -308,18 +308,18 @@ impl ConsumeArgs {
                     self.print(&mut out, &taken.message, taken.attempt)?;
                     // Flush first, so that a message is never acknowledged before it is written.
                     out.flush()?;
-                    if self.ack { Fate::Done } else { Fate::Unused }
+                    if self.ack { Outcome::Done } else { Outcome::Unused }
                 }
             };
-            done.messages += u64::from(self.exec.is_none() || fate != Fate::Unused);
-            if fate == Fate::Failed {
+            done.messages += u64::from(self.exec.is_none() || fate != Outcome::Unused);
+            if fate == Outcome::Failed {
                 done.failed += 1;
                 if bounds_retries {
                     *failures.entry(position).or_default() += 1;
                 }
                 done.dead += u64::from(spec.max_deliver > 0 && taken.attempt >= spec.max_deliver);
             }
-            let delay = if fate == Fate::Failed {
+            let delay = if fate == Outcome::Failed {
                 self.retry_delay(spec, taken.attempt)
             } else {
                 Duration::ZERO
@@ -337,9 +337,9 @@ impl ConsumeArgs {
         &self,
         command: &str,
         source: &Source<'_>,
-        taken: &Taken,
+        taken: &Received,
         spec: &ConsumerSpec,
-    ) -> Result<Fate, Failure> {
+    ) -> Result<Outcome, Failure> {
         let waits = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
         // The progress reports also keep older servers from removing the consumer as inactive.
         let timeout_us = waits.unwrap_or(30_000_000).min(spec.inactive_us.unwrap_or(u64::MAX));
@@ -354,7 +354,7 @@ impl ConsumeArgs {
         }
     }
 
-    async fn run_command(&self, command: &str, message: &StoredMessage, attempt: u32) -> Result<Fate, Failure> {
+    async fn run_command(&self, command: &str, message: &StoredMessage, attempt: u32) -> Result<Outcome, Failure> {
         let status = job::run(command, message, attempt).await?;
         if !status.success() && !self.quiet {
             output::status(format!(
@@ -362,7 +362,7 @@ impl ConsumeArgs {
                 message.shard, message.sequence
             ));
         }
-        Ok(if status.success() { Fate::Done } else { Fate::Failed })
+        Ok(if status.success() { Outcome::Done } else { Outcome::Failed })
     }
 
     fn print(&self, out: &mut impl io::Write, message: &StoredMessage, attempt: u32) -> Result<(), Failure> {
@@ -387,7 +387,7 @@ impl ConsumeArgs {
 }
 
 /// Explains why the consumer delivered no messages.
-async fn why_none(client: &Client, consumer: &Consumer) -> String {
+async fn explain_no_messages(client: &Client, consumer: &Consumer) -> String {
     let spec = consumer.spec.clone().unwrap_or_default();
     let now = client.server_info().await.map_or(0, |info| info.time_us);
     let pending: u64 = consumer.shards.iter().map(|shard| shard.pending).sum();

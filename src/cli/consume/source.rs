@@ -8,7 +8,7 @@ use crate::client::{Client, Consumer, Delivered, StoredMessage};
 
 /// The outcome of processing a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Outcome {
     Done,
     /// The message was not processed, so it is returned without counting as a delivery.
     Unused,
@@ -38,7 +38,7 @@ enum Handle {
     Session(Box<Delivered>),
 }
 
-pub(super) struct Taken {
+pub(super) struct Received {
     pub message: StoredMessage,
     pub attempt: u32,
     handle: Handle,
@@ -70,9 +70,9 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the next message. Fetches at most `left` messages ahead.
-    pub(super) async fn next(&mut self, left: u64) -> Result<Option<Taken>, Failure> {
+    pub(super) async fn next(&mut self, left: u64) -> Result<Option<Received>, Failure> {
         match self {
-            Source::Session(consumer) => Ok(consumer.next().await?.map(|delivered| Taken {
+            Source::Session(consumer) => Ok(consumer.next().await?.map(|delivered| Received {
                 message: StoredMessage::clone(&delivered),
                 attempt: delivered.attempt(),
                 handle: Handle::Session(Box::new(delivered)),
@@ -84,7 +84,7 @@ impl<'a> Source<'a> {
                     calls.acks.clear();
                     calls.page = page.into_iter();
                 }
-                Ok(calls.page.next().map(|delivery| Taken {
+                Ok(calls.page.next().map(|delivery| Received {
                     message: delivery.message.unwrap_or_default().into(),
                     attempt: delivery.attempt,
                     handle: Handle::Call,
@@ -94,7 +94,7 @@ impl<'a> Source<'a> {
     }
 
     /// Extends the ack deadline of a message that is still being processed.
-    pub(super) async fn extend(&self, taken: &Taken) {
+    pub(super) async fn extend(&self, taken: &Received) {
         match (self, &taken.handle) {
             (_, Handle::Session(delivered)) => delivered.in_progress(),
             (Source::Calls(calls), Handle::Call) => {
@@ -107,19 +107,19 @@ impl<'a> Source<'a> {
     }
 
     /// Records the outcome of a message. A failed message is redelivered after `retry_after`.
-    pub(super) fn settle(&mut self, taken: Taken, fate: Fate, retry_after: Duration) {
+    pub(super) fn settle(&mut self, taken: Received, fate: Outcome, retry_after: Duration) {
         match (self, taken.handle) {
             (_, Handle::Session(delivered)) => match fate {
-                Fate::Done => delivered.ack(),
-                Fate::Failed => delivered.nak(retry_after),
+                Outcome::Done => delivered.ack(),
+                Outcome::Failed => delivered.nak(retry_after),
                 // The message is redelivered after the session ends.
-                Fate::Unused => {}
+                Outcome::Unused => {}
             },
             (Source::Calls(calls), Handle::Call) => {
                 let (list, kind) = match fate {
-                    Fate::Done => (&mut calls.acks, AckKind::Done),
-                    Fate::Failed => (&mut calls.acks, AckKind::Return),
-                    Fate::Unused => (&mut calls.unused, AckKind::Unused),
+                    Outcome::Done => (&mut calls.acks, AckKind::Done),
+                    Outcome::Failed => (&mut calls.acks, AckKind::Return),
+                    Outcome::Unused => (&mut calls.unused, AckKind::Unused),
                 };
                 list.push(ack(&taken.message, taken.attempt, kind, retry_after));
             }
@@ -128,7 +128,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the unprocessed messages to the consumer, and waits until all acks are durable.
-    pub(super) async fn end(self) -> Result<(), Failure> {
+    pub(super) async fn close(self) -> Result<(), Failure> {
         match self {
             Source::Session(consumer) => Ok(consumer.close().await?),
             Source::Calls(mut calls) => {

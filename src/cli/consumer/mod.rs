@@ -9,14 +9,14 @@ use clap::{Args, Subcommand};
 
 pub(super) use self::show::{Backlog, skipped_note};
 use self::show::{list, show, until_text};
-use self::spec::{CreateArgs, EditArgs, From, micros};
+use self::spec::{CreateArgs, EditArgs, StartArg, micros};
 use super::confirm::confirm;
 use super::connect::{Connect, Globals};
 use super::failure::{Exit, Failure};
 use super::flag_names;
 use super::output::{self, Format, FormatArg, message_json};
 use super::scheduled::Scheduled;
-use super::stream::messages::unmatched;
+use super::stream::messages::explain_unmatched_filters;
 use super::suggest;
 use super::units::{self, Begin, Position, show_count};
 use crate::client::proto::{ConsumerSpec, MessagePosition};
@@ -32,7 +32,7 @@ pub struct ConsumerArgs {
 }
 
 #[derive(Debug, Args)]
-struct Which {
+struct ConsumerRef {
     /// Stream name
     stream: String,
     /// Consumer name
@@ -55,7 +55,7 @@ enum ConsumerCommand {
     /// Show a consumer's settings and its position in each shard
     Info {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         #[command(flatten)]
         format: FormatArg,
     },
@@ -65,7 +65,7 @@ enum ConsumerCommand {
     #[command(visible_alias = "delete")]
     Rm {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Do not ask for confirmation
         #[arg(long, short = 'y', alias = "force", short_alias = 'f')]
         yes: bool,
@@ -73,7 +73,7 @@ enum ConsumerCommand {
     /// Pause delivery
     Pause {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Duration of the pause [default: until `resume`]
         #[arg(long, value_name = "DURATION", value_parser = units::duration)]
         r#for: Option<Duration>,
@@ -81,18 +81,18 @@ enum ConsumerCommand {
     /// Resume delivery
     Resume {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
     },
     /// Release an exclusive consumer from its current client; the client that has waited longest takes over
     #[command(visible_alias = "unpin")]
     Release {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
     },
     /// Discard a consumer's delivery and ack state, and restart it
     Reset {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Start position: beginning, new, a sequence, last-N, a time, or a duration ago; not allowed for a
         /// last-per-subject consumer [default: the consumer's original start]
         #[arg(long, value_name = "WHERE", value_parser = units::begin)]
@@ -112,7 +112,7 @@ enum DlqCommand {
     #[command(visible_alias = "list")]
     Ls {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Print each dead letter as a line of JSON
         #[arg(long, alias = "json")]
         jsonl: bool,
@@ -120,7 +120,7 @@ enum DlqCommand {
     /// Redeliver dead letters, with their delivery count reset
     Replay {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Dead letters to replay, as SHARD:SEQUENCE [default: all]
         #[arg(value_parser = units::position)]
         letters: Vec<Position>,
@@ -128,7 +128,7 @@ enum DlqCommand {
     /// Discard dead letters
     Rm {
         #[command(flatten)]
-        which: Which,
+        which: ConsumerRef,
         /// Dead letters to discard, as SHARD:SEQUENCE [default: all]
         #[arg(value_parser = units::position)]
         letters: Vec<Position>,
@@ -168,7 +168,7 @@ fn all_found(named: u64, settled: u64) -> Result<(), Failure> {
     Err(Failure::new(Exit::NotFound, what).hint("`mainstem consumer dlq ls` lists them"))
 }
 
-async fn letters(client: &Client, which: &Which, jsonl: bool) -> Result<(), Failure> {
+async fn print_dead_letters(client: &Client, which: &ConsumerRef, jsonl: bool) -> Result<(), Failure> {
     let mut after = None;
     loop {
         let page = client.dead_letters(&which.stream, &which.name, after).await?;
@@ -202,7 +202,7 @@ async fn letters(client: &Client, which: &Which, jsonl: bool) -> Result<(), Fail
 /// Mentions the scheduled messages that match the filters, because no count of a consumer includes them.
 async fn note_scheduled(client: &Client, stream: &str, filters: &[String], format: Format) {
     if format == Format::Table
-        && let Some(scheduled) = Scheduled::of_name(client, stream).await
+        && let Some(scheduled) = Scheduled::find_by_name(client, stream).await
         && let Some(note) = scheduled.matching(filters).note()
     {
         output::status(note);
@@ -217,7 +217,7 @@ impl ConsumerArgs {
 
     async fn run_with(self, client: Client) -> Result<(), Failure> {
         let now = client.server_info().await?.time_us;
-        let pause = async |which: Which, until: Option<u64>| {
+        let pause = async |which: ConsumerRef, until: Option<u64>| {
             let spec = ConsumerSpec {
                 name: which.name,
                 paused_until_us: until,
@@ -246,7 +246,7 @@ impl ConsumerArgs {
                 if existed {
                     output::status("the consumer already exists");
                 }
-                if let Some(why) = unmatched(&client, &args.which.stream, &filters).await {
+                if let Some(why) = explain_unmatched_filters(&client, &args.which.stream, &filters).await {
                     output::status(format!("the consumer will receive no messages: {why}"));
                 }
                 show(&consumer, args.format.format, now)
@@ -326,7 +326,7 @@ impl ConsumerArgs {
                 let consumer = client.reset_consumer(&which.stream, &which.name, start).await?;
                 show(&consumer, Format::Table, now)
             }
-            ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl }) => letters(&client, &which, jsonl).await,
+            ConsumerCommand::Dlq(DlqCommand::Ls { which, jsonl }) => print_dead_letters(&client, &which, jsonl).await,
             ConsumerCommand::Dlq(DlqCommand::Replay { which, letters }) => {
                 let named = letters.len() as u64;
                 let letters = positions(&client, &which.stream, &letters).await?;

@@ -259,7 +259,7 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         ">?sessions",
     ]);
     for shard in &consumer.shards {
-        let figure = |number: u64| {
+        let cell = |number: u64| {
             if shard.silent {
                 "?".to_owned()
             } else {
@@ -268,17 +268,17 @@ pub(super) fn show(consumer: &Consumer, format: Format, now_us: u64) -> Result<(
         };
         table.add_row([
             shard.index.to_string(),
-            figure(shard.next),
-            figure(shard.tail),
-            figure(shard.ack_floor),
+            cell(shard.next),
+            cell(shard.tail),
+            cell(shard.ack_floor),
             if shard.silent {
                 "?".to_owned()
             } else {
                 Backlog::of([shard]).describe()
             },
-            figure(shard.pending),
-            figure(shard.dead_letters),
-            figure(shard.sessions.into()),
+            cell(shard.pending),
+            cell(shard.dead_letters),
+            cell(shard.sessions.into()),
         ]);
     }
     output::line(table)

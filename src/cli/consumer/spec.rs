@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::Which;
+use super::ConsumerRef;
 use crate::cli::failure::Failure;
 use crate::cli::output::FormatArg;
 use crate::cli::units::{self, Begin, Subjects};
@@ -65,24 +65,24 @@ enum Replay {
 
 /// The start position of a consumer.
 #[derive(Debug, Clone)]
-pub(super) enum From {
+pub(super) enum StartArg {
     LastPerSubject,
     At(Begin),
 }
 
-impl From {
+impl StartArg {
     pub(super) async fn start(self, client: &Client) -> Result<Option<StartPosition>, Failure> {
         match self {
-            From::LastPerSubject => Ok(None),
-            From::At(begin) => Ok(Some(begin.start(client).await?.into())),
+            StartArg::LastPerSubject => Ok(None),
+            StartArg::At(begin) => Ok(Some(begin.start(client).await?.into())),
         }
     }
 }
 
-fn from(text: &str) -> Result<From, String> {
+fn from(text: &str) -> Result<StartArg, String> {
     match text {
-        "last-per-subject" | "subject" => Ok(From::LastPerSubject),
-        text => units::begin(text).map(From::At),
+        "last-per-subject" | "subject" => Ok(StartArg::LastPerSubject),
+        text => units::begin(text).map(StartArg::At),
     }
 }
 
@@ -125,13 +125,13 @@ pub(super) struct Settings {
 #[derive(Debug, Args)]
 pub(super) struct CreateArgs {
     #[command(flatten)]
-    pub(super) which: Which,
+    pub(super) which: ConsumerRef,
     #[command(flatten)]
     pub(super) settings: Settings,
     /// Start position: beginning, new, last-per-subject, a sequence, last-N (per shard), a time (2026-01-31T12:00:00Z),
     /// or a duration ago (10m)
     #[arg(long, alias = "deliver", value_name = "WHERE", default_value = "beginning", value_parser = from)]
-    pub(super) from: From,
+    pub(super) from: StartArg,
     /// Deliver only messages whose subject matches, e.g. `orders.*.eu`; comma-separated or repeated
     #[arg(long, value_name = "FILTER", value_parser = units::subjects)]
     pub(super) filter: Vec<Subjects>,
@@ -153,9 +153,9 @@ pub(super) struct CreateArgs {
 
 /// Settings that cannot be edited. They are accepted as hidden flags, so that the server can explain the rejection.
 #[derive(Debug, Args)]
-pub(super) struct Fixed {
+pub(super) struct ImmutableSettings {
     #[arg(long, alias = "deliver", hide = true, value_parser = from)]
-    from: Option<From>,
+    from: Option<StartArg>,
     #[arg(long, hide = true, value_parser = units::subjects)]
     filter: Vec<Subjects>,
     #[arg(long, hide = true, value_enum)]
@@ -166,7 +166,7 @@ pub(super) struct Fixed {
     headers_only: bool,
 }
 
-impl Fixed {
+impl ImmutableSettings {
     pub(super) async fn read(
         self,
         client: &Client,
@@ -194,11 +194,11 @@ impl Fixed {
 #[derive(Debug, Args)]
 pub(super) struct EditArgs {
     #[command(flatten)]
-    pub(super) which: Which,
+    pub(super) which: ConsumerRef,
     #[command(flatten)]
     pub(super) settings: Settings,
     #[command(flatten)]
-    pub(super) fixed: Fixed,
+    pub(super) fixed: ImmutableSettings,
     #[command(flatten)]
     pub(super) format: FormatArg,
 }

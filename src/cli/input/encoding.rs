@@ -10,49 +10,49 @@ pub(in crate::cli) enum Encoding {
     /// UTF-8, with the length of its byte order mark.
     Utf8(usize),
     Utf16 {
-        is_big: bool,
+        big_endian: bool,
         /// Length of the byte order mark.
-        mark: usize,
+        bom_len: usize,
     },
 }
 
 impl Encoding {
-    fn of(begin: &[u8]) -> Self {
+    fn from_prefix(begin: &[u8]) -> Self {
         match begin {
             [0xef, 0xbb, 0xbf, ..] => Encoding::Utf8(3),
-            [0xff, 0xfe, ..] => Encoding::Utf16 { is_big: false, mark: 2 },
-            [0xfe, 0xff, ..] => Encoding::Utf16 { is_big: true, mark: 2 },
+            [0xff, 0xfe, ..] => Encoding::Utf16 { big_endian: false, bom_len: 2 },
+            [0xfe, 0xff, ..] => Encoding::Utf16 { big_endian: true, bom_len: 2 },
             // JSON starts with an ASCII character, and contains no zero character.
-            [1..=255, 0, ..] => Encoding::Utf16 { is_big: false, mark: 0 },
-            [0, 1..=255, ..] => Encoding::Utf16 { is_big: true, mark: 0 },
+            [1..=255, 0, ..] => Encoding::Utf16 { big_endian: false, bom_len: 0 },
+            [0, 1..=255, ..] => Encoding::Utf16 { big_endian: true, bom_len: 0 },
             _ => Encoding::Utf8(0),
         }
     }
 }
 
 /// Detects the encoding of JSON from its first bytes. Returns the encoding and the complete input.
-pub(in crate::cli) fn look(mut input: Input) -> io::Result<(Encoding, Input)> {
+pub(in crate::cli) fn detect(mut input: Input) -> io::Result<(Encoding, Input)> {
     let mut begin = Vec::new();
     (&mut input).take(2).read_to_end(&mut begin)?;
     if begin == [0xef, 0xbb] {
         (&mut input).take(1).read_to_end(&mut begin)?;
     }
-    Ok((Encoding::of(&begin), Box::new(Cursor::new(begin).chain(input))))
+    Ok((Encoding::from_prefix(&begin), Box::new(Cursor::new(begin).chain(input))))
 }
 
 /// Number of bytes that [`detect_text`] examines.
-const TEXT_LOOKED_AT: usize = 4_096;
+const DETECTION_BYTES: usize = 4_096;
 
 /// Like [`detect`], but examines more bytes, as arbitrary text requires.
-pub(in crate::cli) fn look_at_text(mut input: Input) -> io::Result<(Encoding, Input)> {
+pub(in crate::cli) fn detect_text(mut input: Input) -> io::Result<(Encoding, Input)> {
     let begin = input.fill_buf()?;
     let wide = [false, true]
         .into_iter()
-        .find(|is_big| is_wide(&begin[..begin.len().min(TEXT_LOOKED_AT)], *is_big));
-    let (encoding, input) = look(input)?;
+        .find(|is_big| is_likely_utf16(&begin[..begin.len().min(DETECTION_BYTES)], *is_big));
+    let (encoding, input) = detect(input)?;
     let encoding = match (encoding, wide) {
-        (Encoding::Utf8(3) | Encoding::Utf16 { mark: 2, .. }, _) => encoding,
-        (_, Some(is_big)) => Encoding::Utf16 { is_big, mark: 0 },
+        (Encoding::Utf8(3) | Encoding::Utf16 { bom_len: 2, .. }, _) => encoding,
+        (_, Some(is_big)) => Encoding::Utf16 { big_endian: is_big, bom_len: 0 },
         (_, None) => Encoding::Utf8(0),
     };
     Ok((encoding, input))
@@ -60,7 +60,7 @@ pub(in crate::cli) fn look_at_text(mut input: Input) -> io::Result<(Encoding, In
 
 /// Returns whether the bytes are very likely UTF-16: most characters are ASCII or the lines end with CRLF, and no code
 /// unit has a zero low byte.
-fn is_wide(begin: &[u8], is_big: bool) -> bool {
+fn is_likely_utf16(begin: &[u8], is_big: bool) -> bool {
     let (mut all, mut ascii, mut ends, mut before) = (0, 0, 0, 0);
     for pair in begin.chunks_exact(2) {
         let (high, low) = if is_big { (pair[0], pair[1]) } else { (pair[1], pair[0]) };
@@ -77,12 +77,12 @@ fn is_wide(begin: &[u8], is_big: bool) -> bool {
 
 /// Converts JSON from any Unicode encoding to UTF-8 without a byte order mark.
 pub(in crate::cli) fn json(input: Input) -> io::Result<Input> {
-    let (encoding, mut input) = look(input)?;
-    let (Encoding::Utf8(mark) | Encoding::Utf16 { mark, .. }) = encoding;
+    let (encoding, mut input) = detect(input)?;
+    let (Encoding::Utf8(mark) | Encoding::Utf16 { bom_len: mark, .. }) = encoding;
     io::copy(&mut (&mut input).take(mark as u64), &mut io::sink())?;
     Ok(match encoding {
         Encoding::Utf8(_) => input,
-        Encoding::Utf16 { is_big, .. } => Box::new(BufReader::with_capacity(1 << 16, Decoder::new(input, is_big))),
+        Encoding::Utf16 { big_endian: is_big, .. } => Box::new(BufReader::with_capacity(1 << 16, Decoder::new(input, is_big))),
     })
 }
 
@@ -179,8 +179,8 @@ mod tests {
     }
 
     #[test]
-    fn lines_in_utf_16_are_known_without_a_mark() {
-        let of = |bytes: Vec<u8>| look_at_text(Box::new(Cursor::new(bytes))).unwrap().0;
+    fn utf16_is_detected_without_a_bom() {
+        let of = |bytes: Vec<u8>| detect_text(Box::new(Cursor::new(bytes))).unwrap().0;
         for text in ["a,b\r\n1,2\r\n", "price: 5 €\n", "Имя\r\nАнна\r\n"] {
             let (little, big) = (u16::to_le_bytes, u16::to_be_bytes);
             for (is_big, to_bytes) in [(false, little as fn(u16) -> [u8; 2]), (true, big)] {

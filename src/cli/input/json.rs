@@ -62,7 +62,7 @@ struct Line<'a> {
 }
 
 /// Deserializes a raw value, and keeps an explicit `null` as a payload instead of treating it as absent.
-fn as_given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
+fn raw_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_can_be_published_again() {
+    fn exported_messages_can_be_imported() {
         let stored = StoredMessage {
             shard: 1,
             sequence: 7,
@@ -281,7 +281,7 @@ mod tests {
 
     /// Number formats, key order, repeated keys and whitespace are preserved.
     #[test]
-    fn documents_are_stored_as_they_were_written() {
+    fn json_payloads_are_stored_verbatim() {
         for document in [
             r#"{"z":1, "id":23958446825181076828,"price":10.50,"a":2,"a":3,"e":1E5}"#,
             "[1.10,  null]",
@@ -307,7 +307,7 @@ mod tests {
 
     /// Options on the command line apply to messages that do not set these fields themselves.
     #[test]
-    fn options_apply_to_what_a_line_does_not_set() {
+    fn flags_fill_in_missing_fields() {
         let headers = ["h", "i"].map(|name| (name.to_owned(), "option".to_owned()));
         let defaults = Defaults {
             subject: "option",

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::{present, print_result};
+use super::{find_member, print_result};
 use crate::cli::copying::{self, ProgressPrinter};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::output::{self, FormatArg};
@@ -15,12 +15,12 @@ use crate::client::{Client, ClientError};
 
 /// Interval between progress checks. Leadership transfers are faster than replica moves, so they are checked more
 /// often.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOOK_AT_LEADERS_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a blocked drain is reported as stuck. A restarting node comes back sooner.
-const STUCK_FOR: Duration = Duration::from_secs(5);
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which all servers may be unavailable before the command fails.
-const SILENT_FOR: Duration = Duration::from_secs(30);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of shards listed by name.
 const NAMED_MAX: usize = 3;
 
@@ -46,13 +46,13 @@ pub(super) struct DrainArgs {
 
 impl DrainArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
-        let begun = Instant::now();
-        let node = present(client, &self.node).await?;
+        let started = Instant::now();
+        let node = find_member(client, &self.node).await?;
         let node = match self.leaders_only {
             true => client.drain_leaders(&node.name).await,
             false => client.drain_node(&node.name).await,
         };
-        let node = node.map_err(refused)?;
+        let node = node.map_err(drain_rejected)?;
         let what = match self.leaders_only {
             true => "is in maintenance and is transferring leadership",
             false => "is being drained",
@@ -61,7 +61,7 @@ impl DrainArgs {
         if self.no_wait {
             return Ok(());
         }
-        let last = self.wait(client, &node, begun).await?;
+        let last = self.wait(client, &node, started).await?;
         let name = &node.name;
         if !last.left.is_empty() {
             return Err(self.not_done(name, &last));
@@ -73,8 +73,8 @@ impl DrainArgs {
             ));
             return Ok(());
         }
-        let took = show_age_us(u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX));
-        if !last.stands_still.is_empty() {
+        let took = show_age_us(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
+        if !last.unavailable_shards.is_empty() {
             output::status(format!(
                 "{} will be unavailable while the node is down, because there are too few other replicas; add \
                  replicas with `mainstem stream edit NAME --replicas 3`",
@@ -91,20 +91,20 @@ impl DrainArgs {
     /// Polls until the drain is done, is stuck, or exceeds `--within`. Prints each change once.
     async fn wait(&self, client: &Client, node: &Node, begun: Instant) -> Result<Progress, Failure> {
         let pause = match self.leaders_only {
-            true => LOOK_AT_LEADERS_EVERY,
-            false => LOOK_EVERY,
+            true => LEADER_POLL_INTERVAL,
+            false => POLL_INTERVAL,
         };
         let mut printer = ProgressPrinter::default();
         let (mut last_answer, mut stuck_since) = (Instant::now(), None);
         loop {
             let started = Instant::now();
-            let progress = match look(client, node.node_id, self.leaders_only).await {
+            let progress = match fetch_progress(client, node.node_id, self.leaders_only).await {
                 Ok(progress) => {
                     last_answer = Instant::now();
                     progress
                 }
                 // No server can respond during a leader election, but the drain continues.
-                Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(SILENT_FOR) => Progress {
+                Err(e) if e.is_unavailable() && last_answer.elapsed() < self.within.unwrap_or(UNAVAILABLE_TIMEOUT) => Progress {
                     left: format!("waiting for the cluster: {}", e.message),
                     ..Progress::default()
                 },
@@ -117,7 +117,7 @@ impl DrainArgs {
             stuck_since = progress.is_stuck.then(|| stuck_since.unwrap_or_else(Instant::now));
             let is_over = match self.within {
                 Some(within) => begun.elapsed() >= within,
-                None => stuck_since.is_some_and(|since| since.elapsed() >= STUCK_FOR),
+                None => stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIMEOUT),
             };
             if progress.left.is_empty() || is_over {
                 return Ok(progress);
@@ -151,10 +151,10 @@ impl DrainArgs {
 
 /// Converts a rejected drain into a failure. Here `WOULD_BREAK_QUORUM` means that another node is in maintenance, so
 /// the usual hint about `--accept-loss` does not apply.
-fn refused(e: ClientError) -> Failure {
-    let others_rest = e.reason == "WOULD_BREAK_QUORUM";
+fn drain_rejected(e: ClientError) -> Failure {
+    let other_in_maintenance = e.reason == "WOULD_BREAK_QUORUM";
     let failure = Failure::from(e);
-    match others_rest {
+    match other_in_maintenance {
         true => failure.hint(
             "another node is in maintenance (see `mainstem cluster nodes`); run `mainstem node undrain NODE` for it \
              first",
@@ -175,31 +175,31 @@ struct Progress {
     /// The drain cannot proceed without operator intervention.
     is_stuck: bool,
     /// Shards that have too few replicas to stay available while this node is down.
-    stands_still: String,
+    unavailable_shards: String,
 }
 
-async fn look(client: &Client, node_id: u64, leaders_only: bool) -> Result<Progress, ClientError> {
+async fn fetch_progress(client: &Client, node_id: u64, leaders_only: bool) -> Result<Progress, ClientError> {
     let report = client.cluster_report(None, Vec::new()).await?;
     let plan = client.plan().await?;
     if leaders_only {
-        return Ok(Progress::of_hand_over(node_id, &report, &plan));
+        return Ok(Progress::for_leaders_only(node_id, &report, &plan));
     }
     let nodes = client.nodes(false).await?;
     let node = nodes.iter().find(|n| n.node_id == node_id);
-    Ok(node.map_or_else(Progress::default, |node| Progress::of_emptying(node, &report, &plan)))
+    Ok(node.map_or_else(Progress::default, |node| Progress::for_full_drain(node, &report, &plan)))
 }
 
 impl Progress {
     /// Returns the progress of a full drain, which is done when the node has no replicas.
-    fn of_emptying(node: &Node, report: &GetReportResponse, plan: &PlanResponse) -> Self {
+    fn for_full_drain(node: &Node, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         if node.replicas == 0 && node.leaders == 0 {
             return Self::default();
         }
         let held = report.groups.iter().filter(|g| has_replica(g, node.node_id));
-        let copying = copying::left(held.clone());
+        let copying = copying::remaining_bytes_text(held.clone());
         let held: HashSet<u64> = held.map(|g| g.group_id).collect();
-        let is_of_it = |group: Option<u64>| group.is_some_and(|id| held.contains(&id));
-        let planned: Vec<_> = plan.actions.iter().filter(|a| is_of_it(a.group_id)).collect();
+        let is_held = |group: Option<u64>| group.is_some_and(|id| held.contains(&id));
+        let planned: Vec<_> = plan.actions.iter().filter(|a| is_held(a.group_id)).collect();
         let named: HashSet<u64> = planned.iter().filter_map(|a| a.group_id).collect();
         let waits = planned.iter().find(|a| !a.blocked_by.is_empty());
         Self {
@@ -215,13 +215,13 @@ impl Progress {
                 && named == held
                 && planned.iter().all(|a| !a.blocked_by.is_empty())
                 && planned.iter().any(|a| a.no_node),
-            stands_still: String::new(),
+            unavailable_shards: String::new(),
         }
     }
 
     /// Returns the progress of a leaders-only drain. It is done when the node leads no group that has another voter,
     /// and every fault-tolerant group would keep its quorum without the node.
-    fn of_hand_over(node_id: u64, report: &GetReportResponse, plan: &PlanResponse) -> Self {
+    fn for_leaders_only(node_id: u64, report: &GetReportResponse, plan: &PlanResponse) -> Self {
         let on_it = || {
             let all = report.meta.iter().chain(&report.groups);
             all.filter(move |g| has_replica(g, node_id))
@@ -231,11 +231,11 @@ impl Progress {
             actions.filter_map(|a| a.group_id).collect()
         };
         let (ready, blocked) = (ids(false), ids(true));
-        let goes_on = |g: &&GroupReport| ready.contains(&g.group_id) || !blocked.contains(&g.group_id);
+        let can_proceed = |g: &&GroupReport| ready.contains(&g.group_id) || !blocked.contains(&g.group_id);
         let led: Vec<_> = on_it()
             .filter(|g| g.leader_node == Some(node_id) && g.voters > 1)
             .collect();
-        let needing: Vec<_> = on_it().filter(|g| needs(g, node_id)).collect();
+        let needing: Vec<_> = on_it().filter(|g| quorum_needs_node(g, node_id)).collect();
         let mut left = Vec::new();
         if !led.is_empty() {
             left.push(format!("the node still leads {} groups", show_count(led.len() as u64)));
@@ -254,8 +254,8 @@ impl Progress {
             left: left.join("; "),
             waits: String::new(),
             copying: String::new(),
-            is_stuck: !left.is_empty() && !led.iter().any(goes_on) && needing.iter().all(held_up),
-            stands_still: match alone.is_empty() {
+            is_stuck: !left.is_empty() && !led.iter().any(can_proceed) && needing.iter().all(held_up),
+            unavailable_shards: match alone.is_empty() {
                 true => String::new(),
                 false => names(&alone, report),
             },
@@ -278,7 +278,7 @@ fn others(group: &GroupReport, node_id: u64) -> impl Iterator<Item = &ReplicaRep
 
 /// Returns whether a normally fault-tolerant group needs this node for its quorum, because other voters are offline or
 /// lagging.
-fn needs(group: &GroupReport, node_id: u64) -> bool {
+fn quorum_needs_node(group: &GroupReport, node_id: u64) -> bool {
     let current = others(group, node_id).filter(|r| r.state() == ReplicaState::Current);
     let matters = group.shards > 0 || group.group_id == META_GROUP;
     matters && votes(group, node_id) && group.voters > group.quorum_need && current.count() < group.quorum_need as usize
@@ -363,9 +363,9 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_waited_for_unless_nobody_can_take_its_place() {
+    fn leader_drain_is_stuck_only_if_transfer_is_blocked() {
         let none = PlanResponse::default();
-        let led = Progress::of_hand_over(1, &report(group(3, &[])), &none);
+        let led = Progress::for_leaders_only(1, &report(group(3, &[])), &none);
         assert_eq!(
             (led.left.as_str(), led.is_stuck),
             ("the node still leads 1 groups", false)
@@ -379,10 +379,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_a_quorum_needs_is_not_spared() {
+    fn node_needed_for_quorum_is_not_safe_to_restart() {
         let none = PlanResponse::default();
         let behind = report(group(3, &[(3, ReplicaState::Lagging)]));
-        let progress = Progress::of_hand_over(2, &behind, &none);
+        let progress = Progress::for_leaders_only(2, &behind, &none);
         assert_eq!(
             (progress.left.as_str(), progress.is_stuck),
             ("s/0 would have no quorum without the node", false)
@@ -393,9 +393,9 @@ mod tests {
     }
 
     #[test]
-    fn what_has_too_few_replicas_is_named_and_not_waited_for() {
+    fn shards_without_redundancy_are_reported_not_awaited() {
         for voters in [1, 2] {
-            let progress = Progress::of_hand_over(voters, &report(group(voters, &[])), &PlanResponse::default());
+            let progress = Progress::for_leaders_only(voters, &report(group(voters, &[])), &PlanResponse::default());
             assert_eq!(
                 (progress.left.as_str(), progress.stands_still.as_str()),
                 ("", "s/0"),
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_is_stuck_when_all_that_is_left_waits_for_a_node() {
+    fn drain_is_stuck_when_no_node_can_take_replicas() {
         let node = |replicas_leaving| Node {
             node_id: 2,
             replicas: 1,
@@ -413,7 +413,7 @@ mod tests {
             ..Node::default()
         };
         let held = report(group(3, &[]));
-        let is_stuck = |leaving, plan| Progress::of_emptying(&node(leaving), &held, &plan).is_stuck;
+        let is_stuck = |leaving, plan| Progress::for_full_drain(&node(leaving), &held, &plan).is_stuck;
         assert!(is_stuck(0, plan("no node can take it", true)));
         assert!(!is_stuck(1, plan("no node can take it", true)), "a replica is leaving");
         assert!(!is_stuck(0, plan("its slots are taken", false)));

@@ -9,7 +9,7 @@ use super::checks::Checks;
 use super::{PubArgs, Templates};
 use crate::cli::failure::{Exit, Failure};
 use crate::cli::input::encoding::Input;
-use crate::cli::input::{OldLines, Records, Separator};
+use crate::cli::input::{CarriageReturnLines, Records, Separator};
 use crate::cli::output;
 use crate::cli::units::show_count;
 use crate::client::{Client, Expectations, Message};
@@ -26,7 +26,7 @@ pub(super) fn expectation(text: &str) -> Result<(String, u64), String> {
 }
 
 impl PubArgs {
-    pub(super) async fn together(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
+    pub(super) async fn publish_atomic(self: Arc<Self>, client: &Client, checks: Checks) -> Result<(), Failure> {
         let args = Arc::clone(&self);
         let read = spawn_blocking(move || args.all(checks)).await;
         let messages = read.map_err(|e| Failure::new(Exit::Failed, format!("cannot read the input: {e}")))??;
@@ -38,7 +38,7 @@ impl PubArgs {
             expect = expect.last_sequence(sequence);
         }
         if let Some(sequence) = self.expect_last_subject_sequence {
-            expect = expect.subject(Templates::of(&self).with(1).subject, sequence);
+            expect = expect.subject(Templates::from_args(&self).render(1).subject, sequence);
         }
         for (subject, sequence) in &self.expect_subject {
             expect = expect.subject(subject, *sequence);
@@ -67,7 +67,7 @@ impl PubArgs {
     }
 
     /// Reads all messages of the input.
-    fn all(&self, mut checks: Checks) -> Result<Vec<Message>, Failure> {
+    fn read_messages(&self, mut checks: Checks) -> Result<Vec<Message>, Failure> {
         let (input, separator) = match &self.message {
             Some(message) if message != "-" => {
                 let input: Input = Box::new(Cursor::new(message.clone().into_bytes()));
@@ -76,10 +76,10 @@ impl PubArgs {
             Some(_) | None => self.separated(self.input()?.0)?,
         };
         let mut records = Records::new(input, separator);
-        let mut templates = Templates::of(self);
+        let mut templates = Templates::from_args(self);
         let mut messages = Vec::new();
         loop {
-            let record = records.next().map_err(|e| match OldLines::of(&e) {
+            let record = records.next().map_err(|e| match CarriageReturnLines::from_io_error(&e) {
                 Some(old) => Failure::usage(old.to_string()).hint(old.advice()),
                 None => e.into(),
             })?;
@@ -92,7 +92,7 @@ impl PubArgs {
                 return Err(Failure::usage(what));
             }
             let n = messages.len() as u64 + 1;
-            let defaults = templates.with(n);
+            let defaults = templates.render(n);
             if !self.jsonl {
                 checks.note_schedule(n, defaults.subject, self.target());
             }

@@ -30,7 +30,7 @@ pub(super) async fn schedule_replaced_by(client: &Client, stream: &str, message:
     let name = &message.subject;
     target_of(message).filter(|target| target != name)?;
     let last = client.get_last_by_subject(stream, name).await.ok()?;
-    let schedule = Schedule::of(headers_of(&last), last.append_time_us)?;
+    let schedule = Schedule::from_headers(headers_of(&last), last.append_time_us)?;
     let target = schedule.target.filter(|target| target != name)?;
     Some(format!(
         "replaced the schedule {name} (sequence {}), which was due at {} as {target}",
@@ -71,7 +71,7 @@ impl Checks {
             // In a stream that is partitioned by key, schedules do not replace each other.
             let partitioning = stream.spec.as_ref().and_then(|spec| spec.partitioning.as_ref());
             if may_replace && !partitioning.is_some_and(|p| matches!(p.by, Some(By::Key(_)))) {
-                checks.schedule_names = Scheduled::of(client, &stream).await.map(|scheduled| {
+                checks.schedule_names = Scheduled::find(client, &stream).await.map(|scheduled| {
                     let messages = scheduled.messages.into_iter();
                     let named = messages.filter(|(name, schedule)| schedule.target.as_ref().is_some_and(|t| t != name));
                     named.map(|(name, _)| name).collect()

@@ -29,11 +29,11 @@ pub(super) struct Ledger {
     bytes: AtomicU64,
     duplicates: AtomicU64,
     acks: Option<(PathBuf, Mutex<File>)>,
-    numbers: Mutex<Numbers>,
-    stored: Mutex<Stored>,
-    lost: Mutex<Lost>,
+    numbers: Mutex<RecordNumbers>,
+    stored: Mutex<StoredPrefix>,
+    lost: Mutex<Unacknowledged>,
     /// At least one message has no id.
-    has_nameless: AtomicBool,
+    has_message_without_id: AtomicBool,
     /// The last reason for waiting, if it was that the stream's message id limit is reached.
     ids_full: Mutex<Option<ClientError>>,
     /// The value of `--retry-for`.
@@ -42,19 +42,19 @@ pub(super) struct Ledger {
 
 /// Tracks the prefix of the input that is completely stored.
 #[derive(Debug, Default)]
-struct Stored {
+struct StoredPrefix {
     /// All messages before this one are stored.
     before: u64,
     /// Stored ranges after the first gap.
     later: BinaryHeap<Reverse<(u64, u64)>>,
     /// Checkpoints in ascending order: a message number, and the input offset that is complete once all earlier
     /// messages are stored.
-    marks: VecDeque<(u64, u64)>,
+    checkpoints: VecDeque<(u64, u64)>,
     /// Number of input bytes that are completely stored.
     position: u64,
 }
 
-impl Stored {
+impl StoredPrefix {
     fn add(&mut self, ranges: &[(u64, u64)]) {
         self.later.extend(ranges.iter().map(|range| Reverse(*range)));
         while let Some(Reverse((first, last))) = self.later.peek().copied().filter(|next| next.0.0 <= self.before) {
@@ -62,9 +62,9 @@ impl Stored {
             self.before = self.before.max(last + 1);
             self.later.pop();
         }
-        while let Some((_, position)) = self.marks.front().filter(|(message, _)| *message <= self.before) {
+        while let Some((_, position)) = self.checkpoints.front().filter(|(message, _)| *message <= self.before) {
             self.position = *position;
-            self.marks.pop_front();
+            self.checkpoints.pop_front();
         }
     }
 }
@@ -72,21 +72,21 @@ impl Stored {
 /// Maps message numbers to record numbers. The publisher counts messages from 0. Users count records from 1, and
 /// skipped records are not messages.
 #[derive(Debug, Default)]
-struct Numbers {
+struct RecordNumbers {
     /// Ascending pairs of a message number and the number of records skipped before it.
     skipped: Vec<(u64, u64)>,
 }
 
 /// Messages that were not acknowledged.
 #[derive(Debug, Default)]
-struct Lost {
+struct Unacknowledged {
     /// The first range that failed, and its error.
     first: Option<((u64, u64), ClientError)>,
     /// Inclusive ranges of messages, each with whether it may have been stored.
     messages: Vec<(u64, u64, bool)>,
 }
 
-impl Numbers {
+impl RecordNumbers {
     /// Marks a record (counted from 1) as skipped.
     fn skip(&mut self, record: u64) {
         let before = self.skipped.last().map_or(0, |(_, count)| *count);
@@ -140,7 +140,7 @@ impl Numbers {
     }
 }
 
-impl Lost {
+impl Unacknowledged {
     /// Returns the sorted, merged ranges of messages that may have been stored, or of those that certainly were not.
     fn ranges(&self, may_be_stored: bool) -> Vec<(u64, u64)> {
         let of_kind = self.messages.iter().filter(|(_, _, may)| *may == may_be_stored);
@@ -158,7 +158,7 @@ impl Lost {
 
     /// Builds the failure of an import that stopped early: the cause, which records are stored, and how to continue.
     /// `taken` is the number of messages that the publisher accepted, and `again` is the advice on publishing again.
-    fn failure(&self, numbers: &Numbers, taken: u64, again: &str) -> Option<Failure> {
+    fn failure(&self, numbers: &RecordNumbers, taken: u64, again: &str) -> Option<Failure> {
         let (at, why) = self.first.as_ref()?;
         let failure = Failure::from(why.clone());
         let (gone, unknown) = (self.ranges(false), self.ranges(true));
@@ -237,25 +237,25 @@ impl Ledger {
             numbers: Mutex::default(),
             stored: Mutex::default(),
             lost: Mutex::default(),
-            has_nameless: AtomicBool::new(false),
+            has_message_without_id: AtomicBool::new(false),
             ids_full: Mutex::default(),
             retry_for: args.retry_for,
         })
     }
 
     /// Records that the input up to `position` is complete once all messages before `message` are stored.
-    pub(super) fn mark(&self, message: u64, position: u64) {
-        self.stored.lock().marks.push_back((message, position));
+    pub(super) fn checkpoint(&self, message: u64, position: u64) {
+        self.stored.lock().checkpoints.push_back((message, position));
     }
 
     /// Records that a message has no id, so publishing it again would store a duplicate.
-    pub(super) fn note_nameless(&self) {
-        self.has_nameless.store(true, Ordering::Relaxed);
+    pub(super) fn note_message_without_id(&self) {
+        self.has_message_without_id.store(true, Ordering::Relaxed);
     }
 
     /// Returns the advice for an import whose stored messages are not a prefix of the input.
-    pub(super) fn again(&self) -> String {
-        if !self.has_nameless.load(Ordering::Relaxed) {
+    pub(super) fn republish_advice(&self) -> String {
+        if !self.has_message_without_id.load(Ordering::Relaxed) {
             return "publish the whole input again with the same message ids: stored messages are dropped as \
                 duplicates within the stream's duplicate window (default 2m)"
                 .to_owned();
@@ -280,11 +280,11 @@ impl Ledger {
 
     /// Adds the outcome and a hint to the failure of an interrupted import. `taken` is the number of messages that the
     /// publisher accepted, and `from` is the value of `--from-record`.
-    pub(super) fn ended(&self, mut failure: Failure, taken: u64, from: u64) -> Failure {
+    pub(super) fn interrupted(&self, mut failure: Failure, taken: u64, from: u64) -> Failure {
         let numbers = self.numbers.lock();
-        let behind = |message: u64| message.checked_sub(1).map_or(from, |last| numbers.record(last) + 1);
+        let record_after = |message: u64| message.checked_sub(1).map_or(from, |last| numbers.record(last) + 1);
         let before = self.stored.lock().before;
-        let (next, end) = (behind(before), behind(taken));
+        let (next, end) = (record_after(before), record_after(taken));
         let known = format!("the records before {next} are stored");
         let advice = if before >= taken {
             failure.outcome = match taken {
@@ -301,7 +301,7 @@ impl Ledger {
                 0 => rest.into(),
                 _ => format!("{known}; {rest}").into(),
             };
-            match self.has_nameless.load(Ordering::Relaxed) {
+            match self.has_message_without_id.load(Ordering::Relaxed) {
                 false => {
                     format!(
                         "resume with --from-record {next} and the same message ids, so that nothing is stored twice"
@@ -333,10 +333,10 @@ impl Ledger {
 
     /// Returns the failure of the import if a message that the publisher accepted was not acknowledged.
     pub(super) fn failure(&self, taken: u64) -> Option<Failure> {
-        self.lost.lock().failure(&self.numbers.lock(), taken, &self.again())
+        self.lost.lock().failure(&self.numbers.lock(), taken, &self.republish_advice())
     }
 
-    pub(super) fn note(&self, report: &BatchReport<'_>) {
+    pub(super) fn record_batch(&self, report: &BatchReport<'_>) {
         let receipt = match report.outcome {
             Ok(receipt) => receipt,
             Err(e) => {
@@ -381,7 +381,7 @@ impl Ledger {
     }
 
     /// Prints the reason why the publisher is waiting.
-    pub(super) fn waits(&self, report: &WaitReport<'_>) {
+    pub(super) fn report_wait(&self, report: &WaitReport<'_>) {
         let is_full = report.reason.reason == "MESSAGE_IDS_FULL";
         *self.ids_full.lock() = is_full.then(|| report.reason.clone());
         if self.quiet {
@@ -438,8 +438,8 @@ mod tests {
 
     /// Records 1 to 4 are skipped by `--from-record`; 7 and 8 are empty lines.
     #[test]
-    fn messages_are_reported_by_their_records() {
-        let mut numbers = Numbers::default();
+    fn message_numbers_map_to_record_numbers() {
+        let mut numbers = RecordNumbers::default();
         for record in [1, 2, 3, 4, 7, 8] {
             numbers.skip(record);
         }
@@ -448,8 +448,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_follows_what_is_stored() {
-        let mut stored = Stored::default();
+    fn position_advances_with_the_stored_prefix() {
+        let mut stored = StoredPrefix::default();
         stored.marks.extend([(0, 5), (3, 100), (8, 200)]);
         let mut after = |ranges: &[(u64, u64)]| {
             stored.add(ranges);
@@ -472,15 +472,15 @@ mod tests {
     }
 
     #[test]
-    fn reported_records_are_stored() {
+    fn failure_reports_which_records_are_stored() {
         let failure_text = |messages: &[(u64, u64, bool)], taken| {
             let (first, last, _) = messages[0];
-            let lost = Lost {
+            let lost = Unacknowledged {
                 first: Some(((first, last), error(RetryClass::DidNotHappen))),
                 messages: messages.to_vec(),
             };
             let failure = lost
-                .failure(&Numbers::default(), taken, "again")
+                .failure(&RecordNumbers::default(), taken, "again")
                 .expect("something is lost");
             format!(
                 "{}\n{}\n{}",

@@ -6,35 +6,35 @@ use std::time::{Duration, Instant};
 
 use super::ledger::Ledger;
 use crate::cli::failure::{Exit, Failure};
-use crate::cli::signals::{Ask, Signals};
+use crate::cli::signals::{StopSignal, Signals};
 use crate::cli::units::show_duration_us;
 use crate::client::{ClientError, Publisher};
 
 /// Time to wait for outstanding acks after a signal.
-pub(super) const LAST_ACKS: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+pub(super) const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
-pub(super) enum Cause {
+pub(super) enum StopCause {
     Interrupted,
     Terminated,
     /// Nothing was stored for longer than the requested time.
     Stuck(ClientError, Duration),
 }
 
-impl Cause {
+impl StopCause {
     pub(super) fn timeout(&self) -> Duration {
         match self {
-            Cause::Interrupted | Cause::Terminated => LAST_ACKS,
-            Cause::Stuck(..) => Duration::ZERO,
+            StopCause::Interrupted | StopCause::Terminated => FINAL_ACK_TIMEOUT,
+            StopCause::Stuck(..) => Duration::ZERO,
         }
     }
 
     pub(super) fn failure(self) -> Failure {
         match self {
-            Cause::Interrupted => Failure::new(Exit::Interrupted, "stopped by SIGINT"),
-            Cause::Terminated => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
-            Cause::Stuck(reason, bound) => Failure::from(reason).context(format!(
+            StopCause::Interrupted => Failure::new(Exit::Interrupted, "stopped by SIGINT"),
+            StopCause::Terminated => Failure::new(Exit::Terminated, "stopped by SIGTERM"),
+            StopCause::Stuck(reason, bound) => Failure::from(reason).context(format!(
                 "no progress within --retry-for {}",
                 show_duration_us(u64::try_from(bound.as_micros()).unwrap_or(u64::MAX))
             )),
@@ -44,27 +44,27 @@ impl Cause {
 
 /// Watches for the conditions that stop an import.
 #[derive(Debug)]
-pub(super) struct Stops {
+pub(super) struct StopWatcher {
     signals: Signals,
     /// Maximum time without progress while the stream's message id limit is reached. The publisher itself would wait
     /// indefinitely.
     ids_bound: Option<Duration>,
 }
 
-impl Stops {
+impl StopWatcher {
     pub(super) fn watch(ids_bound: Option<Duration>) -> std::io::Result<Self> {
-        Ok(Stops {
+        Ok(StopWatcher {
             signals: Signals::watch()?,
             ids_bound: ids_bound.filter(|bound| !bound.is_zero()),
         })
     }
 
     /// Waits until the import must stop.
-    pub(super) async fn next(&mut self, ledger: &Ledger, publisher: &Publisher) -> Cause {
+    pub(super) async fn next(&mut self, ledger: &Ledger, publisher: &Publisher) -> StopCause {
         tokio::select! {
             ask = self.signals.next() => match ask {
-                Ask::Interrupt => Cause::Interrupted,
-                Ask::Terminate => Cause::Terminated,
+                StopSignal::Interrupt => StopCause::Interrupted,
+                StopSignal::Terminate => StopCause::Terminated,
             },
             cause = stuck(self.ids_bound, ledger, publisher) => cause,
         }
@@ -76,16 +76,16 @@ impl Stops {
     }
 }
 
-async fn stuck(bound: Option<Duration>, ledger: &Ledger, publisher: &Publisher) -> Cause {
+async fn stuck(bound: Option<Duration>, ledger: &Ledger, publisher: &Publisher) -> StopCause {
     let Some(bound) = bound else { return pending().await };
     let (mut since, mut before) = (Instant::now(), 0);
     loop {
-        tokio::time::sleep(LOOK_EVERY.min(bound)).await;
+        tokio::time::sleep(POLL_INTERVAL.min(bound)).await;
         let acked = ledger.acked.load(Ordering::Relaxed);
         match ledger.ids_full() {
             Some(reason) if acked == before && acked < publisher.taken() => {
                 if since.elapsed() >= bound {
-                    return Cause::Stuck(reason, bound);
+                    return StopCause::Stuck(reason, bound);
                 }
             }
             Some(_) | None => (since, before) = (Instant::now(), acked),

@@ -16,7 +16,7 @@ const DAY_US: u64 = 86_400_000_000;
 const DELAY_MAX: Duration = Duration::from_secs(1_000 * 365 * 86_400);
 
 #[derive(Debug, Default, Args)]
-pub(super) struct Timed {
+pub(super) struct ScheduleArgs {
     /// Expire the messages after this time; requires a stream with --allow-ttl
     #[arg(long, value_name = "DURATION", value_parser = units::duration)]
     ttl: Option<Duration>,
@@ -54,7 +54,7 @@ fn time(text: &str) -> Result<u64, String> {
 }
 
 /// NATS headers that have no effect here, and the equivalent flags.
-const OF_NATS: [(&str, &str); 6] = [
+const NATS_HEADERS: [(&str, &str); 6] = [
     ("Nats-Msg-Id", "--msg-id"),
     ("Nats-TTL", "--ttl"),
     ("Nats-Rollup", "--rollup"),
@@ -63,7 +63,7 @@ const OF_NATS: [(&str, &str); 6] = [
     ("Nats-Expected-Last-Subject-Sequence", "--expect-last-subject-sequence"),
 ];
 
-impl Timed {
+impl ScheduleArgs {
     fn message(&self) -> Message {
         let mut message = Message::default();
         if let Some(ttl) = self.ttl {
@@ -90,8 +90,8 @@ impl Timed {
 
 impl PubArgs {
     /// Translates the TTL, schedule and rollup flags into headers.
-    pub(super) fn add_asked(&mut self) -> Result<(), Failure> {
-        for (name, option) in OF_NATS {
+    pub(super) fn add_flag_headers(&mut self) -> Result<(), Failure> {
+        for (name, option) in NATS_HEADERS {
             if self.header.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
                 output::status(format!("the header {name} has no effect here: use {option}"));
             }

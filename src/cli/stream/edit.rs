@@ -8,7 +8,7 @@ use crate::client::proto::{Limits, Stream, StreamSpec};
 use crate::client::{Client, ClientError};
 
 /// Delay before retrying after a revision conflict.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A requested change to a stream.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) struct Metadata {
 }
 
 impl Metadata {
-    fn of(&self, mut pairs: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    fn apply_to(&self, mut pairs: BTreeMap<String, String>) -> BTreeMap<String, String> {
         pairs.extend(self.set.clone());
         pairs.retain(|key, _| !self.removed.contains(key));
         pairs
@@ -88,21 +88,21 @@ impl Edit {
         self.paths.iter().any(|path| path == "replicas" || path == "placement")
     }
 
-    pub(super) async fn carry_out(&self, client: &Client) -> Result<Stream, ClientError> {
+    pub(super) async fn apply(&self, client: &Client) -> Result<Stream, ClientError> {
         if !self.paths.iter().any(|path| path == "metadata") {
             return self.update(client, self.spec.clone(), self.expected_revision).await;
         }
         loop {
             let now = client.get_stream(&self.spec.name).await?;
             let spec = StreamSpec {
-                metadata: self.metadata.of(now.spec.unwrap_or_default().metadata),
+                metadata: self.metadata.apply_to(now.spec.unwrap_or_default().metadata),
                 ..self.spec.clone()
             };
             let revision = self.expected_revision.unwrap_or(now.revision);
             match self.update(client, spec, Some(revision)).await {
                 // Another client changed the stream after it was read.
                 Err(e) if e.reason == "REVISION_MISMATCH" && self.expected_revision.is_none() => {
-                    tokio::time::sleep(AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 done => return done,
             }

@@ -12,14 +12,14 @@ pub(super) struct Losses {
     stream: String,
     /// The stream at the time of the estimate.
     pub(super) counted: Stream,
-    gone: u64,
+    removed: u64,
     /// The total number of messages.
     messages: u64,
 }
 
 impl Losses {
     /// Returns `None` if nothing would be removed or the estimate fails. In the latter case the edit reports the error.
-    pub(super) async fn of(client: &Client, edit: &Edit) -> Option<Self> {
+    pub(super) async fn estimate(client: &Client, edit: &Edit) -> Option<Self> {
         if !edit.changes_limits() {
             return None;
         }
@@ -34,7 +34,7 @@ impl Losses {
         };
         let mut gone = 0;
         for shard in &stream.shards {
-            let excess = Some(over(shard, &after)).filter(|excess| *excess > over(shard, &before));
+            let excess = Some(excess_messages(shard, &after)).filter(|excess| *excess > excess_messages(shard, &before));
             let expired = match younger_than {
                 Some(time_us) => expired(client, &edit.spec.name, shard, time_us).await.ok()?,
                 None => 0,
@@ -43,7 +43,7 @@ impl Losses {
         }
         (gone > 0).then(|| Losses {
             stream: edit.spec.name.clone(),
-            gone,
+            removed: gone,
             messages: stream.shards.iter().map(|shard| shard.messages).sum(),
             counted: stream,
         })
@@ -72,7 +72,7 @@ impl Losses {
 }
 
 /// Returns how many messages of a shard exceed the limits. For a size limit, assumes that all have the average size.
-fn over(shard: &Shard, limits: &Limits) -> u64 {
+fn excess_messages(shard: &Shard, limits: &Limits) -> u64 {
     if limits.discard() == DiscardPolicy::New {
         return 0;
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_over_a_limit_is_counted() {
+    fn messages_over_a_limit_are_counted() {
         let shard = Shard {
             messages: 1_000,
             bytes: 50_000,
@@ -116,7 +116,7 @@ mod tests {
                 discard: discard.into(),
                 ..Limits::default()
             };
-            over(&shard, &limits)
+            excess_messages(&shard, &limits)
         };
         assert_eq!(over(None, None, DiscardPolicy::Old), 0);
         assert_eq!(over(Some(5), None, DiscardPolicy::Old), 995);

@@ -15,7 +15,7 @@ use crate::client::proto::{Freshness, GetBySequence, GetFirstAtTime, GetLastBySu
 use crate::client::{Client, ClientError, Start, StoredMessage};
 
 /// Maximum payload bytes held in memory. A page ends early when it reaches this size.
-pub(super) const HELD_MAX: usize = 64 << 20;
+pub(super) const PAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Show a page of messages
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ impl Page {
                 return Ok(page);
             }
             next = Start::Cursor(more.cursor);
-            if page.messages.len() >= count as usize || held >= HELD_MAX {
+            if page.messages.len() >= count as usize || held >= PAGE_BYTES_MAX {
                 page.next = Some(next);
                 return Ok(page);
             }
@@ -125,9 +125,9 @@ impl ViewArgs {
         }
         if page.messages.is_empty() {
             let why = match start {
-                Some(Start::Sequence(sequence)) => beyond(&client, &self.name, sequence).await,
+                Some(Start::Sequence(sequence)) => explain_past_end(&client, &self.name, sequence).await,
                 Some(Start::Beginning | Start::New | Start::TimeUs(_) | Start::Last(_) | Start::Cursor(_)) | None => {
-                    unmatched(&client, &self.name, &filters).await
+                    explain_unmatched_filters(&client, &self.name, &filters).await
                 }
             };
             output::status(why.unwrap_or_else(|| "no messages found".to_owned()));
@@ -157,7 +157,7 @@ fn table(messages: &[StoredMessage]) -> output::Table {
 }
 
 /// Returns an explanation if none of the filters can match any subject of the stream.
-pub(in crate::cli) async fn unmatched(client: &Client, name: &str, filters: &[String]) -> Option<String> {
+pub(in crate::cli) async fn explain_unmatched_filters(client: &Client, name: &str, filters: &[String]) -> Option<String> {
     if filters.is_empty() {
         return None;
     }
@@ -173,7 +173,7 @@ pub(in crate::cli) async fn unmatched(client: &Client, name: &str, filters: &[St
 }
 
 /// Returns an explanation if no shard has reached `sequence`.
-async fn beyond(client: &Client, name: &str, sequence: u64) -> Option<String> {
+async fn explain_past_end(client: &Client, name: &str, sequence: u64) -> Option<String> {
     let stream = client.get_stream(name).await.ok()?;
     let tails: Vec<_> = stream.shards.iter().map(|s| (s.index, s.tail)).collect();
     let is_beyond = !tails.is_empty() && tails.iter().all(|(_, tail)| *tail < sequence);
@@ -181,7 +181,7 @@ async fn beyond(client: &Client, name: &str, sequence: u64) -> Option<String> {
 }
 
 /// Describes where shards end, as in `shard 0 ends with sequence 3`. `tails` holds each shard's next sequence.
-pub(in crate::cli) fn ends(tails: &[(u32, u64)]) -> String {
+pub(in crate::cli) fn describe_tails(tails: &[(u32, u64)]) -> String {
     const NAMED_MAX: usize = 8;
     let ends = tails.iter().take(NAMED_MAX).map(|(shard, tail)| match tail {
         0 | 1 => format!("shard {shard} has never had a message"),
@@ -223,7 +223,7 @@ pub(super) struct GetArgs {
     format: FormatArg,
 }
 
-type Got = (StoredMessage, Option<Freshness>);
+type FoundMessage = (StoredMessage, Option<Freshness>);
 
 impl GetArgs {
     pub(super) async fn run(mut self, client: &Client) -> Result<(), Failure> {
@@ -283,7 +283,7 @@ impl GetArgs {
         missing.map_or(Ok(()), |error| Err(error.into()))
     }
 
-    async fn get(&self, client: &Client) -> Result<Got, Failure> {
+    async fn get(&self, client: &Client) -> Result<FoundMessage, Failure> {
         match (self.sequence.first().copied(), self.last_by_subject.first(), self.at) {
             (None, _, _) if self.next_by_subject.is_some() => {
                 let first = Position {
@@ -322,7 +322,7 @@ impl GetArgs {
         }
     }
 
-    async fn by_sequence(&self, client: &Client, position: Position) -> Result<Got, Failure> {
+    async fn by_sequence(&self, client: &Client, position: Position) -> Result<FoundMessage, Failure> {
         let (shard, sequence) = (position.shard.unwrap_or(0), position.sequence);
         let e = match client.get(&self.name, self.by(position)).await {
             Ok(got) => return Ok(got),
@@ -355,9 +355,9 @@ impl GetArgs {
     }
 
     /// Returns the earliest message at or after `time_us` across all shards.
-    async fn first_of_all(&self, client: &Client, time_us: u64) -> Result<Got, Failure> {
+    async fn first_of_all(&self, client: &Client, time_us: u64) -> Result<FoundMessage, Failure> {
         let shards = client.get_stream(&self.name).await?.shards;
-        let (mut first, mut none): (Option<Got>, _) = (None, None);
+        let (mut first, mut none): (Option<FoundMessage>, _) = (None, None);
         for shard in shards {
             let shard = shard.index;
             match client

@@ -117,7 +117,7 @@ enum StreamCommand {
 }
 
 /// Returns the confirmation prompt for removing a stream.
-fn question(name: &str, grace_us: Option<u64>) -> String {
+fn removal_prompt(name: &str, grace_us: Option<u64>) -> String {
     match grace_us {
         Some(0) => format!("Remove stream {name} and all its messages? This cannot be undone."),
         Some(us) => format!(
@@ -184,7 +184,7 @@ impl StreamArgs {
                 format,
             } => {
                 let streams = client.list_streams_with(&prefix, removed).await?;
-                let roles = Roles::of(&client, &streams).await;
+                let roles = Roles::fetch(&client, &streams).await;
                 let json_of = |stream| {
                     let mut json = show::json(stream);
                     json["role"] = json!(roles.name(stream));
@@ -208,10 +208,10 @@ impl StreamArgs {
                 }
             }
             StreamCommand::Info { name, format } => {
-                let look = async |client: &Client| {
+                let fetch = async |client: &Client| {
                     tokio::join!(client.get_stream(&name), client.cluster_report(Some(&name), Vec::new()))
                 };
-                let (mut stream, mut report) = look(&client).await;
+                let (mut stream, mut report) = fetch(&client).await;
                 if let Some(cluster) = stream
                     .as_ref()
                     .err()
@@ -219,7 +219,7 @@ impl StreamArgs {
                 {
                     output::status(format!("{name} is in cluster {cluster}"));
                     client = client.of_cluster(&cluster)?;
-                    (stream, report) = look(&client).await;
+                    (stream, report) = fetch(&client).await;
                 }
                 let stream = stream?;
                 if let Err(e) = &report {
@@ -227,8 +227,8 @@ impl StreamArgs {
                 }
                 // Show the other fields even if the report is unavailable.
                 let report = report.unwrap_or_default();
-                let roles = Roles::of(&client, std::slice::from_ref(&stream)).await;
-                let scheduled = Scheduled::of(&client, &stream).await;
+                let roles = Roles::fetch(&client, std::slice::from_ref(&stream)).await;
+                let scheduled = Scheduled::find(&client, &stream).await;
                 match format.format {
                     Format::Json => {
                         let mut json = show::json_with_quorums(&stream, &report);
@@ -252,7 +252,7 @@ impl StreamArgs {
                 let edit = args.change()?;
                 let losses = match edit.yes {
                     true => None,
-                    false => Losses::of(&client, &edit).await,
+                    false => Losses::estimate(&client, &edit).await,
                 };
                 if let Some(losses) = losses.as_ref().filter(|_| can_ask()) {
                     confirm(false, &losses.question())?;
@@ -267,7 +267,7 @@ impl StreamArgs {
                     Some(stream) => client.meaning(stream),
                     None => client,
                 };
-                let stream = edit.carry_out(&client).await.map_err(flag_names::failure)?;
+                let stream = edit.apply(&client).await.map_err(flag_names::failure)?;
                 if let Some((_, denial)) = denial.filter(|_| !can_ask()) {
                     output::status(format!("{denial}; this cannot be undone"));
                 }
@@ -290,9 +290,9 @@ impl StreamArgs {
             StreamCommand::Rm { name, grace, now, yes } => {
                 let grace_us = if now { Some(0) } else { grace.map(micros) };
                 // Pin the stream's id, because another stream may take the name while the prompt is open.
-                let meant = client.get_stream(&name).await?;
-                confirm(yes, &question(&name, grace_us))?;
-                let stream = client.meaning(&meant).delete_stream(&name, grace_us).await?;
+                let confirmed = client.get_stream(&name).await?;
+                confirm(yes, &removal_prompt(&name, grace_us))?;
+                let stream = client.meaning(&confirmed).delete_stream(&name, grace_us).await?;
                 output::status(match stream.removed_until_us.filter(|_| grace_us != Some(0)) {
                     Some(until) => format!(
                         "stream {name} is removed; `mainstem stream undelete {name}` can restore it until {}",
@@ -330,7 +330,7 @@ mod tests {
 
     /// Users of Kafka and NATS try these spellings first.
     #[test]
-    fn terms_of_other_systems_are_understood() {
+    fn kafka_and_nats_aliases_are_accepted() {
         for line in [
             "stream create s --partitions 2 --replication-factor 3",
             "stream add s --subjects a,b --max-msgs 5 --max-msg-size 1k --dupe-window 1m",
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_no_stream_can_have_are_refused() {
+    fn out_of_range_shards_and_replicas_are_rejected() {
         for bad in ["--replicas 0", "--replicas 8", "--shards 0", "--shards 1025"] {
             let line = format!("stream create s {bad}");
             let refused = Line::try_parse_from(line.split(' ')).expect_err(bad).to_string();

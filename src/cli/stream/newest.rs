@@ -3,15 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::messages::{HELD_MAX, Page};
+use super::messages::{PAGE_BYTES_MAX, Page};
 use crate::client::{Client, ClientError, Start, StoredMessage};
 
 /// Number of messages per read.
 const PAGE: u32 = 1_000;
 /// Maximum number of messages searched at the end of each shard when a filter is set.
-const LOOKED_AT_MAX: u64 = 100_000;
+const SEARCH_WINDOW_MAX: u64 = 100_000;
 /// The factor by which the search grows each time that too few messages match.
-const WIDER: u64 = 10;
+const WINDOW_GROWTH: u64 = 10;
 
 /// A message ordered by age: the oldest is the greatest.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl Newest {
     fn add(&mut self, message: StoredMessage, count: usize) {
         self.bytes += message.payload.len();
         self.kept.push(ByAge(message));
-        while self.kept.len() > count || (self.bytes > HELD_MAX && self.kept.len() > 1) {
+        while self.kept.len() > count || (self.bytes > PAGE_BYTES_MAX && self.kept.len() > 1) {
             if let Some(ByAge(oldest)) = self.kept.pop() {
                 self.bytes -= oldest.payload.len();
             }
@@ -96,11 +96,11 @@ impl Page {
                 let shards = client.get_stream(name).await?.shards;
                 shards.iter().all(|shard| shard.tail - shard.floor <= window)
             };
-            if is_all || window >= LOOKED_AT_MAX {
+            if is_all || window >= SEARCH_WINDOW_MAX {
                 let messages = newest.into_messages();
                 return Ok((Page { messages, ..page }, (!is_all).then_some(window)));
             }
-            window = (window * WIDER).min(LOOKED_AT_MAX);
+            window = (window * WINDOW_GROWTH).min(SEARCH_WINDOW_MAX);
         }
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_kept_in_their_order() {
+    fn newest_messages_are_kept_in_order() {
         let mut newest = Newest::default();
         for (shard, time) in [(0, 5), (0, 9), (1, 1), (1, 7), (1, 8)] {
             let message = StoredMessage {

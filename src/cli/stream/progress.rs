@@ -8,11 +8,11 @@ use crate::client::Client;
 use crate::client::proto::{GetReportResponse, GroupReport, PlanResponse, ReplicaState, ShardReport};
 
 /// Interval between progress checks.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Default time for which the servers may be unavailable, or one of the stream's groups leaderless. It is longer than a
 /// restart or an election.
-const STILL_FOR: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The observed state.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,15 +32,15 @@ impl Progress {
         self.in_place == self.wanted && self.surplus == 0 && self.waits.is_empty()
     }
 
-    fn of(report: &GetReportResponse, plan: &PlanResponse) -> Self {
+    fn from_report(report: &GetReportResponse, plan: &PlanResponse) -> Self {
         let mut progress = Self::default();
         for shard in &report.shards {
             let group = report.groups.iter().find(|g| g.group_id == shard.group_id);
             progress.add(shard, group, report, plan);
         }
         progress.waits.dedup();
-        let is_of_it = |g: &&GroupReport| report.shards.iter().any(|s| s.group_id == g.group_id);
-        progress.copying = copying::left(report.groups.iter().filter(is_of_it));
+        let holds_stream = |g: &&GroupReport| report.shards.iter().any(|s| s.group_id == g.group_id);
+        progress.copying = copying::remaining_bytes_text(report.groups.iter().filter(holds_stream));
         progress
     }
 
@@ -122,18 +122,18 @@ impl Progress {
 /// Waits until the stream's replicas match its settings. Fails after `within` if that is set, and otherwise when the
 /// change stalls.
 pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) -> Result<(), Failure> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut printer = ProgressPrinter::default();
     // The last time that a server responded, and the last time that every group had a leader.
-    let (mut last_answer, mut led) = (begun, begun);
+    let (mut last_answer, mut led) = (started, started);
     loop {
-        let progress = match look(client, name).await {
+        let progress = match fetch_progress(client, name).await {
             Ok(progress) => {
                 last_answer = Instant::now();
                 progress
             }
             // No server can respond during a leader election, but the change continues.
-            Err(e) if e.is_unavailable() && last_answer.elapsed() < within.unwrap_or(STILL_FOR) => Progress {
+            Err(e) if e.is_unavailable() && last_answer.elapsed() < within.unwrap_or(STALL_TIMEOUT) => Progress {
                 waits: vec![format!("waiting for the cluster: {}", e.message)],
                 ..Progress::default()
             },
@@ -147,15 +147,15 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
         if progress.is_done() {
             return Ok(());
         }
-        let goes_on = format!(
+        let continues = format!(
             "the change continues; `mainstem stream report {name}` and `mainstem cluster balance --dry-run` show its \
              progress"
         );
         match within {
-            Some(within) if begun.elapsed() >= within => {
-                return Err(Failure::new(Exit::Failed, format!("not done yet: {text}{copying}")).hint(goes_on));
+            Some(within) if started.elapsed() >= within => {
+                return Err(Failure::new(Exit::Failed, format!("not done yet: {text}{copying}")).hint(continues));
             }
-            None if led.elapsed() >= STILL_FOR => {
+            None if led.elapsed() >= STALL_TIMEOUT => {
                 let group = progress.leaderless.unwrap_or_default();
                 let why = format!("not done: g{group} has no leader, so its replicas cannot be changed: {text}");
                 return Err(Failure::new(Exit::Unhealthy, why).hint(format!(
@@ -164,14 +164,14 @@ pub(super) async fn wait(client: &Client, name: &str, within: Option<Duration>) 
             }
             Some(_) | None => {}
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(client: &Client, name: &str) -> Result<Progress, crate::client::ClientError> {
+async fn fetch_progress(client: &Client, name: &str) -> Result<Progress, crate::client::ClientError> {
     let report = client.cluster_report(Some(name), Vec::new()).await?;
     let plan = client.plan().await?;
-    Ok(Progress::of(&report, &plan))
+    Ok(Progress::from_report(&report, &plan))
 }
 
 #[cfg(test)]
@@ -211,10 +211,10 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_shown_from_start_to_end() {
+    fn progress_text_follows_each_step() {
         let none = PlanResponse::default();
         let mut first = report(group(1, 1));
-        let progress = Progress::of(&first, &none);
+        let progress = Progress::from_report(&first, &none);
         assert!(!progress.is_done());
         assert_eq!(
             progress.text(),
@@ -226,7 +226,7 @@ mod tests {
             step: "sealed".into(),
             ..ShardMoveReport::default()
         });
-        let text = Progress::of(&first, &none).text();
+        let text = Progress::from_report(&first, &none).text();
         assert!(
             text.ends_with("is moving to a dedicated group (g9): the shard is switching groups"),
             "{text}"
@@ -240,15 +240,15 @@ mod tests {
             }],
             ..PlanResponse::default()
         };
-        let text = Progress::of(&report(group(1, 3)), &plan).text();
+        let text = Progress::from_report(&report(group(1, 3)), &plan).text();
         assert!(
             text.contains("next step: g7: add a replica on n2, blocked by: g7 has no leader"),
             "{text}"
         );
-        let progress = Progress::of(&report(group(5, 3)), &none);
+        let progress = Progress::from_report(&report(group(5, 3)), &none);
         assert_eq!(progress.text(), "3 of 3 replicas are in place, 2 to be removed");
         assert!(!progress.is_done());
-        let done = Progress::of(&report(group(3, 3)), &none);
+        let done = Progress::from_report(&report(group(3, 3)), &none);
         assert!(done.is_done(), "{done:?}");
         assert_eq!(done.leaderless, None);
         let leaderless = GroupReport {

@@ -11,7 +11,7 @@ use crate::client::{Client, DUPLICATE_WINDOW_DEFAULT_US};
 
 // The immutable flags of `stream create`. `stream edit` accepts them only to explain why it cannot change them.
 #[derive(Debug, Args)]
-pub(super) struct Fixed {
+pub(super) struct ImmutableSettings {
     #[arg(long, alias = "partitions", hide = true)]
     shards: Option<String>,
     #[arg(long, alias = "partitioning", hide = true)]
@@ -30,7 +30,7 @@ pub(super) struct Fixed {
     first_sequence: Option<String>,
 }
 
-impl Fixed {
+impl ImmutableSettings {
     /// Returns the first given flag other than `--shards` and `--partition-by`.
     fn other(&self) -> Option<&'static str> {
         let flags = [
@@ -55,7 +55,7 @@ impl Fixed {
         };
         let stream = client.get_stream(name).await?;
         let spec = stream.spec.unwrap_or_default();
-        let mut flags = Flags::of(&spec);
+        let mut flags = Flags::from_spec(&spec);
         let hint = if self.other().is_none() && stream.written_in.is_empty() && can_be_imported(&spec) {
             flags.shards = self.shards.clone().unwrap_or(flags.shards);
             flags.partition_by = self.partition_by.clone().unwrap_or(flags.partition_by);
@@ -93,7 +93,7 @@ fn duration(us: u64) -> String {
 
 impl Flags {
     /// The patterns have no `..`, so a new setting does not compile until it is handled here.
-    fn of(spec: &StreamSpec) -> Self {
+    fn from_spec(spec: &StreamSpec) -> Self {
         let StreamSpec {
             // These two select the stream.
             namespace: _,

@@ -23,7 +23,7 @@ impl SealArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let name = self.name;
         // Pin the stream's id, because another stream may take the name while the prompt is open.
-        let meant = client.get_stream(&name).await?;
+        let confirmed = client.get_stream(&name).await?;
         let question = format!(
             "Seal stream {name}? No message can be added or removed afterwards, and limits no longer apply. This \
              cannot be undone."
@@ -34,7 +34,7 @@ impl SealArgs {
             sealed: true,
             ..StreamSpec::default()
         };
-        let client = client.meaning(&meant);
+        let client = client.meaning(&confirmed);
         let stream = client.update_stream(spec, vec!["sealed".to_owned()], None).await?;
         output::status(format!("stream {name} is sealed"));
         output::data(show::describe(&stream).as_bytes())
@@ -60,8 +60,8 @@ impl DeleteMessageArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), Failure> {
         let (name, sequence) = (self.name, self.sequence.sequence);
         let shard = self.sequence.shard_or(self.shard)?;
-        let meant = client.get_stream(&name).await?;
-        if shard.is_none() && meant.shards.len() > 1 {
+        let confirmed = client.get_stream(&name).await?;
+        if shard.is_none() && confirmed.shards.len() > 1 {
             let what = format!(
                 "stream {name} has {} shards, each with its own sequences",
                 meant.shards.len()
@@ -74,7 +74,7 @@ impl DeleteMessageArgs {
             self.yes,
             &format!("Remove message {sequence} of stream {name}? This cannot be undone."),
         )?;
-        let client = client.meaning(&meant);
+        let client = client.meaning(&confirmed);
         match client.delete_message(&name, shard.unwrap_or(0), sequence).await? {
             true => output::status(format!("message {sequence} is removed")),
             false => {

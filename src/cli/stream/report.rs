@@ -26,7 +26,7 @@ impl ReportArgs {
     pub(super) async fn run(self, client: &Client, namespace: &str) -> Result<(), Failure> {
         let mut report = client.cluster_report(self.name.as_deref(), Vec::new()).await?;
         if self.name.is_none() {
-            only(&mut report, namespace);
+            retain_namespace(&mut report, namespace);
         }
         match self.format.format {
             Format::Json => output::json(&json!({
@@ -43,7 +43,7 @@ impl ReportArgs {
 }
 
 /// Keeps the shards of this namespace, and the groups that hold them.
-fn only(report: &mut GetReportResponse, namespace: &str) {
+fn retain_namespace(report: &mut GetReportResponse, namespace: &str) {
     report.shards.retain(|shard| shard.namespace == namespace);
     let holding: HashSet<u64> = report.shards.iter().map(|shard| shard.group_id).collect();
     report.groups.retain(|group| holding.contains(&group.group_id));
@@ -74,12 +74,12 @@ fn streams(report: &GetReportResponse) -> Table {
 /// and `!` a node that is not current in at least one.
 fn replicas(groups: &[&GroupReport]) -> String {
     #[derive(Default)]
-    struct At {
+    struct NodeStatus {
         leads: bool,
         behind: bool,
         votes: bool,
     }
-    let mut nodes: BTreeMap<(u64, &str), At> = BTreeMap::new();
+    let mut nodes: BTreeMap<(u64, &str), NodeStatus> = BTreeMap::new();
     for replica in groups.iter().flat_map(|group| &group.replicas) {
         let at = nodes.entry((replica.node_id, replica.node_name.as_str())).or_default();
         at.leads |= replica.leader;
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_has_one_line_for_all_its_groups() {
+    fn stream_row_summarizes_all_its_groups() {
         let (first, second) = (group(7, 2, None), group(8, 3, Some(1)));
         assert_eq!(replicas(&[&first]), "#2*, #1, #3");
         assert_eq!(replicas(&[&first, &second]), "#2*, #3*, #1!");
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn another_namespace_is_left_out() {
+    fn other_namespaces_are_excluded() {
         let shard = |namespace: &str, group_id| ShardReport {
             namespace: namespace.to_owned(),
             group_id,
@@ -196,7 +196,7 @@ mod tests {
             groups: vec![group(7, 1, None), group(8, 1, None)],
             ..GetReportResponse::default()
         };
-        only(&mut report, "default");
+        retain_namespace(&mut report, "default");
         assert_eq!((report.shards.len(), report.groups.len()), (1, 1));
         assert_eq!(report.groups[0].group_id, 7);
     }

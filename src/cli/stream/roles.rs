@@ -11,7 +11,7 @@ pub(super) struct Roles(HashMap<String, MirrorRole>);
 
 impl Roles {
     /// Fetches the roles, unless this cluster writes all of the streams. If the request fails, the roles stay unknown.
-    pub(super) async fn of(client: &Client, streams: &[Stream]) -> Self {
+    pub(super) async fn fetch(client: &Client, streams: &[Stream]) -> Self {
         let mut copies = streams.iter().filter(|stream| !stream.written_in.is_empty());
         let name = match (copies.next(), copies.next()) {
             (None, _) => return Roles::default(),

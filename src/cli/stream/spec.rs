@@ -7,8 +7,8 @@ use clap::Args;
 
 use super::edit::{Edit, Metadata};
 use super::micros;
-use super::recreate::Fixed;
-use super::timed::Timed;
+use super::recreate::ImmutableSettings;
+use super::timed::ScheduleSettings;
 use crate::cli::failure::Failure;
 use crate::cli::output::{Format, FormatArg};
 use crate::cli::units::{self, Subjects};
@@ -29,17 +29,17 @@ struct Settings {
     description: Option<String>,
     /// Remove messages older than this; `none` or -1 for no limit
     #[arg(long, value_name = "DURATION", allow_negative_numbers = true, value_parser = maybe_duration)]
-    max_age: Option<Maybe>,
+    max_age: Option<OrNone>,
     /// Maximum stored bytes per shard; `none` or -1 for no limit
     #[arg(long, value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
-    max_bytes: Option<Maybe>,
+    max_bytes: Option<OrNone>,
     /// Maximum messages per shard; `none` or -1 for no limit
     #[arg(long, alias = "max-msgs", value_name = "N", allow_negative_numbers = true, value_parser = maybe_count)]
-    max_messages: Option<Maybe>,
+    max_messages: Option<OrNone>,
     /// Maximum message size, including the subject, key, message id and headers, plus a few bytes for each; `none` for
     /// the server's limit
     #[arg(long, aliases = ["max-msg-size", "max-message-bytes"], value_name = "SIZE", allow_negative_numbers = true, value_parser = maybe_size)]
-    max_message_size: Option<Maybe>,
+    max_message_size: Option<OrNone>,
     /// Which messages to discard when a limit is reached
     #[arg(long, value_enum)]
     discard: Option<Discard>,
@@ -71,7 +71,7 @@ struct Settings {
     #[arg(long, value_name = "SOURCE", value_parser = source)]
     source: Vec<Source>,
     #[command(flatten)]
-    timed: Timed,
+    timed: ScheduleSettings,
 }
 
 /// The value of one `--source`; `None` for `none`.
@@ -107,11 +107,11 @@ fn transform(text: &str) -> Result<SubjectTransform, String> {
 }
 
 /// The value of one `--placement`.
-type PlacementArg = Vec<Where>;
+type PlacementArg = Vec<Constraint>;
 
 /// One constraint of a placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Where {
+enum Constraint {
     Any,
     Zones(Vec<String>),
     Tag(String, String),
@@ -126,15 +126,15 @@ fn placement(text: &str) -> Result<PlacementArg, String> {
     // Names and tags contain no commas. A part without a keyword continues the previous constraint.
     for part in text.split(',').map(str::trim) {
         match (part.split_once('='), places.last_mut()) {
-            (Some(("zone", zone)), _) => places.push(Where::Zones(vec![zone.to_owned()])),
-            (None, Some(Where::Zones(zones))) => zones.push(part.to_owned()),
+            (Some(("zone", zone)), _) => places.push(Constraint::Zones(vec![zone.to_owned()])),
+            (None, Some(Constraint::Zones(zones))) => zones.push(part.to_owned()),
             (Some((key, value)), before) => {
-                let goes_on = matches!(before, Some(Where::Tag(..)));
-                let tag = key.strip_prefix("tag:").or(goes_on.then_some(key));
+                let continues_tags = matches!(before, Some(Where::Tag(..)));
+                let tag = key.strip_prefix("tag:").or(continues_tags.then_some(key));
                 let tag = tag.filter(|tag| !tag.is_empty()).ok_or_else(bad)?;
-                places.push(Where::Tag(tag.to_owned(), value.to_owned()));
+                places.push(Constraint::Tag(tag.to_owned(), value.to_owned()));
             }
-            (None, Some(Where::Any | Where::Tag(..)) | None) => return Err(bad()),
+            (None, Some(Constraint::Any | Constraint::Tag(..)) | None) => return Err(bad()),
         }
     }
     Ok(places)
@@ -211,7 +211,7 @@ pub(super) struct EditArgs {
     #[arg(long, alias = "replication-factor", value_name = "N", value_parser = units::replicas())]
     replicas: Option<u32>,
     #[command(flatten)]
-    pub(super) fixed: Fixed,
+    pub(super) fixed: ImmutableSettings,
     /// Remove this metadata key; repeatable
     #[arg(long, value_name = "KEY")]
     remove_metadata: Vec<String>,
@@ -234,7 +234,7 @@ pub(super) struct EditArgs {
 
 /// A flag value that is either a number or `none`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Maybe(pub(super) Option<u64>);
+pub(super) struct OrNone(pub(super) Option<u64>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Discard {
@@ -246,23 +246,23 @@ enum Discard {
     NewPerSubject,
 }
 
-fn maybe(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<Maybe, String> {
+fn maybe(text: &str, read: impl Fn(&str) -> Result<u64, String>) -> Result<OrNone, String> {
     if matches!(text, "none" | "-1") {
-        Ok(Maybe(None))
+        Ok(OrNone(None))
     } else {
-        read(text).map(|v| Maybe(Some(v)))
+        read(text).map(|v| OrNone(Some(v)))
     }
 }
 
-pub(super) fn maybe_duration(text: &str) -> Result<Maybe, String> {
+pub(super) fn maybe_duration(text: &str) -> Result<OrNone, String> {
     maybe(text, |t| units::duration(t).map(micros))
 }
 
-fn maybe_size(text: &str) -> Result<Maybe, String> {
+fn maybe_size(text: &str) -> Result<OrNone, String> {
     maybe(text, units::size)
 }
 
-fn maybe_count(text: &str) -> Result<Maybe, String> {
+fn maybe_count(text: &str) -> Result<OrNone, String> {
     maybe(text, units::count)
 }
 
@@ -273,7 +273,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Collects metadata into a map, and rejects repeated keys.
-fn each_once(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, Failure> {
+fn unique_keys(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, Failure> {
     let mut all = BTreeMap::new();
     for (key, value) in pairs {
         if all.insert(key.clone(), value).is_some() {
@@ -324,19 +324,19 @@ impl Settings {
             named("description");
             spec.description = text;
         }
-        if let Some(Maybe(age)) = self.max_age {
+        if let Some(OrNone(age)) = self.max_age {
             named("limits.max_age_us");
             limits.max_age_us = age;
         }
-        if let Some(Maybe(bytes)) = self.max_bytes {
+        if let Some(OrNone(bytes)) = self.max_bytes {
             named("limits.max_bytes");
             limits.max_bytes = bytes;
         }
-        if let Some(Maybe(messages)) = self.max_messages {
+        if let Some(OrNone(messages)) = self.max_messages {
             named("limits.max_messages");
             limits.max_messages = messages;
         }
-        if let Some(Maybe(bytes)) = self.max_message_size {
+        if let Some(OrNone(bytes)) = self.max_message_size {
             named("limits.max_message_bytes");
             limits.max_message_bytes = bytes.map(|b| narrow(b, "a message size")).transpose()?;
         }
@@ -373,7 +373,7 @@ impl Settings {
         }
         if !self.metadata.is_empty() {
             named("metadata");
-            spec.metadata = each_once(self.metadata)?;
+            spec.metadata = unique_keys(self.metadata)?;
         }
         if !self.placement.is_empty() {
             named("placement");
@@ -381,9 +381,9 @@ impl Settings {
             for part in self.placement.into_iter().flatten() {
                 match part {
                     // An empty placement allows any node.
-                    Where::Any => {}
-                    Where::Zones(zones) => placement.zones.extend(zones),
-                    Where::Tag(key, value) => drop(placement.tags.insert(key, value)),
+                    Constraint::Any => {}
+                    Constraint::Zones(zones) => placement.zones.extend(zones),
+                    Constraint::Tag(key, value) => drop(placement.tags.insert(key, value)),
                 }
             }
             spec.placement = Some(placement);
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_names_what_it_changes() {
+    fn edit_mask_lists_the_given_flags() {
         let line = "edit s --max-age 7days --max-bytes none --discard new --metadata a=b";
         let edit = Line::try_parse_from(line.split(' ')).unwrap().args.change().unwrap();
         assert!(!edit.moves_replicas());
@@ -521,8 +521,8 @@ mod tests {
             (vec!["a".to_owned(), "b".to_owned()], 5)
         );
         assert_eq!(placement.tags["disk"], "ssd");
-        let tag = |key: &str, value: &str| Where::Tag(key.into(), value.into());
-        let zones = Where::Zones(vec!["a".into(), "b".into()]);
+        let tag = |key: &str, value: &str| Constraint::Tag(key.into(), value.into());
+        let zones = Constraint::Zones(vec!["a".into(), "b".into()]);
         assert_eq!(placement_of("any"), Ok(vec![Where::Any]));
         assert_eq!(
             placement_of("tag:disk=ssd, rack=7,zone=a,b"),

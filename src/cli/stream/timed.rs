@@ -2,19 +2,19 @@
 
 use clap::Args;
 
-use super::spec::{Maybe, maybe_duration};
+use super::spec::{OrNone, maybe_duration};
 use crate::cli::units::show_duration_us;
 use crate::client::proto::StreamSpec;
 
 #[derive(Debug, Default, Args)]
-pub(super) struct Timed {
+pub(super) struct ScheduleSettings {
     /// Allow per-message TTLs (`mainstem pub --ttl`). `false` does not affect stored messages
     #[arg(long, alias = "allow-msg-ttl", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_ttl: Option<bool>,
     /// When the last message of a subject expires, store a delete marker for this long so that readers notice; `none`
     /// disables markers
     #[arg(long, alias = "subject-del-markers-ttl", value_name = "DURATION", value_parser = maybe_duration)]
-    delete_marker_ttl: Option<Maybe>,
+    delete_marker_ttl: Option<OrNone>,
     /// Allow scheduled messages (`mainstem pub --delay`, `--at` and `--every`). `false` does not cancel existing
     /// schedules
     #[arg(long, alias = "allow-msg-schedules", value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -36,14 +36,14 @@ pub(super) fn pairs(spec: &StreamSpec) -> Vec<(&'static str, String)> {
     pairs
 }
 
-impl Timed {
+impl ScheduleSettings {
     /// Copies the given settings into `spec`, and adds their field paths to `paths`.
     pub(super) fn read(self, spec: &mut StreamSpec, paths: &mut Vec<String>) {
         if let Some(allowed) = self.allow_ttl {
             paths.push("allow_ttl".to_owned());
             spec.allow_ttl = allowed;
         }
-        if let Some(Maybe(ttl)) = self.delete_marker_ttl {
+        if let Some(OrNone(ttl)) = self.delete_marker_ttl {
             paths.push("delete_marker_ttl_us".to_owned());
             spec.delete_marker_ttl_us = ttl;
         }

@@ -1,6 +1,6 @@
 //! Warnings about stream settings that are valid, but probably do not do what the user expects.
 
-use super::messages::unmatched;
+use super::messages::explain_unmatched_filters;
 use crate::cli::{output, suggest};
 use crate::client::Client;
 use crate::client::proto::{DiscardPolicy, RetentionPolicy, StreamSource, StreamSpec};
@@ -35,7 +35,7 @@ pub(super) async fn about_sources(client: &Client, sources: &[StreamSource]) {
         let client = linked.as_ref().filter(|_| !source.cluster.is_empty()).unwrap_or(client);
         let problem = match client.get_stream(&source.stream).await {
             Ok(_) if source.filter.is_empty() => None,
-            Ok(_) => unmatched(client, &source.stream, std::slice::from_ref(&source.filter)).await,
+            Ok(_) => explain_unmatched_filters(client, &source.stream, std::slice::from_ref(&source.filter)).await,
             Err(error) if error.is_not_found() => {
                 let streams = client.list_streams("").await.unwrap_or_default();
                 Some(match suggest::similar_stream(&streams, &source.stream) {

@@ -298,7 +298,7 @@ mod tests {
 
     /// A comma is the decimal separator in many locales.
     #[test]
-    fn ambiguous_numbers_are_refused() {
+    fn ambiguous_numbers_are_rejected() {
         for bad in [
             "1,5GiB",
             "1,5k",
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_with_commas_between_and_within() {
+    fn subject_lists_split_at_unescaped_commas() {
         let read = |text: &str| subjects(text).unwrap().join(" ");
         assert_eq!(read("orders.>"), "orders.>");
         assert_eq!(read("orders.eu, orders.us"), "orders.eu orders.us");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn shown() {
+    fn values_are_formatted() {
         assert_eq!(show_count(1), "1");
         assert_eq!(show_count(999), "999");
         assert_eq!(show_count(1_234_567), "1,234,567");

@@ -185,22 +185,22 @@ pub(in crate::cli) fn begin(text: &str) -> Result<Begin, String> {
 
 /// Formats a time as `2026-01-31T12:00:00.000000Z`.
 pub(in crate::cli) fn show_time_us(us: u64) -> String {
-    shown(us, |time| humantime::format_rfc3339_micros(time).to_string())
+    format_time(us, |time| humantime::format_rfc3339_micros(time).to_string())
 }
 
 /// Formats a time as `2026-01-31T12:00:00.000Z`.
 pub(in crate::cli) fn show_time_ms(us: u64) -> String {
-    shown(us, |time| humantime::format_rfc3339_millis(time).to_string())
+    format_time(us, |time| humantime::format_rfc3339_millis(time).to_string())
 }
 
 /// Formats a time as `2026-01-31T12:00:00Z`.
 pub(in crate::cli) fn show_time_s(us: u64) -> String {
-    shown(us, |time| humantime::format_rfc3339_seconds(time).to_string())
+    format_time(us, |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
 /// Formats a time without panicking on large values. Clients can store any number as an event time, such as
 /// nanoseconds.
-fn shown(us: u64, show: impl Fn(std::time::SystemTime) -> String) -> String {
+fn format_time(us: u64, show: impl Fn(std::time::SystemTime) -> String) -> String {
     match us {
         0..YEAR_10000_US => show(UNIX_EPOCH + Duration::from_micros(us)),
         YEAR_10000_US.. => format!("after the year 9999 ({us} µs since 1970)"),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_is_the_same_moment_however_it_is_written() {
+    fn all_time_notations_parse_to_the_same_instant() {
         let noon = 1_769_860_800_000_000;
         for text in [
             "2026-01-31T12:00:00Z",
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_time_can_be_shown() {
+    fn any_timestamp_can_be_formatted() {
         assert_eq!(show_time_us(1_000_000), "1970-01-01T00:00:01.000000Z");
         assert_eq!(show_time_ms(YEAR_10000_US - 1), "9999-12-31T23:59:59.999Z");
         for us in [YEAR_10000_US, 1_769_860_800_000_000_000, i64::MAX as u64, u64::MAX] {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn beginnings() {
+    fn start_positions_are_parsed() {
         let start = |text| match begin(text) {
             Ok(Begin::Start(start)) => Some(start),
             Ok(Begin::Moment(_)) | Err(_) => None,
