@@ -7,7 +7,7 @@ use tonic::Request;
 
 use super::Client;
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::{Channel, Repeat};
+use super::connection::{Channel, Idempotency};
 use super::error::{ClientError, RetryClass};
 use super::message::{Expect, Message};
 use super::publisher::{Moment, PubAck};
@@ -85,16 +85,16 @@ impl Client {
             spec: Some(spec),
             request_id: request_id(),
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 if !newer.is_empty() {
                     self.connection.needs_version_2(&c, &newer).await?;
                 }
                 streams(c).create_stream(self.request(request.clone())).await
             })
             .await?;
-        Ok((required(answer.stream)?, answer.existed))
+        Ok((required(response.stream)?, response.existed))
     }
 
     /// Returns a stream and the state of its shards.
@@ -103,13 +103,13 @@ impl Client {
             namespace: self.namespace(),
             name: name.to_owned(),
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 streams(c).get_stream(self.request(request.clone())).await
             })
             .await?;
-        required(answer.stream)
+        required(response.stream)
     }
 
     /// Lists all streams whose name starts with `prefix`, fetching every page.
@@ -130,25 +130,25 @@ impl Client {
                 name_prefix: prefix.to_owned(),
                 include_removed,
             };
-            let mut answer = self
+            let mut response = self
                 .connection
-                .call(Repeat::Safe, async |c| {
+                .call(Idempotency::Safe, async |c| {
                     streams(c).list_streams(self.request(request.clone())).await
                 })
                 .await?;
-            all.append(&mut answer.streams);
-            if answer.next_page_token.is_empty() {
+            all.append(&mut response.streams);
+            if response.next_page_token.is_empty() {
                 return Ok(all);
             }
-            page_token = answer.next_page_token;
+            page_token = response.next_page_token;
         }
     }
 
     /// Returns the pinned stream ID, or else the ID of the stream that currently has this name.
     ///
     /// Requests carry the ID so that a retried or delayed request cannot affect a newer stream with the same name.
-    async fn id_of(&self, name: &str) -> Result<String, ClientError> {
-        match &self.meant {
+    async fn resolve_stream_id(&self, name: &str) -> Result<String, ClientError> {
+        match &self.pinned_stream_id {
             Some(id) => Ok(id.to_string()),
             None => Ok(self.get_stream(name).await?.stream_id),
         }
@@ -171,15 +171,15 @@ impl Client {
             update_mask: Some(prost_types::FieldMask { paths }),
             expected_revision,
             request_id: request_id(),
-            stream_id: self.meant.as_deref().unwrap_or_default().to_owned(),
+            stream_id: self.pinned_stream_id.as_deref().unwrap_or_default().to_owned(),
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 streams(c).update_stream(self.request(request.clone())).await
             })
             .await?;
-        required(answer.stream)
+        required(response.stream)
     }
 
     /// Deletes a stream.
@@ -193,15 +193,15 @@ impl Client {
             grace_us,
             expected_revision: None,
             request_id: request_id(),
-            stream_id: self.id_of(name).await?,
+            stream_id: self.resolve_stream_id(name).await?,
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 streams(c).delete_stream(self.request(request.clone())).await
             })
             .await?;
-        required(answer.stream)
+        required(response.stream)
     }
 
     /// Restores the deleted stream with the given ID, or by default the most recently deleted stream with this name.
@@ -212,13 +212,13 @@ impl Client {
             stream_id,
             request_id: request_id(),
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 streams(c).undelete_stream(self.request(request.clone())).await
             })
             .await?;
-        required(answer.stream)
+        required(response.stream)
     }
 
     /// Deletes the selected messages and returns their number.
@@ -237,8 +237,8 @@ impl Client {
         };
         // Only a purge bounded by a sequence is idempotent. Any other retry could delete newly published messages.
         let repeat = match upto {
-            Some(Upto::BeforeSequence(_) | Upto::OnlySequence(_)) => Repeat::Safe,
-            Some(Upto::Keep(_)) | None => Repeat::Unsafe,
+            Some(Upto::BeforeSequence(_) | Upto::OnlySequence(_)) => Idempotency::Safe,
+            Some(Upto::Keep(_)) | None => Idempotency::Unsafe,
         };
         let request = v1::PurgeStreamRequest {
             namespace: self.namespace(),
@@ -247,15 +247,15 @@ impl Client {
             upto,
             filter: purge.filter,
             request_id: request_id(),
-            stream_id: self.id_of(name).await?,
+            stream_id: self.resolve_stream_id(name).await?,
         };
-        let answer = self
+        let response = self
             .connection
             .call(repeat, async |c| {
                 streams(c).purge_stream(self.request(request.clone())).await
             })
             .await?;
-        Ok(answer.purged_messages)
+        Ok(response.purged_messages)
     }
 
     /// Deletes a single message. Returns `false` if no message has this sequence.
@@ -265,14 +265,14 @@ impl Client {
             name: stream.to_owned(),
             shards: vec![shard],
             upto: Some(v1::purge_stream_request::Upto::OnlySequence(sequence)),
-            stream_id: self.id_of(stream).await?,
+            stream_id: self.resolve_stream_id(stream).await?,
             ..v1::PurgeStreamRequest::default()
         };
         let call = async |c| {
             self.connection.needs_version_2(&c, "removing a single message").await?;
             streams(c).purge_stream(self.request(request.clone())).await
         };
-        Ok(self.connection.call(Repeat::Safe, call).await?.purged_messages > 0)
+        Ok(self.connection.call(Idempotency::Safe, call).await?.purged_messages > 0)
     }
 
     /// Lists up to 1,000 subjects that match any of the filters, with their message counts.
@@ -293,14 +293,14 @@ impl Client {
             consistency: self.consistency.into(),
         };
         let call = async |c| reads(c).list_subjects(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Returns the server's version, identity and limits.
     pub async fn server_info(&self) -> Result<v1::GetServerInfoResponse, ClientError> {
         let info = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 ServerServiceClient::new(c)
                     .get_server_info(self.request(v1::GetServerInfoRequest {}))
                     .await
@@ -324,9 +324,9 @@ impl Client {
         expect: Option<Expect>,
     ) -> Result<Vec<PubAck>, ClientError> {
         let repeat = if messages.iter().all(|m| m.message_id.is_some()) {
-            Repeat::ById
+            Idempotency::ById
         } else {
-            Repeat::Unsafe
+            Idempotency::Unsafe
         };
         let request = v1::PublishRequest {
             namespace: self.namespace(),
@@ -340,36 +340,36 @@ impl Client {
     }
 
     /// Retries a single message from a batch that was first sent at `first_sent` and may have been stored.
-    pub(super) async fn publish_again(
+    pub(super) async fn republish(
         &self,
         stream: &str,
         message: Message,
-        begun: Moment,
+        first_sent: Moment,
     ) -> Result<Vec<PubAck>, ClientError> {
         let request = v1::PublishRequest {
             namespace: self.namespace(),
             stream: stream.to_owned(),
             messages: vec![message.into()],
-            first_sent_us_ago: Some(begun.ago_us()),
+            first_sent_us_ago: Some(first_sent.ago_us()),
             ..v1::PublishRequest::default()
         };
-        self.publish_request(request, Repeat::ById).await
+        self.publish_request(request, Idempotency::ById).await
     }
 
     pub(super) async fn publish_request(
         &self,
         request: v1::PublishRequest,
-        repeat: Repeat,
+        repeat: Idempotency,
     ) -> Result<Vec<PubAck>, ClientError> {
-        let answer = self.publish_response(request, repeat).await?;
-        let durability = answer.durability();
-        let stream_id: Arc<str> = answer.stream_id.as_str().into();
-        Ok(answer
+        let response = self.publish_response(request, repeat).await?;
+        let durability = response.durability();
+        let stream_id: Arc<str> = response.stream_id.as_str().into();
+        Ok(response
             .acks
             .into_iter()
             .map(|ack| PubAck {
                 stream_id: Arc::clone(&stream_id),
-                epoch: answer.epoch,
+                epoch: response.epoch,
                 shard: ack.shard,
                 sequence: Some(ack.sequence).filter(|&s| s > 0),
                 duplicate: ack.duplicate,
@@ -384,7 +384,7 @@ impl Client {
     pub(super) async fn publish_response(
         &self,
         request: v1::PublishRequest,
-        repeat: Repeat,
+        repeat: Idempotency,
     ) -> Result<v1::PublishResponse, ClientError> {
         let stream = request.stream.as_str();
         // The server would close the connection.
@@ -396,11 +396,11 @@ impl Client {
             );
             return Err(ClientError::invalid("REQUEST_TOO_LARGE", message));
         }
-        let begun = Moment::now();
-        let counts = |message: &v1::Message| message.headers.iter().any(|header| header.name == INCREMENT);
+        let started = Moment::now();
+        let is_increment = |message: &v1::Message| message.headers.iter().any(|header| header.name == INCREMENT);
         let newer = match request.atomic {
             true => Some("an atomic publish"),
-            false => request.messages.iter().any(counts).then_some("a counter"),
+            false => request.messages.iter().any(is_increment).then_some("a counter"),
         };
         // Set while an earlier attempt was cancelled or ended with an unknown outcome.
         let may_be_stored = AtomicBool::new(false);
@@ -411,7 +411,7 @@ impl Client {
                     self.connection.publish_needs_version_2(&c, what).await?;
                 }
                 let before = may_be_stored.swap(true, Ordering::Relaxed);
-                let ago = begun.ago_us();
+                let ago = started.ago_us();
                 let request = v1::PublishRequest {
                     first_sent_us_ago: match request.first_sent_us_ago {
                         Some(earlier) => Some(earlier.saturating_add(ago)),
@@ -469,19 +469,19 @@ impl Client {
             wait_us: 0,
             consistency: self.consistency.into(),
         };
-        let answer = self
+        let response = self
             .connection
-            .call(Repeat::Safe, async |c| {
+            .call(Idempotency::Safe, async |c| {
                 reads(c).fetch(self.request(request.clone())).await
             })
             .await?;
         let page = Fetched {
-            messages: answer.messages.into_iter().map(Into::into).collect(),
-            cursor: answer.cursor,
-            caught_up: answer.caught_up,
-            freshness: answer.freshness,
+            messages: response.messages.into_iter().map(Into::into).collect(),
+            cursor: response.cursor,
+            caught_up: response.caught_up,
+            freshness: response.freshness,
         };
-        Ok((page, answer.truncated))
+        Ok((page, response.truncated))
     }
 }
 
@@ -494,5 +494,5 @@ pub(super) fn reads(channel: Channel) -> ReadServiceClient<Channel> {
 }
 
 pub(crate) fn required<T>(part: Option<T>) -> Result<T, ClientError> {
-    part.ok_or_else(|| ClientError::bad_answer("the server's response is missing a required field"))
+    part.ok_or_else(|| ClientError::bad_response("the server's response is missing a required field"))
 }

@@ -4,7 +4,7 @@ use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::publisher::PubAck;
-use super::repeat::Repeat;
+use super::repeat::Idempotency;
 use crate::wire::v1;
 
 /// Preconditions of an atomic publish. If any of them fails, nothing is stored.
@@ -86,6 +86,6 @@ impl Client {
             first_sent_us_ago: None,
             atomic: true,
         };
-        self.publish_request(request, Repeat::ById).await
+        self.publish_request(request, Idempotency::ById).await
     }
 }

@@ -7,7 +7,7 @@ use tonic::{Code, Request, Streaming};
 use super::Client;
 use super::admin::{request_id, required};
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::{Channel, Repeat};
+use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
 use crate::model::NodeId;
 use crate::model::node_name::{self, Known};
@@ -16,7 +16,7 @@ use crate::wire::v1::cluster_service_client::ClusterServiceClient;
 
 /// Number of shards per report page. It is large because servers without `page_only` support rebuild the whole report
 /// for each page.
-const REPORT_PAGE: u32 = 10_000;
+const REPORT_PAGE_SIZE: u32 = 10_000;
 
 fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
     ClusterServiceClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
@@ -24,7 +24,7 @@ fn cluster(channel: Channel) -> ClusterServiceClient<Channel> {
 
 /// How long the server waits for node status during a lookup by name. It can be short because the catalog lists every
 /// node, including those that do not respond.
-const LOOK_UP_US: u64 = 300_000;
+const NODE_LOOKUP_TIMEOUT_US: u64 = 300_000;
 
 /// The shard or Raft group that a command applies to.
 ///
@@ -72,7 +72,7 @@ impl Client {
     /// Returns the cluster's identity, settings and catalog leader.
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse, ClientError> {
         let call = async |c| cluster(c).get_cluster(self.request(v1::GetClusterRequest {})).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Lists the nodes of the cluster, including removed nodes if `include_removed` is set.
@@ -86,13 +86,13 @@ impl Client {
             patience_us,
         };
         let call = async |c| cluster(c).list_nodes(self.request(request)).await;
-        Ok(self.connection.call(Repeat::Safe, call).await?.nodes)
+        Ok(self.connection.call(Idempotency::Safe, call).await?.nodes)
     }
 
     /// Finds a node by name or by ID (`6` or `#6`). A current node takes precedence over a removed node with the same
     /// name.
     pub async fn node(&self, name_or_id: &str) -> Result<v1::Node, ClientError> {
-        let mut nodes = self.list_nodes(true, Some(LOOK_UP_US)).await?;
+        let mut nodes = self.list_nodes(true, Some(NODE_LOOKUP_TIMEOUT_US)).await?;
         let known = |node: &v1::Node| node.state() != v1::NodeState::Removed;
         let found = node_name::find(
             name_or_id,
@@ -123,7 +123,7 @@ impl Client {
             namespace: self.namespace(),
             stream: stream.unwrap_or_default().to_owned(),
             shards,
-            page_size: REPORT_PAGE,
+            page_size: REPORT_PAGE_SIZE,
             ..v1::GetReportRequest::default()
         };
         let mut whole: Option<v1::GetReportResponse> = None;
@@ -168,7 +168,7 @@ impl Client {
 
     async fn report_page(&self, request: &v1::GetReportRequest) -> Result<v1::GetReportResponse, ClientError> {
         let call = async |c| cluster(c).get_report(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Subscribes to cluster events. The server polls for changes every `interval_us` microseconds (default: one
@@ -177,7 +177,7 @@ impl Client {
         let request = v1::WatchEventsRequest { interval_us };
         // No timeout: the stream is open for as long as the caller wants.
         let call = async |c| cluster(c).watch_events(Request::new(request)).await;
-        let inner = self.connection.call(Repeat::Safe, call).await?;
+        let inner = self.connection.call(Idempotency::Safe, call).await?;
         Ok(ClusterEvents { inner })
     }
 
@@ -194,9 +194,9 @@ impl Client {
         };
         // Without a target node, a retry would transfer leadership a second time.
         let repeat = if to_node.is_empty() {
-            Repeat::Unsafe
+            Idempotency::Unsafe
         } else {
-            Repeat::Safe
+            Idempotency::Safe
         };
         let call = async |c| cluster(c).step_down(self.request(request.clone())).await;
         self.connection.call(repeat, call).await
@@ -223,7 +223,7 @@ impl Client {
             request_id: request_id(),
         };
         let call = async |c| cluster(c).move_replica(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Moves all replicas and leaders off a node, and stops placing new ones on it.
@@ -243,7 +243,7 @@ impl Client {
             leaders_only,
         };
         let call = async |c| cluster(c).drain_node(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.node)
+        required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
     /// Makes a drained node eligible for leaders and replicas again.
@@ -253,7 +253,7 @@ impl Client {
             request_id: request_id(),
         };
         let call = async |c| cluster(c).undrain_node(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.node)
+        required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
     /// Removes a node permanently; see [`v1::RemoveNodeRequest`] for the two ways to force it.
@@ -265,7 +265,7 @@ impl Client {
             request_id: request_id(),
         };
         let call = async |c| cluster(c).remove_node(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.node)
+        required(self.connection.call(Idempotency::Safe, call).await?.node)
     }
 
     /// Updates cluster-wide settings. Fields absent from the request are unchanged, and the request ID is filled in.
@@ -277,12 +277,12 @@ impl Client {
     ) -> Result<v1::ClusterSettings, ClientError> {
         request.request_id = request_id();
         let call = async |c| cluster(c).update_settings(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.settings)
+        required(self.connection.call(Idempotency::Safe, call).await?.settings)
     }
 
     /// Returns the actions that the placement planner would take now, with the reason for each.
     pub async fn plan(&self) -> Result<v1::PlanResponse, ClientError> {
         let call = async |c| cluster(c).plan(self.request(v1::PlanRequest {})).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 }

@@ -23,11 +23,11 @@ use tonic::transport;
 use tonic::{Response, Status};
 
 pub(crate) use self::silence::Inbox;
-use self::silence::unless_silent;
+use self::silence::with_liveness_check;
 pub(crate) use self::strangers::Channel;
 use super::config::ClientConfig;
 use super::error::{ClientError, RetryClass, reason};
-pub(crate) use super::repeat::{Repeat, may_repeat};
+pub(crate) use super::repeat::{Idempotency, should_retry};
 use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
@@ -36,13 +36,13 @@ const ADDRESSES_MAX: usize = 256;
 /// Maximum number of cached stream leaders. The cache is cleared when it is full.
 const LEADERS_MAX: usize = 4_096;
 /// How long a failed address is avoided.
-const AVOID_FOR: Duration = Duration::from_secs(30);
+const FAILED_ADDRESS_DELAY: Duration = Duration::from_secs(30);
 /// Minimum interval between node discovery requests.
-const LEARN_EVERY: Duration = Duration::from_secs(60);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum interval between node discovery requests after an address has failed.
-const LEARN_AGAIN: Duration = Duration::from_secs(1);
+const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for best-effort `GetServerInfo` requests.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connection state shared by a client and all handles created from it.
 #[derive(Debug)]
@@ -54,18 +54,18 @@ pub(crate) struct Connection {
     current: AtomicUsize,
     /// Address index of each stream's leader.
     leaders: Mutex<HashMap<String, usize>>,
-    learned: Mutex<Learned>,
+    discovery: Mutex<Discovery>,
     /// The linked cluster to which the servers forward all calls, if any.
     linked: Option<MetadataValue<Ascii>>,
     /// Forwarding connections for streams that live in linked clusters, by stream name.
-    elsewhere: Mutex<HashMap<String, Arc<Connection>>>,
+    remote_streams: Mutex<HashMap<String, Arc<Connection>>>,
     /// Whether the cluster is known to run at version 2 or later.
     has_version_2: AtomicBool,
 }
 
 /// The state of node discovery.
 #[derive(Debug, Default)]
-struct Learned {
+struct Discovery {
     /// When the node list was last requested.
     at: Option<Instant>,
     /// Whether an address has failed since that request.
@@ -78,7 +78,7 @@ struct Learned {
 struct Address {
     name: String,
     /// Whether the address is configured or is advertised by a current node.
-    wanted: AtomicBool,
+    in_use: AtomicBool,
     failed: Mutex<Option<Instant>>,
     /// When the server was last verified to belong to the cluster.
     verified: Mutex<Option<Instant>>,
@@ -89,19 +89,19 @@ impl Address {
     fn new(name: &str) -> Arc<Self> {
         Arc::new(Address {
             name: name.to_owned(),
-            wanted: AtomicBool::new(true),
+            in_use: AtomicBool::new(true),
             failed: Mutex::new(None),
             verified: Mutex::new(None),
             channel: Mutex::new(None),
         })
     }
 
-    fn is_wanted(&self) -> bool {
-        self.wanted.load(Ordering::Relaxed)
+    fn is_in_use(&self) -> bool {
+        self.in_use.load(Ordering::Relaxed)
     }
 
     fn has_failed(&self) -> bool {
-        self.failed.lock().is_some_and(|at| at.elapsed() < AVOID_FOR)
+        self.failed.lock().is_some_and(|at| at.elapsed() < FAILED_ADDRESS_DELAY)
     }
 }
 
@@ -114,7 +114,7 @@ impl Connection {
     ///
     /// Node discovery is disabled: the remote nodes may be unreachable from here, and direct connections would bypass
     /// the link.
-    pub(crate) fn by_link(&self, cluster: &str) -> Result<Arc<Self>, ClientError> {
+    pub(crate) fn via_link(&self, cluster: &str) -> Result<Arc<Self>, ClientError> {
         let bad = |_| ClientError::invalid(reason::BAD_CONFIG, format!("{cluster:?} is not a valid cluster name"));
         let config = ClientConfig {
             learn_nodes: false,
@@ -131,9 +131,9 @@ impl Connection {
             addresses: RwLock::new(addresses),
             current: AtomicUsize::new(0),
             leaders: Mutex::default(),
-            learned: Mutex::default(),
+            discovery: Mutex::default(),
             linked,
-            elsewhere: Mutex::default(),
+            remote_streams: Mutex::default(),
             has_version_2: AtomicBool::new(false),
         }))
     }
@@ -145,7 +145,7 @@ impl Connection {
     }
 
     /// Returns the number of addresses in use.
-    pub(crate) fn choices(&self) -> usize {
+    pub(crate) fn address_count(&self) -> usize {
         self.addresses.read().iter().filter(|a| a.is_wanted()).count().max(1)
     }
 
@@ -171,7 +171,7 @@ impl Connection {
         let index = self.choose(Some(stream));
         self.check_forwarding(index)
             .await
-            .inspect_err(|e| self.move_on(index, e))?;
+            .inspect_err(|e| self.fail_over(index, e))?;
         let channel = self.config.channel(&self.address(index).name)?;
         Ok((index, InterceptedService::new(channel, self.destination(index))))
     }
@@ -204,19 +204,19 @@ impl Connection {
 
     /// Like [`fail_over`](Self::fail_over), but first runs node discovery on `channel` if the server is reachable and
     /// only temporarily unable to serve the call.
-    pub(crate) async fn failed(&self, index: usize, channel: Channel, error: &ClientError) {
-        if !error.is_silence() && may_repeat(error, Repeat::Safe) {
-            self.learn(index, channel).await;
+    pub(crate) async fn discover_and_fail_over(&self, index: usize, channel: Channel, error: &ClientError) {
+        if !error.is_connection_failure() && should_retry(error, Idempotency::Safe) {
+            self.discover_nodes(index, channel).await;
         }
-        self.move_on(index, error);
+        self.fail_over(index, error);
     }
 
     /// Records a failure of the address at `index`. The next attempt goes to the leader named in the error, or else to
     /// the next address.
-    pub(crate) fn move_on(&self, index: usize, error: &ClientError) {
-        if error.is_silence() {
+    pub(crate) fn fail_over(&self, index: usize, error: &ClientError) {
+        if error.is_connection_failure() {
             *self.address(index).failed.lock() = Some(Instant::now());
-            self.learned.lock().stale = true;
+            self.discovery.lock().stale = true;
         }
         self.leaders.lock().retain(|_, leader| *leader != index);
         let leader = error.leader.as_deref().filter(|_| error.cluster().is_none());
@@ -232,14 +232,14 @@ impl Connection {
     fn next_after(&self, index: usize) -> usize {
         let addresses = self.addresses.read();
         let count = addresses.len();
-        let line = || (1..=count).map(|step| (index + step) % count);
-        let good = line().find(|i| addresses[*i].is_wanted() && !addresses[*i].has_failed());
-        let wanted = || line().find(|i| addresses[*i].is_wanted());
+        let candidates = || (1..=count).map(|step| (index + step) % count);
+        let good = candidates().find(|i| addresses[*i].is_wanted() && !addresses[*i].has_failed());
+        let wanted = || candidates().find(|i| addresses[*i].is_wanted());
         good.or_else(wanted).unwrap_or(0)
     }
 
     /// Clears the failure state of the address at `index`.
-    pub(crate) fn answered(&self, index: usize) {
+    pub(crate) fn mark_reachable(&self, index: usize) {
         let address = self.address(index);
         let mut failed = address.failed.lock();
         if failed.is_some() {
@@ -267,12 +267,12 @@ impl Connection {
     /// Returns the index of an address if a node of this cluster responds there. Otherwise marks the address as failed.
     pub(crate) async fn probe(&self, name: &str) -> Option<usize> {
         let index = self.usable(name)?;
-        let look = async {
+        let request = async {
             let mut client = ServerServiceClient::new(self.shared_channel(index).ok()?);
             client.get_server_info(v1::GetServerInfoRequest {}).await.ok()
         };
-        match tokio::time::timeout(LOOK, look).await {
-            Ok(Some(answer)) if self.is_known(index, answer.get_ref()) => Some(index),
+        match tokio::time::timeout(PROBE_TIMEOUT, request).await {
+            Ok(Some(answer)) if self.verify_cluster(index, answer.get_ref()) => Some(index),
             Ok(Some(_) | None) | Err(_) => {
                 *self.address(index).failed.lock() = Some(Instant::now());
                 None
@@ -281,13 +281,13 @@ impl Connection {
     }
 
     /// Refreshes the node list, unless it was requested recently.
-    pub(crate) async fn learn(&self, index: usize, channel: Channel) {
+    pub(crate) async fn discover_nodes(&self, index: usize, channel: Channel) {
         if !self.config.learn_nodes {
             return;
         }
         {
-            let mut learned = self.learned.lock();
-            let wait = if learned.stale { LEARN_AGAIN } else { LEARN_EVERY };
+            let mut learned = self.discovery.lock();
+            let wait = if learned.stale { DISCOVERY_RETRY_INTERVAL } else { DISCOVERY_INTERVAL };
             if learned.at.is_some_and(|at| at.elapsed() < wait) {
                 return;
             }
@@ -298,16 +298,16 @@ impl Connection {
         let mut client = ServerServiceClient::new(channel);
         let request = client.get_server_info(v1::GetServerInfoRequest {});
         // On failure, keep using the known nodes.
-        if let Ok(Ok(answer)) = tokio::time::timeout(LOOK, request).await {
+        if let Ok(Ok(answer)) = tokio::time::timeout(PROBE_TIMEOUT, request).await {
             let info = answer.into_inner();
-            if self.is_known(index, &info) {
-                self.take_nodes(&info.nodes);
+            if self.verify_cluster(index, &info) {
+                self.set_nodes(&info.nodes);
             }
         }
     }
 
     /// Replaces the list of advertised nodes.
-    pub(crate) fn take_nodes(&self, nodes: &[v1::ServerNode]) {
+    pub(crate) fn set_nodes(&self, nodes: &[v1::ServerNode]) {
         if nodes.is_empty() || !self.config.learn_nodes {
             return;
         }
@@ -330,25 +330,25 @@ impl Connection {
 
     /// Makes a call, retrying when that is safe until it succeeds or `retry_for` has elapsed. Every address is tried at
     /// least once.
-    pub(crate) async fn call<T, F, Fut>(&self, repeat: Repeat, mut f: F) -> Result<T, ClientError>
+    pub(crate) async fn call<T, F, Fut>(&self, repeat: Idempotency, mut f: F) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_here(None, repeat, &mut f).await
+        self.call_with_retries(None, repeat, &mut f).await
     }
 
     /// Makes a call with retries, without following redirects to linked clusters.
-    async fn call_here<T, F, Fut>(&self, stream: Option<&str>, repeat: Repeat, f: &mut F) -> Result<T, ClientError>
+    async fn call_with_retries<T, F, Fut>(&self, stream: Option<&str>, repeat: Idempotency, f: &mut F) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut backoff = Backoff::new();
         let mut failed_here = 0;
         let mut earlier = None;
-        let mut may_have = false;
+        let mut may_have_happened = false;
         loop {
             let index = self.choose(stream);
             let channel = self.shared_channel(index)?;
@@ -356,14 +356,14 @@ impl Connection {
                 Ok(()) => {
                     let call = f(channel.clone());
                     // Give the last address the full call timeout, because every server may be slow.
-                    let answer = match repeat.is_safe() && failed_here + 1 < self.choices() {
-                        true => unless_silent(channel.clone(), call).await,
+                    let answer = match repeat.is_safe() && failed_here + 1 < self.address_count() {
+                        true => with_liveness_check(channel.clone(), call).await,
                         false => call.await,
                     };
                     match answer {
                         Ok(answer) => {
-                            self.answered(index);
-                            self.learn(index, channel).await;
+                            self.mark_reachable(index);
+                            self.discover_nodes(index, channel).await;
                             return Ok(answer.into_inner());
                         }
                         Err(status) => ClientError::from(status),
@@ -372,22 +372,22 @@ impl Connection {
                 Err(error) => error,
             };
             let error = self.explain(error);
-            let error = self.suspect(index, &channel, error).await;
-            if !may_repeat(&error, repeat) {
-                return Err(repeat.after_all(error, may_have));
+            let error = self.verify_error(index, &channel, error).await;
+            if !should_retry(&error, repeat) {
+                return Err(repeat.final_error(error, may_have_happened));
             }
-            may_have |= error.retry == RetryClass::MayHaveHappened;
+            may_have_happened |= error.retry == RetryClass::MayHaveHappened;
             failed_here += 1;
-            self.failed(index, channel, &error).await;
+            self.discover_and_fail_over(index, channel, &error).await;
             // An error from a server is more informative than a later connection failure.
-            let error = error.after(earlier.take());
-            if failed_here < self.choices() {
+            let error = error.merge_earlier(earlier.take());
+            if failed_here < self.address_count() {
                 earlier = Some(error);
                 continue;
             }
             let pause = backoff.next();
-            if begun.elapsed() + pause >= self.config.retry_for {
-                return Err(repeat.after_all(error, may_have));
+            if started.elapsed() + pause >= self.config.retry_for {
+                return Err(repeat.final_error(error, may_have_happened));
             }
             tokio::time::sleep(pause).await;
         }
@@ -446,7 +446,7 @@ mod tests {
         }
     }
 
-    fn gone() -> ClientError {
+    fn unreachable_error() -> ClientError {
         ClientError::local(Code::Unavailable, reason::UNREACHABLE, "gone")
     }
 
@@ -456,7 +456,7 @@ mod tests {
 
     /// A publish whose first response was lost may have been stored, even if every later attempt is rejected.
     #[tokio::test]
-    async fn a_publish_that_may_have_happened_once_stays_uncertain() {
+    async fn unknown_publish_outcome_survives_later_rejections() {
         let refused = |reason: &str, retry: &str, code| {
             let details = std::collections::HashMap::from([("retry".to_owned(), retry.to_owned())]);
             let details = ErrorDetails::with_error_info(reason, "mainstem.dev", details);
@@ -466,11 +466,11 @@ mod tests {
         let no_quorum = || refused("NO_QUORUM", "did_not_happen", Code::Unavailable);
         let removed = || refused("STREAM_REMOVED", "cannot_work", Code::NotFound);
         for (repeat, first, then, retry) in [
-            (Repeat::ById, unknown(), no_quorum(), RetryClass::MayHaveHappened),
-            (Repeat::ById, unknown(), removed(), RetryClass::MayHaveHappened),
-            (Repeat::ById, no_quorum(), no_quorum(), RetryClass::DidNotHappen),
-            (Repeat::ById, no_quorum(), removed(), RetryClass::CannotWork),
-            (Repeat::Safe, unknown(), removed(), RetryClass::CannotWork),
+            (Idempotency::ById, unknown(), no_quorum(), RetryClass::MayHaveHappened),
+            (Idempotency::ById, unknown(), removed(), RetryClass::MayHaveHappened),
+            (Idempotency::ById, no_quorum(), no_quorum(), RetryClass::DidNotHappen),
+            (Idempotency::ById, no_quorum(), removed(), RetryClass::CannotWork),
+            (Idempotency::Safe, unknown(), removed(), RetryClass::CannotWork),
         ] {
             let mut config = ClientConfig::new(["127.0.0.1:1"]);
             config.retry_for = Duration::from_millis(200);
@@ -487,24 +487,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_are_learned_and_tried_in_turn() {
+    async fn discovered_nodes_are_tried_in_order() {
         let c = connection(&["a:1"]);
         c.take_nodes(&[node("a:1"), node("b:1"), node("nonsense"), node("")]);
         assert_eq!((c.names().as_str(), c.choices()), ("a:1, b:1", 2));
-        c.move_on(0, &gone());
+        c.move_on(0, &unreachable_error());
         assert_eq!(chosen(&c, None), "b:1");
         // A second failure of the same address does not skip the next address.
-        c.move_on(0, &gone());
+        c.move_on(0, &unreachable_error());
         assert_eq!(chosen(&c, None), "b:1");
         // A node that left is no longer tried; configured addresses always are.
         c.take_nodes(&[node("c:1")]);
         assert_eq!(c.names(), "a:1, c:1");
-        c.move_on(1, &gone());
+        c.move_on(1, &unreachable_error());
         assert_eq!(chosen(&c, None), "c:1", "a recently failed address is tried last");
     }
 
     #[tokio::test]
-    async fn leaders_are_followed_for_their_stream_until_they_fail() {
+    async fn stream_requests_go_to_leader_until_it_fails() {
         let c = connection(&["a:1", "b:1"]);
         let leader = |address: &str| v1::ShardLeader {
             address: address.to_owned(),
@@ -515,7 +515,7 @@ mod tests {
             (chosen(&c, Some("s")), chosen(&c, Some("t"))),
             ("c:1".into(), "a:1".into())
         );
-        c.move_on(2, &gone());
+        c.move_on(2, &unreachable_error());
         assert_eq!(chosen(&c, Some("s")), "a:1");
         c.follow("s", &leader("c:1"));
         assert_eq!(chosen(&c, Some("s")), "a:1", "the leader failed recently");
@@ -530,14 +530,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_one_server_answers_outweighs_that_others_are_gone() {
+    async fn server_error_takes_precedence_over_connection_errors() {
         // Nothing listens on these ports. The first response is simulated below.
         let mut config = ClientConfig::new(["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]);
         config.retry_for = Duration::ZERO;
         let c = Connection::new(config).expect("good addresses");
         let attempts = AtomicUsize::new(0);
         let attempts = &attempts;
-        let call = c.call(Repeat::Unsafe, |channel| async move {
+        let call = c.call(Idempotency::Unsafe, |channel| async move {
             if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
                 let retry = HashMap::from([("retry".to_owned(), "did_not_happen".to_owned())]);
                 let details = ErrorDetails::with_error_info("NO_QUORUM", "mainstem.dev", retry);
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_stands_still_is_left_for_the_next() {
+    async fn call_fails_over_from_unresponsive_server() {
         // The kernel accepts connections on this socket, but nothing ever responds.
         let paused = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let paused = (paused.local_addr().expect("bound").to_string(), paused);
@@ -560,7 +560,7 @@ mod tests {
         let attempts = AtomicUsize::new(0);
         let attempts = &attempts;
         let begun = Instant::now();
-        let call = c.call(Repeat::Safe, |_| async move {
+        let call = c.call(Idempotency::Safe, |_| async move {
             match attempts.fetch_add(1, Ordering::Relaxed) {
                 0 => std::future::pending().await,
                 _ => Ok(Response::new(())),
@@ -572,7 +572,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_was_given_is_used_if_that_is_wanted() {
+    async fn discovery_can_be_disabled() {
         let mut config = ClientConfig::new(["a:1"]);
         config.learn_nodes = false;
         let c = Connection::new(config).expect("a good address");

@@ -6,7 +6,7 @@ use super::Client;
 use super::error::ClientError;
 use super::message::Message;
 use super::reason;
-use super::repeat::Repeat;
+use super::repeat::Idempotency;
 use crate::model::counter::{INCREMENT, increment_of};
 use crate::model::transform::Transform;
 use crate::wire::v1;
@@ -27,19 +27,19 @@ impl Client {
             messages: vec![message.into()],
             ..v1::PublishRequest::default()
         };
-        let answer = self.publish_response(request, Repeat::ById).await?;
-        let total = answer.acks.first().and_then(|ack| ack.total);
-        total.ok_or_else(|| ClientError::bad_answer("the server's response has no counter total".to_owned()))
+        let response = self.publish_response(request, Idempotency::ById).await?;
+        let total = response.acks.first().and_then(|ack| ack.total);
+        total.ok_or_else(|| ClientError::bad_response("the server's response has no counter total".to_owned()))
     }
 
     /// Returns the total of a subject's counter, or 0 if it has never been incremented.
     pub async fn counter(&self, stream: &str, subject: &str) -> Result<i64, ClientError> {
-        let of = async |subject: &str| match self.get_last_by_subject(stream, subject).await {
+        let read_total = async |subject: &str| match self.get_last_by_subject(stream, subject).await {
             Ok(last) => Ok(increment_of(&last.payload)),
             Err(error) if error.reason == "NO_MESSAGE" => Ok(None),
             Err(error) => Err(error),
         };
-        if let Some(total) = of(subject).await? {
+        if let Some(total) = read_total(subject).await? {
             return Ok(total);
         }
         // The counter may be unused, the stream may not have counters, or a transform may have changed the subject.
@@ -55,7 +55,7 @@ impl Client {
             transform.apply(subject, &mut stored).ok()?.then_some(stored)
         });
         match stored {
-            Some(stored) => Ok(of(&stored).await?.unwrap_or(0)),
+            Some(stored) => Ok(read_total(&stored).await?.unwrap_or(0)),
             None => Ok(0),
         }
     }

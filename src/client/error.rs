@@ -14,7 +14,7 @@ const DOMAIN: &str = "mainstem.dev";
 /// Prefix that distinguishes a cluster name from a node address.
 const CLUSTER_URI: &str = "mainstem://";
 
-fn uri_of(cluster: &str) -> String {
+fn cluster_uri(cluster: &str) -> String {
     format!("{CLUSTER_URI}{cluster}")
 }
 
@@ -127,7 +127,7 @@ impl ClientError {
     }
 
     /// Creates an error for a response that violates the protocol.
-    pub(crate) fn bad_answer(message: impl Into<String>) -> Self {
+    pub(crate) fn bad_response(message: impl Into<String>) -> Self {
         Self::local(Code::DataLoss, reason::BAD_ANSWER, message)
     }
 
@@ -138,7 +138,7 @@ impl ClientError {
     }
 
     /// Returns whether the server is unreachable, unresponsive or shutting down, as opposed to rejecting the request.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub(crate) fn is_connection_failure(&self) -> bool {
         matches!(
             self.reason.as_str(),
             reason::UNREACHABLE
@@ -151,7 +151,7 @@ impl ClientError {
     }
 
     /// Returns a copy of this error for an operation that was never sent, and therefore had no effect.
-    pub(crate) fn of_unsent(&self) -> Self {
+    pub(crate) fn for_unsent(&self) -> Self {
         let retry = match self.retry {
             RetryClass::MayHaveHappened => RetryClass::DidNotHappen,
             RetryClass::DidNotHappen | RetryClass::CannotWork => self.retry,
@@ -161,7 +161,7 @@ impl ClientError {
 
     /// Returns a copy of this error for an operation that was sent but got no response. That attempt may have been
     /// stored, whatever the result of the last attempt.
-    pub(crate) fn of_uncertain(&self) -> Self {
+    pub(crate) fn for_unknown_outcome(&self) -> Self {
         let mut error = self.clone().with_retry(RetryClass::MayHaveHappened);
         if self.retry != RetryClass::MayHaveHappened {
             error.message = format!(
@@ -173,9 +173,9 @@ impl ClientError {
     }
 
     /// Ranks how informative the error is. Connection failures rank lowest, then errors caused by another failure.
-    fn weight(&self) -> u8 {
+    fn informativeness(&self) -> u8 {
         match self.reason.as_str() {
-            _ if self.is_silence() => 0,
+            _ if self.is_connection_failure() => 0,
             reason::OUT_OF_ORDER | reason::UNKNOWN_PRODUCER | "EARLIER_UNKNOWN" | "OUTCOME_UNKNOWN" => 1,
             "NOT_LEADER" | "NOT_READY" | "NODE_SILENT" => 1,
             _ => 2,
@@ -186,9 +186,9 @@ impl ClientError {
     ///
     /// Keeps the more informative error, or the later one on a tie. If either attempt may have taken effect, the result
     /// is classified as `MayHaveHappened`.
-    pub(crate) fn after(self, earlier: Option<ClientError>) -> Self {
+    pub(crate) fn merge_earlier(self, earlier: Option<ClientError>) -> Self {
         let Some(earlier) = earlier else { return self };
-        let (chosen, other) = match earlier.weight() > self.weight() {
+        let (chosen, other) = match earlier.weight() > self.informativeness() {
             true => (earlier, self),
             false => (self, earlier),
         };
@@ -230,7 +230,7 @@ impl ClientError {
             reason: e.reason.clone(),
             retry,
             message: e.message.clone(),
-            leader: e.leader.clone().or_else(|| e.cluster.as_deref().map(uri_of)),
+            leader: e.leader.clone().or_else(|| e.cluster.as_deref().map(cluster_uri)),
             actual: e.actual_sequence,
             code,
         }
@@ -249,7 +249,7 @@ impl From<Status> for ClientError {
                     .and_then(|w| RetryClass::parse(w))
                     .unwrap_or(RetryClass::MayHaveHappened),
                 leader: (info.metadata.get("leader").filter(|l| !l.is_empty()).cloned())
-                    .or_else(|| info.metadata.get("cluster").map(|cluster| uri_of(cluster))),
+                    .or_else(|| info.metadata.get("cluster").map(|cluster| cluster_uri(cluster))),
                 actual: info.metadata.get("actual").and_then(|a| a.parse().ok()),
                 reason: info.reason,
                 message: status.message().to_owned(),
@@ -296,7 +296,7 @@ impl From<Status> for ClientError {
                     }
                 } else {
                     ClientError {
-                        reason: grpc_word(code).into(),
+                        reason: reason_for_code(code).into(),
                         ..base
                     }
                 }
@@ -313,7 +313,7 @@ impl From<Status> for ClientError {
             | Code::Unimplemented
             | Code::DataLoss
             | Code::Unauthenticated => ClientError {
-                reason: grpc_word(code).into(),
+                reason: reason_for_code(code).into(),
                 ..base
             },
         }
@@ -341,7 +341,7 @@ fn root_cause(e: &(dyn std::error::Error + 'static)) -> String {
 
 /// Returns the reason for a status that did not come from Mainstem. This is the name of the gRPC code, unless the
 /// client defines its own reason for that code.
-fn grpc_word(code: Code) -> &'static str {
+fn reason_for_code(code: Code) -> &'static str {
     if code == Code::DeadlineExceeded {
         reason::TIMED_OUT
     } else if code == Code::Unavailable {
@@ -358,10 +358,10 @@ mod tests {
     use tonic_types::ErrorDetails;
 
     use super::*;
-    use crate::connection::{Repeat, may_repeat};
+    use crate::connection::{Idempotency, should_retry};
 
     #[test]
-    fn the_servers_details_are_read() {
+    fn server_error_details_are_parsed() {
         let details = ErrorDetails::with_error_info(
             "EXPECTATION_FAILED",
             DOMAIN,
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_retry_word_is_taken_for_the_unknown_outcome() {
+    fn unrecognized_retry_class_means_unknown_outcome() {
         let details =
             ErrorDetails::with_error_info("X", DOMAIN, HashMap::from([("retry".to_owned(), "what".to_owned())]));
         let e = ClientError::from(Status::with_error_details(Code::Aborted, "", details));
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_errors_the_most_informative_is_returned() {
+    fn merge_keeps_most_informative_error() {
         let error = |reason: &str, code| ClientError::local(code, reason, "x");
         let no_quorum = || error("NO_QUORUM", Code::Unavailable);
         let refused = || error(reason::UNREACHABLE, Code::Unavailable);
@@ -412,7 +412,7 @@ mod tests {
             "OVERLOADED",
             "the later error wins a tie"
         );
-        let chosen = silent.after(Some(no_quorum()));
+        let chosen = silent.merge_earlier(Some(no_quorum()));
         assert_eq!(
             (chosen.reason.as_str(), chosen.retry),
             ("NO_QUORUM", RetryClass::MayHaveHappened)
@@ -421,7 +421,7 @@ mod tests {
 
     /// tonic reports an expired deadline as CANCELLED. A retry would give the next address the full timeout again.
     #[test]
-    fn an_expired_deadline_may_have_happened_and_is_the_end() {
+    fn expired_deadline_has_unknown_outcome_and_is_not_retried() {
         let expired_here = || Status::cancelled(tonic::TimeoutExpired(()).to_string());
         let expired_in_source = || Status::from_error(Box::new(tonic::TimeoutExpired(())));
         for status in [expired_here(), expired_in_source()] {
@@ -436,7 +436,7 @@ mod tests {
 
     /// HTTP/2 throttling is reported as RESOURCE_EXHAUSTED, but the server may have received the whole request.
     #[test]
-    fn a_publish_that_http2_slows_down_is_not_repeated() {
+    fn publish_throttled_by_http2_is_not_retried() {
         let theirs = ClientError::from(Status::resource_exhausted("h2 protocol error: ENHANCE_YOUR_CALM"));
         assert_eq!(theirs.retry, RetryClass::MayHaveHappened);
         assert!(!may_repeat(&theirs, Repeat::Unsafe));
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn statuses_of_others_are_classed_by_code() {
+    fn foreign_statuses_are_classified_by_code() {
         let of = |code| ClientError::from(Status::new(code, "x")).retry;
         assert_eq!(of(Code::DeadlineExceeded), RetryClass::MayHaveHappened);
         assert_eq!(of(Code::Unavailable), RetryClass::MayHaveHappened);

@@ -17,58 +17,58 @@ use super::error::ClientError;
 ///
 /// A request costs one quorum round trip regardless of its size, so normally only one is in flight. A call that has
 /// been queued for `QUEUE_DELAY_LIMIT` starts another request, which helps on high-latency connections.
-const UNDER_WAY_LATE: usize = 16;
-const WAIT_MAX: Duration = Duration::from_millis(10);
+const IN_FLIGHT_MAX: usize = 16;
+const QUEUE_DELAY_LIMIT: Duration = Duration::from_millis(10);
 /// Maximum number of times a sender task yields to let the callers of the previous request queue their next calls.
 const YIELDS_MAX: usize = 8;
 
-struct Waiting<Q, A> {
+struct QueuedCall<Q, A> {
     call: Q,
     bytes: usize,
     since: Instant,
-    answer: oneshot::Sender<Result<A, ClientError>>,
+    reply: oneshot::Sender<Result<A, ClientError>>,
 }
 
 struct Calls<Q, A> {
-    waiting: VecDeque<Waiting<Q, A>>,
-    under_way: usize,
+    waiting: VecDeque<QueuedCall<Q, A>>,
+    in_flight: usize,
 }
 
 impl<Q, A> Calls<Q, A> {
     /// Drops cancelled calls from the front of the queue. Otherwise they would pile up during an outage and be sent
     /// afterwards.
-    fn drop_given_up(&mut self) {
+    fn drop_cancelled(&mut self) {
         while self.waiting.front().is_some_and(|first| first.answer.is_closed()) {
             self.waiting.pop_front();
         }
     }
 
     /// Reserves an in-flight slot if one is free and `is_wanted` returns `true`.
-    fn begin(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
-        let may_send = self.under_way < UNDER_WAY_LATE && is_wanted(self);
-        self.under_way += usize::from(may_send);
+    fn try_reserve_slot(&mut self, is_wanted: impl FnOnce(&Self) -> bool) -> bool {
+        let may_send = self.in_flight < IN_FLIGHT_MAX && is_wanted(self);
+        self.in_flight += usize::from(may_send);
         may_send
     }
 }
 
 /// A queue that coalesces calls of type `Q` with results of type `A`.
-pub(crate) struct Gather<Q, A> {
+pub(crate) struct Coalescer<Q, A> {
     calls: Arc<Mutex<Calls<Q, A>>>,
     /// Maximum number of calls and bytes per request.
     limits: (usize, usize),
 }
 
-impl<Q, A> std::fmt::Debug for Gather<Q, A> {
+impl<Q, A> std::fmt::Debug for Coalescer<Q, A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Gather").finish_non_exhaustive()
     }
 }
 
-impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
+impl<Q: Send + 'static, A: Send + 'static> Coalescer<Q, A> {
     pub fn new(calls: usize, bytes: usize) -> Self {
         let none = Calls {
             waiting: VecDeque::new(),
-            under_way: 0,
+            in_flight: 0,
         };
         Self {
             calls: Arc::new(Mutex::new(none)),
@@ -90,20 +90,20 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
         let may_send = {
             let mut calls = self.calls.lock();
             calls.drop_given_up();
-            calls.waiting.push_back(Waiting {
+            calls.waiting.push_back(QueuedCall {
                 call,
                 bytes,
                 since,
-                answer,
+                reply: answer,
             });
             calls.begin(|calls| calls.under_way == 0)
         };
-        let lost = |_| ClientError::bad_answer("the request returned no result for this call");
+        let lost = |_| ClientError::bad_response("the request returned no result for this call");
         if !may_send {
-            if let Ok(answer) = tokio::time::timeout(WAIT_MAX, &mut answered).await {
+            if let Ok(answer) = tokio::time::timeout(QUEUE_DELAY_LIMIT, &mut answered).await {
                 return answer.map_err(lost)?;
             }
-            let has_waited = |first: &Waiting<Q, A>| first.since <= since;
+            let has_waited = |first: &QueuedCall<Q, A>| first.since <= since;
             let is_late = |calls: &Calls<Q, A>| calls.waiting.front().is_some_and(has_waited);
             if !self.calls.lock().begin(is_late) {
                 return answered.await.map_err(lost)?;
@@ -120,7 +120,7 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
                         break;
                     }
                 }
-                let Some((questions, answers)) = next(&calls, limits) else {
+                let Some((questions, answers)) = next_batch(&calls, limits) else {
                     return;
                 };
                 let results = Box::pin(send(questions)).await;
@@ -134,23 +134,23 @@ impl<Q: Send + 'static, A: Send + 'static> Gather<Q, A> {
     }
 }
 
-type Answers<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
+type Replies<A> = Vec<oneshot::Sender<Result<A, ClientError>>>;
 
 /// Dequeues the calls for the next request. If the queue is empty, releases the in-flight slot and returns `None`.
-fn next<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)) -> Option<(Vec<Q>, Answers<A>)> {
+fn next_batch<Q, A>(calls: &Mutex<Calls<Q, A>>, (calls_max, bytes_max): (usize, usize)) -> Option<(Vec<Q>, Replies<A>)> {
     let mut calls = calls.lock();
     let (mut together, mut bytes) = (Vec::new(), 0);
-    calls.drop_given_up();
+    calls.drop_cancelled();
     while let Some(first) = calls.waiting.front() {
         bytes += first.bytes;
         if !together.is_empty() && (together.len() >= calls_max || bytes > bytes_max) {
             break;
         }
         together.extend(calls.waiting.pop_front().map(|first| (first.call, first.answer)));
-        calls.drop_given_up();
+        calls.drop_cancelled();
     }
     if together.is_empty() {
-        calls.under_way -= 1;
+        calls.in_flight -= 1;
         return None;
     }
     Some(together.into_iter().unzip())
@@ -168,8 +168,8 @@ mod tests {
     const SLOW: usize = 99;
 
     #[tokio::test]
-    async fn a_call_that_was_given_up_before_its_turn_is_not_sent() {
-        let gather = Gather::new(4, 100);
+    async fn cancelled_call_is_not_sent() {
+        let gather = Coalescer::new(4, 100);
         let (sent, release) = (Arc::new(Mutex::new(Vec::new())), Arc::new(tokio::sync::Notify::new()));
         let call = |number: usize| {
             let (sent, release) = (sent.clone(), release.clone());
@@ -201,8 +201,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_go_together_while_others_are_under_way() {
-        let gather = Gather::new(4, 100);
+    async fn concurrent_calls_share_requests() {
+        let gather = Coalescer::new(4, 100);
         let sent = Arc::new(Mutex::new(Vec::new()));
         let call = async |number: usize, bytes: usize| {
             let sent = sent.clone();

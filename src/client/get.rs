@@ -4,13 +4,13 @@ use tonic::Code;
 
 use super::Client;
 use super::admin::{reads, required};
-use super::connection::Repeat;
+use super::connection::Idempotency;
 use super::error::ClientError;
 use super::message::StoredMessage;
 use crate::wire::v1;
 
 /// Maximum number of lookups in one `GetMany` request.
-const TOGETHER: usize = 1_000;
+const GET_MANY_MAX: usize = 1_000;
 
 impl Client {
     /// Returns the message selected by `by`. For a [local](Client::with_consistency) read, also returns the freshness
@@ -28,16 +28,16 @@ impl Client {
         };
         // A local read goes to any node.
         let about = (self.consistency != v1::Consistency::Local).then_some(stream);
-        let answer = self
+        let response = self
             .connection
-            .call_about(about, Repeat::Safe, async |c| {
+            .call_about(about, Idempotency::Safe, async |c| {
                 reads(c).get(self.request(request.clone())).await
             })
             .await?;
-        if let Some(leader) = &answer.leader {
+        if let Some(leader) = &response.leader {
             self.connection.follow(stream, leader);
         }
-        Ok((required(answer.message)?.into(), answer.freshness))
+        Ok((required(response.message)?.into(), response.freshness))
     }
 
     /// Returns the message with this sequence.
@@ -90,26 +90,26 @@ impl Client {
             let request = v1::GetManyRequest {
                 namespace: self.namespace(),
                 stream: stream.to_owned(),
-                messages: left.iter().take(TOGETHER).cloned().collect(),
+                messages: left.iter().take(GET_MANY_MAX).cloned().collect(),
                 consistency: self.consistency.into(),
             };
             let about = (self.consistency != v1::Consistency::Local).then_some(stream);
-            let answer = self
+            let response = self
                 .connection
-                .call_about(about, Repeat::Safe, async |c| {
+                .call_about(about, Idempotency::Safe, async |c| {
                     reads(c).get_many(self.request(request.clone())).await
                 })
                 .await?;
-            if let Some(leader) = &answer.leader {
+            if let Some(leader) = &response.leader {
                 self.connection.follow(stream, leader);
             }
-            if answer.results.is_empty() || answer.results.len() > left.len() {
-                return Err(ClientError::bad_answer(
+            if response.results.is_empty() || response.results.len() > left.len() {
+                return Err(ClientError::bad_response(
                     "the server returned an unexpected number of results",
                 ));
             }
-            left.drain(..answer.results.len());
-            for result in answer.results {
+            left.drain(..response.results.len());
+            for result in response.results {
                 found.push(match required(result.result)? {
                     v1::get_result::Result::Message(message) => Ok(message.into()),
                     v1::get_result::Result::Missing(missing) => {

@@ -17,21 +17,21 @@ pub use settings::BucketSettings;
 pub use watch::{Watch, WatchEvent, WatchFrom};
 
 use super::error::{ClientError, RetryClass, reason};
-use super::gather::Gather;
+use super::gather::Coalescer;
 use super::message::{Expect, Message, StoredMessage};
 use super::proto::get_request::By;
 use super::publisher::{Moment, PubAck};
 use super::reader::{Reader, Start};
-use super::repeat::Repeat;
+use super::repeat::Idempotency;
 use super::{Client, Purge, proto};
 use crate::model::instruction::{KV_OPERATION, MARKER_REASON, TTL, span_us};
 use crate::model::rollup::Rollup;
 
 const DELETED: &str = "DEL";
 /// Limits for coalescing concurrent calls into one request.
-const GETS_TOGETHER: usize = 1_000;
-const PUTS_TOGETHER: usize = 1_000;
-const PUT_BYTES_TOGETHER: usize = 1 << 20;
+const GET_BATCH_MAX: usize = 1_000;
+const PUT_BATCH_MAX: usize = 1_000;
+const PUT_BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// One revision of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,12 +80,12 @@ pub struct Bucket {
     prefix: String,
     ttl: Option<Duration>,
     /// Both queues are shared between clones.
-    gets: Arc<Gather<String, StoredMessage>>,
-    puts: Arc<Gather<Message, u64>>,
+    gets: Arc<Coalescer<String, StoredMessage>>,
+    puts: Arc<Coalescer<Message, u64>>,
 }
 
 /// Returns whether the message is a delete marker, written by a client or on expiry.
-fn is_removal(message: &StoredMessage) -> bool {
+fn is_delete_marker(message: &StoredMessage) -> bool {
     let mut headers = message.headers.iter();
     headers.any(|(name, _)| name == KV_OPERATION || name == MARKER_REASON)
 }
@@ -99,8 +99,8 @@ impl Client {
             stream: names::stream_of(name),
             prefix: names::prefix_of(name),
             ttl: None,
-            gets: Arc::new(Gather::new(GETS_TOGETHER, usize::MAX)),
-            puts: Arc::new(Gather::new(PUTS_TOGETHER, PUT_BYTES_TOGETHER)),
+            gets: Arc::new(Coalescer::new(GET_BATCH_MAX, usize::MAX)),
+            puts: Arc::new(Coalescer::new(PUT_BATCH_MAX, PUT_BATCH_BYTES_MAX)),
         }
     }
 }
@@ -124,7 +124,7 @@ impl Bucket {
     }
 
     /// Builds the message that stores a value.
-    fn value(&self, key: &str, value: impl Into<Bytes>) -> Message {
+    fn value_message(&self, key: &str, value: impl Into<Bytes>) -> Message {
         let message = Message::new(self.subject(key), value);
         match self.ttl {
             // Roll up the subject, so that an older value cannot reappear when this one expires.
@@ -138,7 +138,7 @@ impl Bucket {
     }
 
     fn entry(&self, message: StoredMessage) -> Entry {
-        let is_deleted = is_removal(&message);
+        let is_deleted = is_delete_marker(&message);
         let key = message.subject.strip_prefix(&self.prefix).unwrap_or(&message.subject);
         Entry {
             key: key.to_owned(),
@@ -198,7 +198,7 @@ impl Bucket {
 
     /// Sets the value of a key and returns the new revision.
     pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<u64, ClientError> {
-        self.write(key, self.value(key, value), None).await
+        self.write(key, self.value_message(key, value), None).await
     }
 
     /// Sets the value of a key that has no value. If the key has one, the call fails with an error for which
@@ -226,7 +226,7 @@ impl Bucket {
     /// Revision 0 means that neither a value nor a delete marker is retained. On a mismatch, [`ClientError::actual`]
     /// holds the current revision.
     pub async fn update(&self, key: &str, value: impl Into<Bytes>, revision: u64) -> Result<u64, ClientError> {
-        self.write(key, self.value(key, value), Some(revision)).await
+        self.write(key, self.value_message(key, value), Some(revision)).await
     }
 
     /// Deletes a key. If `revision` is given, the call fails unless that is the current revision.
@@ -251,7 +251,7 @@ impl Bucket {
         // The key has been deleted even if the purge of its history fails.
         purged
             .map(drop)
-            .map_err(|error| Repeat::ById.after_all(self.explain(error), true))
+            .map_err(|error| Idempotency::ById.final_error(self.explain(error), true))
     }
 
     async fn write(&self, key: &str, message: Message, revision: Option<u64>) -> Result<u64, ClientError> {
@@ -296,7 +296,7 @@ impl Bucket {
         let opened = reader.filter(self.subject(key)).stop_at_tail().open().await;
         let mut reader = opened.map_err(|error| self.explain(error))?;
         let mut entries = Vec::new();
-        while let Some(message) = next_kept(&mut reader).await.map_err(|error| self.explain(error))? {
+        while let Some(message) = next_retained(&mut reader).await.map_err(|error| self.explain(error))? {
             entries.push(self.entry(message));
         }
         Ok(entries)
@@ -312,8 +312,8 @@ fn revision_of(ack: Option<&PubAck>) -> u64 {
 }
 
 /// Returns whether the error may be specific to one call in a batch, so that the calls should be retried separately.
-fn is_of_one(error: &ClientError) -> bool {
-    !error.is_silence() && error.retry != RetryClass::DidNotHappen
+fn is_per_call_error(error: &ClientError) -> bool {
+    !error.is_connection_failure() && error.retry != RetryClass::DidNotHappen
 }
 
 async fn last_of_each(
@@ -330,7 +330,7 @@ async fn last_of_each(
     };
     match client.get_many(&stream, subjects.iter().map(last).collect()).await {
         Ok(found) => found,
-        Err(error) if is_of_one(&error) => {
+        Err(error) if is_per_call_error(&error) => {
             let alone = subjects
                 .iter()
                 .map(|subject| client.get_last_by_subject(&stream, subject));
@@ -342,14 +342,14 @@ async fn last_of_each(
 
 /// Publishes a batch of puts. Every message has an ID, so retries are safe.
 async fn publish_each(client: Client, stream: String, messages: Vec<Message>) -> Vec<Result<u64, ClientError>> {
-    let begun = Moment::now();
+    let first_sent = Moment::now();
     match client.publish(&stream, messages.clone(), None).await {
         Ok(acks) if acks.len() == messages.len() => acks.iter().map(|ack| Ok(revision_of(Some(ack)))).collect(),
-        Err(error) if messages.len() > 1 && is_of_one(&error) => {
+        Err(error) if messages.len() > 1 && is_per_call_error(&error) => {
             let may_have = error.retry == RetryClass::MayHaveHappened;
             let alone = messages.into_iter().map(async |message| {
-                let acks = client.publish_again(&stream, message, begun).await;
-                let acks = acks.map_err(|alone| Repeat::ById.after_all(alone, may_have))?;
+                let acks = client.republish(&stream, message, first_sent).await;
+                let acks = acks.map_err(|alone| Idempotency::ById.final_error(alone, may_have))?;
                 Ok(revision_of(acks.first()))
             });
             join_all(alone).await
@@ -363,7 +363,7 @@ async fn publish_each(client: Client, stream: String, messages: Vec<Message>) ->
 
 /// Returns the next message, ignoring gaps. A message that was deleted before it was read was overwritten or has
 /// expired, and a later message records that change.
-async fn next_kept(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientError> {
+async fn next_retained(reader: &mut Reader) -> Result<Option<StoredMessage>, ClientError> {
     loop {
         match reader.next().await {
             Err(error) if error.reason == reason::TRUNCATED => {}

@@ -104,7 +104,7 @@ pub struct Client {
     connection: Arc<Connection>,
     consistency: proto::Consistency,
     /// The stream ID that updates, deletions and purges are pinned to. See [`Client::meaning`].
-    meant: Option<Arc<str>>,
+    pinned_stream_id: Option<Arc<str>>,
 }
 
 impl Client {
@@ -121,7 +121,7 @@ impl Client {
         Ok(Client {
             connection: Connection::new(config.bounded())?,
             consistency: proto::Consistency::Linearizable,
-            meant: None,
+            pinned_stream_id: None,
         })
     }
 
@@ -139,7 +139,7 @@ impl Client {
     /// These calls fail if the name refers to a different stream by the time they run.
     pub fn meaning(&self, stream: &proto::Stream) -> Self {
         Client {
-            meant: Some(stream.stream_id.as_str().into()),
+            pinned_stream_id: Some(stream.stream_id.as_str().into()),
             ..self.clone()
         }
     }

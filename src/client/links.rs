@@ -2,7 +2,7 @@
 
 use super::Client;
 use super::admin::{request_id, required};
-use super::connection::{Channel, Repeat};
+use super::connection::{Channel, Idempotency};
 use super::error::ClientError;
 use crate::wire::v1;
 use crate::wire::v1::gateway_service_client::GatewayServiceClient;
@@ -27,14 +27,14 @@ impl Client {
         Ok(Client {
             connection: self.connection.by_link(name)?,
             consistency: self.consistency,
-            meant: None,
+            pinned_stream_id: None,
         })
     }
 
     /// Lists the links to other clusters, with their status on each node of this cluster.
     pub async fn remotes(&self) -> Result<v1::ListRemotesResponse, ClientError> {
         let call = async |c| gateway(c).list_remotes(self.request(v1::ListRemotesRequest {})).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Creates or updates the link to another cluster.
@@ -48,8 +48,8 @@ impl Client {
             request_id: request_id(),
         };
         let call = async |c| gateway(c).set_remote(self.request(request.clone())).await;
-        let answer = self.connection.call(Repeat::Safe, call).await?;
-        required(answer.remote)
+        let response = self.connection.call(Idempotency::Safe, call).await?;
+        required(response.remote)
     }
 
     /// Removes the link to another cluster.
@@ -59,7 +59,7 @@ impl Client {
             request_id: request_id(),
         };
         let call = async |c| gateway(c).remove_remote(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await.map(drop)
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
 
     /// Creates a local mirror of a stream in another cluster. The request ID is filled in.
@@ -70,7 +70,7 @@ impl Client {
             ..request
         };
         let call = async |c| gateway(c).create_mirror(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.mirror)
+        required(self.connection.call(Idempotency::Safe, call).await?.mirror)
     }
 
     /// Lists the streams that another cluster writes or used to write. If `name` is given, returns only that stream.
@@ -80,7 +80,7 @@ impl Client {
             name: name.unwrap_or_default().to_owned(),
         };
         let call = async |c| gateway(c).list_mirrors(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Promotes a mirror, making this cluster the writer of the stream. If `force` is set, the current writer is not
@@ -92,7 +92,7 @@ impl Client {
             force,
         };
         let call = async |c| gateway(c).promote_mirror(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Unsafe, call).await?.mirror)
+        required(self.connection.call(Idempotency::Unsafe, call).await?.mirror)
     }
 
     /// Makes a stream follow the cluster that was promoted in its place.
@@ -102,7 +102,7 @@ impl Client {
             name: name.to_owned(),
         };
         let call = async |c| gateway(c).rejoin_mirror(self.request(request.clone())).await;
-        self.connection.call(Repeat::Unsafe, call).await
+        self.connection.call(Idempotency::Unsafe, call).await
     }
 
     /// Converts a mirror into an independent stream.
@@ -112,6 +112,6 @@ impl Client {
             name: name.to_owned(),
         };
         let call = async |c| gateway(c).detach_mirror(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Unsafe, call).await?.mirror)
+        required(self.connection.call(Idempotency::Unsafe, call).await?.mirror)
     }
 }

@@ -13,10 +13,10 @@ use super::kv::{Bucket, Entry};
 /// Minimum lease duration.
 const LEASE_MIN: Duration = Duration::from_millis(500);
 /// Number of times per lease period that a waiting client polls the lock.
-const LOOKS: u32 = 20;
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const POLLS_PER_LEASE: u32 = 20;
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Number of renewals per lease period.
-const RENEWALS: u32 = 5;
+const RENEWALS_PER_LEASE: u32 = 5;
 
 /// A distributed lock, held until it is released, dropped or [lost](Lock::lost).
 ///
@@ -34,7 +34,7 @@ pub struct Lock {
     release: Option<oneshot::Sender<oneshot::Sender<Result<(), ClientError>>>>,
 }
 
-fn text(lease: Duration) -> Bytes {
+fn lock_value(lease: Duration) -> Bytes {
     format!("lease_ms={} by={:032x}", lease.as_millis(), rand::random::<u128>()).into()
 }
 
@@ -47,20 +47,20 @@ fn lease_of(entry: &Entry) -> Option<Duration> {
 impl Bucket {
     /// Waits until the lock is acquired. Other clients can acquire the lock once it has gone unrenewed for `lease`.
     pub async fn lock(&self, name: &str, lease: Duration) -> Result<Lock, ClientError> {
-        self.lock_by(name, lease, None).await?.ok_or_else(|| {
+        self.acquire(name, lease, None).await?.ok_or_else(|| {
             // Unreachable: without a deadline, `acquire` waits indefinitely.
-            ClientError::bad_answer("lock acquisition ended without a result")
+            ClientError::bad_response("lock acquisition ended without a result")
         })
     }
 
     /// Like [`lock`](Self::lock), but waits at most `wait`. Returns `None` if another client still holds the lock.
     pub async fn try_lock(&self, name: &str, lease: Duration, wait: Duration) -> Result<Option<Lock>, ClientError> {
-        self.lock_by(name, lease, Some(Instant::now() + wait)).await
+        self.acquire(name, lease, Some(Instant::now() + wait)).await
     }
 
-    async fn lock_by(&self, name: &str, lease: Duration, until: Option<Instant>) -> Result<Option<Lock>, ClientError> {
+    async fn acquire(&self, name: &str, lease: Duration, until: Option<Instant>) -> Result<Option<Lock>, ClientError> {
         let lease = lease.max(LEASE_MIN);
-        let mine = text(lease);
+        let mine = lock_value(lease);
         // The last observed revision, and when it was first observed.
         let mut seen: Option<(u64, Instant)> = None;
         loop {
@@ -98,7 +98,7 @@ impl Bucket {
             if until.is_some_and(|until| until <= now) {
                 return Ok(None);
             }
-            let next = now + (lease / LOOKS).min(LOOK_MAX);
+            let next = now + (lease / POLLS_PER_LEASE).min(POLL_INTERVAL_MAX);
             sleep_until(until.into_iter().chain(free_at).fold(next, Instant::min)).await;
         }
     }
@@ -106,15 +106,15 @@ impl Bucket {
     fn hold(&self, (name, mine, revision): (&str, Bytes, u64), lease: Duration, renewed: Instant) -> Lock {
         let (lose, lost) = watch::channel(false);
         let (release, released) = oneshot::channel();
-        let held = Held {
+        let held = LeaseKeeper {
             bucket: self.clone(),
             name: name.to_owned(),
-            mine,
+            value: mine,
             revision,
             lease,
             renewed,
         };
-        tokio::spawn(held.keep(lose, released));
+        tokio::spawn(held.run(lose, released));
         Lock {
             token: revision,
             lost,
@@ -123,23 +123,23 @@ impl Bucket {
     }
 }
 
-struct Held {
+struct LeaseKeeper {
     bucket: Bucket,
     name: String,
-    mine: Bytes,
+    value: Bytes,
     revision: u64,
     lease: Duration,
     /// When the last successful renewal was started. No other client can acquire the lock until one lease period later.
     renewed: Instant,
 }
 
-impl Held {
-    async fn keep(
+impl LeaseKeeper {
+    async fn run(
         mut self,
         lose: watch::Sender<bool>,
         mut released: oneshot::Receiver<oneshot::Sender<Result<(), ClientError>>>,
     ) {
-        let mut next = self.renewed + self.lease / RENEWALS;
+        let mut next = self.renewed + self.lease / RENEWALS_PER_LEASE;
         loop {
             tokio::select! {
                 done = &mut released => {
@@ -151,12 +151,12 @@ impl Held {
                 }
                 () = sleep_until(next) => {}
             }
-            let begun = Instant::now();
-            let over = self.renewed + self.lease * 2 / 3;
-            match timeout_at(over, self.renew()).await {
-                Ok(Ok(true)) => (self.renewed, next) = (begun, begun + self.lease / RENEWALS),
+            let started = Instant::now();
+            let deadline = self.renewed + self.lease * 2 / 3;
+            match timeout_at(deadline, self.renew()).await {
+                Ok(Ok(true)) => (self.renewed, next) = (started, started + self.lease / RENEWALS_PER_LEASE),
                 // Retry, because a leader election may finish in time.
-                Ok(Err(_)) if begun < over => next = begun + self.lease / LOOKS,
+                Ok(Err(_)) if started < deadline => next = started + self.lease / POLLS_PER_LEASE,
                 Ok(Ok(false) | Err(_)) | Err(_) => break,
             }
         }
@@ -166,7 +166,7 @@ impl Held {
     /// Renews the lease. Returns `false` if another client holds the lock.
     async fn renew(&mut self) -> Result<bool, ClientError> {
         loop {
-            match self.bucket.update(&self.name, self.mine.clone(), self.revision).await {
+            match self.bucket.update(&self.name, self.value.clone(), self.revision).await {
                 Ok(revision) => {
                     self.revision = revision;
                     return Ok(true);
@@ -175,7 +175,7 @@ impl Held {
                     // An earlier renewal may have been stored although its response was lost. Other clients measure the
                     // lease from that renewal, so renew again.
                     let now = self.bucket.last_entry(&self.name).await?;
-                    match now.filter(|now| now.value.as_ref() == Some(&self.mine)) {
+                    match now.filter(|now| now.value.as_ref() == Some(&self.value)) {
                         Some(now) => self.revision = now.revision,
                         None => return Ok(false),
                     }
@@ -221,10 +221,10 @@ impl Lock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{KeyFault, Peer};
+    use crate::testing::{KeyFault, MockServer};
 
     #[test]
-    fn a_lock_tells_its_lease() {
+    fn lease_is_parsed_from_lock_value() {
         let entry = |value: Option<Bytes>| Entry {
             key: "l".into(),
             value,
@@ -238,8 +238,8 @@ mod tests {
     }
     /// Other clients measure the lease from the write, so one of them may hold the lock when the response arrives.
     #[tokio::test]
-    async fn a_lock_whose_answer_came_late_is_renewed_before_it_counts() {
-        let peer = Peer::start(1).await;
+    async fn slow_acquisition_is_renewed_before_returning() {
+        let peer = MockServer::start(1).await;
         peer.state.lock().key.late = Duration::from_millis(800);
         let bucket = peer.client().bucket("b");
         let lock = bucket.lock("l", Duration::from_secs(1)).await.expect("it is free");
@@ -249,15 +249,15 @@ mod tests {
 
     /// A waiting client measures the lease from the last stored renewal.
     #[tokio::test]
-    async fn a_renewal_whose_answer_was_lost_counts_from_when_it_was_stored() {
-        let peer = Peer::start(1).await;
+    async fn lease_runs_from_renewal_whose_response_was_lost() {
+        let peer = MockServer::start(1).await;
         let lock = peer.client().bucket("b").lock("l", Duration::from_secs(3)).await;
         let (lock, begun) = (lock.expect("it is free"), Instant::now());
         // The first renewal is stored after 0.6 s.
-        peer.state.lock().key.fault = KeyFault::Mute;
+        peer.state.lock().key.fault = KeyFault::LoseResponses;
         sleep_until(begun + Duration::from_millis(1_750)).await;
         // The client discovers this after 1.9 s. No later renewal is stored.
-        peer.state.lock().key.fault = KeyFault::Full;
+        peer.state.lock().key.fault = KeyFault::DropWrites;
         let lost = timeout_at(begun + Duration::from_millis(3_300), lock.lost()).await;
         assert!(lost.is_ok(), "another client may have the lock from 3.6 s on");
     }

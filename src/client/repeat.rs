@@ -6,7 +6,7 @@ use super::error::{ClientError, RetryClass, reason};
 
 /// Whether a call with an unknown outcome can be retried safely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Repeat {
+pub(crate) enum Idempotency {
     /// The call is read-only, or the server deduplicates it.
     Safe,
     /// A publish whose messages all have IDs. Even after a permanent error, an earlier attempt whose response was lost
@@ -16,23 +16,23 @@ pub(crate) enum Repeat {
     Unsafe,
 }
 
-impl Repeat {
+impl Idempotency {
     pub(crate) fn is_safe(self) -> bool {
         match self {
-            Repeat::Safe | Repeat::ById => true,
-            Repeat::Unsafe => false,
+            Idempotency::Safe | Idempotency::ById => true,
+            Idempotency::Unsafe => false,
         }
     }
 
     /// Returns the error to report after the last attempt. If an earlier attempt may have taken effect, the retry class
     /// is adjusted to say so.
-    pub(crate) fn after_all(self, error: ClientError, may_have: bool) -> ClientError {
+    pub(crate) fn final_error(self, error: ClientError, may_have_happened: bool) -> ClientError {
         let denies = match error.retry {
             RetryClass::DidNotHappen => true,
-            RetryClass::CannotWork => self == Repeat::ById,
+            RetryClass::CannotWork => self == Idempotency::ById,
             RetryClass::MayHaveHappened => false,
         };
-        match may_have && denies {
+        match may_have_happened && denies {
             true => error.with_retry(RetryClass::MayHaveHappened),
             false => error,
         }
@@ -40,7 +40,7 @@ impl Repeat {
 }
 
 /// Returns whether a failed call should be retried automatically.
-pub(crate) fn may_repeat(error: &ClientError, repeat: Repeat) -> bool {
+pub(crate) fn should_retry(error: &ClientError, repeat: Idempotency) -> bool {
     match error.retry {
         RetryClass::CannotWork => false,
         RetryClass::DidNotHappen => {

@@ -26,7 +26,7 @@ use crate::wire::v1::server_service_server::{ServerService, ServerServiceServer}
 use crate::wire::v1::{publish_session_request as pub_in, publish_session_response as pub_out};
 use crate::wire::v1::{read_session_request as read_in, read_session_response as read_out};
 
-pub(crate) use one_key::{KeyFault, OneKey};
+pub(crate) use one_key::{KeyFault, MockKey};
 
 type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -35,13 +35,13 @@ type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub(crate) enum Fault {
     None,
     /// Returns this error without storing the batch or consuming its producer sequence.
-    Refuse {
+    Fail {
         reason: &'static str,
         code: Code,
         retry: v1::RetryClass,
     },
     /// Like `Fail`, and then breaks the session.
-    RefuseAndBreak {
+    FailAndBreak {
         reason: &'static str,
         code: Code,
         retry: v1::RetryClass,
@@ -57,9 +57,9 @@ pub(crate) enum Fault {
     /// Sends a go-away frame, then stores and acknowledges the batch.
     GoAway,
     /// Stores the batch but reports an unknown outcome.
-    StoreAndDoubt,
+    StoreWithUnknownOutcome,
     /// Never responds.
-    Silence,
+    NoResponse,
 }
 
 #[derive(Debug, Default)]
@@ -81,19 +81,19 @@ pub(crate) struct State {
     pub(crate) break_reads_after: Option<usize>,
     pub(crate) stop_reads_for_credit: u64,
     /// Number of read sessions to reject as temporarily unavailable.
-    pub(crate) refuse_reads: u32,
+    pub(crate) reject_reads: u32,
     /// Advertised addresses of the other nodes.
     pub(crate) others: Vec<String>,
     pub(crate) cluster: String,
     /// Acknowledge without checking or storing.
-    pub(crate) forget: bool,
+    pub(crate) discard_batches: bool,
     /// The stream's subjects and limits, as reported to clients.
     pub(crate) spec: v1::StreamSpec,
     /// Messages on this subject are rejected, regardless of `spec`.
     pub(crate) unfit: Option<&'static str>,
     /// Remaining capacity, in messages.
-    pub(crate) room: Option<u32>,
-    pub(crate) key: OneKey,
+    pub(crate) capacity: Option<u32>,
+    pub(crate) key: MockKey,
 }
 
 #[derive(Debug, Clone)]
@@ -106,24 +106,24 @@ pub(crate) struct StoredBatch {
 #[derive(Debug, Default)]
 struct Producer {
     last: u64,
-    answers: HashMap<u64, (Bytes, pub_out::Frame)>,
+    responses: HashMap<u64, (Bytes, pub_out::Frame)>,
 }
 
 /// A running mock server. It stops when dropped.
 #[derive(Debug)]
-pub(crate) struct Peer {
+pub(crate) struct MockServer {
     pub(crate) address: SocketAddr,
     pub(crate) state: Arc<Mutex<State>>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for Peer {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Peer {
+impl MockServer {
     pub(crate) async fn start(shards: u32) -> Self {
         let state = Arc::new(Mutex::new(State {
             shards: vec![Vec::new(); shards as usize],
@@ -145,7 +145,7 @@ impl Peer {
             .add_service(ServerServiceServer::new(service))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let task = tokio::spawn(async move { server.await.expect("serves") });
-        Peer { address, state, task }
+        MockServer { address, state, task }
     }
 
     pub(crate) fn client(&self) -> super::Client {
@@ -177,10 +177,10 @@ struct Service {
     shards: u32,
 }
 
-enum Turn {
-    Answer(pub_out::Frame),
-    Away(pub_out::Frame),
-    Last(pub_out::Frame),
+enum Reaction {
+    Respond(pub_out::Frame),
+    GoAwayThenRespond(pub_out::Frame),
+    RespondThenBreak(pub_out::Frame),
     Break,
     Nothing,
 }
@@ -199,7 +199,7 @@ impl State {
 
     /// Handles a batch as the real server does. Each sequence is applied once, an identical retry gets the original
     /// response, and a gap is rejected.
-    fn take(&mut self, producer: (u64, u64), batch: v1::PublishBatch) -> Turn {
+    fn handle_batch(&mut self, producer: (u64, u64), batch: v1::PublishBatch) -> Reaction {
         self.batches += 1;
         let fault = self.faults.pop_front().unwrap_or(Fault::None);
         let sequence = batch.producer_sequence;
@@ -216,30 +216,30 @@ impl State {
         };
         if self.is_fenced(producer) {
             let code = Code::FailedPrecondition;
-            return Turn::Answer(error("PRODUCER_FENCED", code, v1::RetryClass::CannotWork));
+            return Reaction::Respond(error("PRODUCER_FENCED", code, v1::RetryClass::CannotWork));
         }
         if sequence != 1 && !self.producers.contains_key(&(producer.0, producer.1, batch.shard)) {
             let code = Code::FailedPrecondition;
-            return Turn::Answer(error("UNKNOWN_PRODUCER", code, v1::RetryClass::MayHaveHappened));
+            return Reaction::Respond(error("UNKNOWN_PRODUCER", code, v1::RetryClass::MayHaveHappened));
         }
         let known = self.producers.entry((producer.0, producer.1, batch.shard)).or_default();
         match fault {
-            Fault::Break => return Turn::Break,
-            Fault::Silence => return Turn::Nothing,
-            Fault::Refuse { reason, code, retry } => return Turn::Answer(error(reason, code, retry)),
-            Fault::RefuseAndBreak { reason, code, retry } => return Turn::Last(error(reason, code, retry)),
-            Fault::None | Fault::Reject { .. } | Fault::StoreAndBreak | Fault::GoAway | Fault::StoreAndDoubt => {}
+            Fault::Break => return Reaction::Break,
+            Fault::NoResponse => return Reaction::Nothing,
+            Fault::Fail { reason, code, retry } => return Reaction::Respond(error(reason, code, retry)),
+            Fault::FailAndBreak { reason, code, retry } => return Reaction::RespondThenBreak(error(reason, code, retry)),
+            Fault::None | Fault::Reject { .. } | Fault::StoreAndBreak | Fault::GoAway | Fault::StoreWithUnknownOutcome => {}
         }
         if sequence <= known.last {
             let (bytes, answer) = known.answers.get(&sequence).expect("responses are cached");
             let code = Code::FailedPrecondition;
-            return Turn::Answer(match *bytes == batch.batch {
+            return Reaction::Respond(match *bytes == batch.batch {
                 true => answer.clone(),
                 false => error("PRODUCER_SEQUENCE_REUSED", code, v1::RetryClass::CannotWork),
             });
         }
         if sequence != known.last + 1 {
-            return Turn::Answer(error(
+            return Reaction::Respond(error(
                 "OUT_OF_ORDER",
                 Code::FailedPrecondition,
                 v1::RetryClass::DidNotHappen,
@@ -255,11 +255,11 @@ impl State {
             if let pub_out::Frame::Error(error) = &mut answer {
                 error.records = records;
             }
-            return Turn::Answer(answer);
+            return Reaction::Respond(answer);
         }
-        if self.room.is_some_and(|room| room < view.len()) {
+        if self.capacity.is_some_and(|room| room < view.len()) {
             let code = Code::ResourceExhausted;
-            return Turn::Answer(error("STREAM_FULL", code, v1::RetryClass::DidNotHappen));
+            return Reaction::Respond(error("STREAM_FULL", code, v1::RetryClass::DidNotHappen));
         }
         let fault = match records.is_empty() {
             true => fault,
@@ -271,17 +271,17 @@ impl State {
         if let Fault::Reject { reason } = fault {
             let answer = error(reason, Code::FailedPrecondition, v1::RetryClass::CannotWork);
             known.answers.insert(sequence, (batch.batch.clone(), answer.clone()));
-            return Turn::Answer(answer);
+            return Reaction::Respond(answer);
         }
-        if self.forget {
+        if self.discard_batches {
             let ack = v1::BatchAck {
                 shard: batch.shard,
                 producer_sequence: sequence,
                 ..v1::BatchAck::default()
             };
-            return Turn::Answer(pub_out::Frame::Ack(ack));
+            return Reaction::Respond(pub_out::Frame::Ack(ack));
         }
-        if let Some(room) = &mut self.room {
+        if let Some(room) = &mut self.capacity {
             *room -= view.len();
         }
         let stored = &mut self.shards[batch.shard as usize];
@@ -307,9 +307,9 @@ impl State {
         });
         known.answers.insert(sequence, (batch.batch.clone(), again));
         match fault {
-            Fault::StoreAndBreak => Turn::Break,
-            Fault::GoAway => Turn::Away(pub_out::Frame::Ack(ack)),
-            Fault::StoreAndDoubt => Turn::Answer(error(
+            Fault::StoreAndBreak => Reaction::Break,
+            Fault::GoAway => Reaction::GoAwayThenRespond(pub_out::Frame::Ack(ack)),
+            Fault::StoreWithUnknownOutcome => Reaction::Respond(error(
                 "TIMED_OUT",
                 Code::DeadlineExceeded,
                 v1::RetryClass::MayHaveHappened,
@@ -317,9 +317,9 @@ impl State {
             Fault::None
             | Fault::Reject { .. }
             | Fault::Break
-            | Fault::Silence
-            | Fault::Refuse { .. }
-            | Fault::RefuseAndBreak { .. } => Turn::Answer(pub_out::Frame::Ack(ack)),
+            | Fault::NoResponse
+            | Fault::Fail { .. }
+            | Fault::FailAndBreak { .. } => Reaction::Respond(pub_out::Frame::Ack(ack)),
         }
     }
 }
@@ -406,8 +406,8 @@ impl PublishService for Service {
             {
                 let turn = state.lock().take(producer, batch);
                 let sent = match turn {
-                    Turn::Answer(frame) => sender.send(answer(frame)).await,
-                    Turn::Away(frame) => {
+                    Reaction::Respond(frame) => sender.send(answer(frame)).await,
+                    Reaction::GoAwayThenRespond(frame) => {
                         let away = v1::PublishGoAway {
                             reason: "drain".to_owned(),
                             addresses: vec![],
@@ -415,13 +415,13 @@ impl PublishService for Service {
                         let _ = sender.send(answer(pub_out::Frame::GoAway(away))).await;
                         sender.send(answer(frame)).await
                     }
-                    Turn::Last(frame) => {
+                    Reaction::RespondThenBreak(frame) => {
                         let _ = sender.send(answer(frame)).await;
                         let _ = sender.send(Err(Status::unavailable("broken on request"))).await;
                         return;
                     }
-                    Turn::Nothing => Ok(()),
-                    Turn::Break => {
+                    Reaction::Nothing => Ok(()),
+                    Reaction::Break => {
                         let _ = sender.send(Err(Status::unavailable("broken on request"))).await;
                         return;
                     }

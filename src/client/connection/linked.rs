@@ -8,7 +8,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Response, Status};
 
 use super::strangers::Destination;
-use super::{Channel, Connection, LEADERS_MAX, LEARN_EVERY, Repeat};
+use super::{Channel, Connection, LEADERS_MAX, DISCOVERY_INTERVAL, Idempotency};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{LINKED_CLUSTERS, v1};
@@ -17,11 +17,11 @@ impl Connection {
     /// Fails if this connection targets a linked cluster and the server at `index` does not support forwarding.
     pub(super) async fn check_forwarding(&self, index: usize) -> Result<(), ClientError> {
         let address = self.address(index);
-        let is_recent = |at: Instant| at.elapsed() < LEARN_EVERY;
+        let is_recent = |at: Instant| at.elapsed() < DISCOVERY_INTERVAL;
         if self.linked.is_none() || address.verified.lock().is_some_and(is_recent) {
             return Ok(());
         }
-        let channel = InterceptedService::new(self.config.channel(&address.name)?, Destination::here());
+        let channel = InterceptedService::new(self.config.channel(&address.name)?, Destination::direct());
         let info = ServerServiceClient::new(channel)
             .get_server_info(v1::GetServerInfoRequest {})
             .await
@@ -42,42 +42,42 @@ impl Connection {
     /// a redirect to a linked cluster.
     ///
     /// Administrative calls must not use this, because a redirect could make them delete data in another region.
-    pub(crate) async fn call_about<T, F, Fut>(
+    pub(crate) async fn call_for_stream<T, F, Fut>(
         &self,
         stream: Option<&str>,
-        repeat: Repeat,
+        repeat: Idempotency,
         mut f: F,
     ) -> Result<T, ClientError>
     where
         F: FnMut(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let known = stream.and_then(|stream| self.elsewhere.lock().get(stream).cloned());
+        let known = stream.and_then(|stream| self.remote_streams.lock().get(stream).cloned());
         if let Some(other) = known {
             match other.call_here(stream, repeat, &mut f).await {
                 // The stream may have moved again.
-                Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_elsewhere(stream)),
+                Err(error) if error.retry != RetryClass::MayHaveHappened => drop(self.forget_remote_stream(stream)),
                 answer => return answer,
             }
         }
-        let error = match self.call_here(stream, repeat, &mut f).await {
+        let error = match self.call_with_retries(stream, repeat, &mut f).await {
             Err(error) if error.cluster().is_some() => error,
             answer => return answer,
         };
-        let Some(other) = self.toward(&error) else {
+        let Some(other) = self.redirect_target(&error) else {
             return Err(error);
         };
         // A local attempt may have been stored before the region failover.
         let may_have = error.retry == RetryClass::MayHaveHappened;
-        let after_all = |error| repeat.after_all(error, may_have);
+        let after_all = |error| repeat.final_error(error, may_have);
         let answer = other.call_here(stream, repeat, &mut f).await;
         let has_moved = |error: &ClientError| error.cluster().is_some() && error.retry != RetryClass::MayHaveHappened;
         if answer.as_ref().is_err_and(has_moved) {
             // Another failover has happened in the meantime, most likely back to this cluster.
-            return self.call_here(stream, repeat, &mut f).await.map_err(after_all);
+            return self.call_with_retries(stream, repeat, &mut f).await.map_err(after_all);
         }
         if let Some(stream) = stream.filter(|_| answer.is_ok()) {
-            let mut elsewhere = self.elsewhere.lock();
+            let mut elsewhere = self.remote_streams.lock();
             if elsewhere.len() >= LEADERS_MAX {
                 elsewhere.clear();
             }
@@ -86,14 +86,14 @@ impl Connection {
         answer.map_err(after_all)
     }
 
-    fn forget_elsewhere(&self, stream: Option<&str>) -> Option<Arc<Connection>> {
-        self.elsewhere.lock().remove(stream?)
+    fn forget_remote_stream(&self, stream: Option<&str>) -> Option<Arc<Connection>> {
+        self.remote_streams.lock().remove(stream?)
     }
 
     /// Returns a connection to the linked cluster named in `error`.
-    pub(crate) fn toward(&self, error: &ClientError) -> Option<Arc<Connection>> {
+    pub(crate) fn redirect_target(&self, error: &ClientError) -> Option<Arc<Connection>> {
         let cluster = error.cluster()?;
         tracing::debug!(cluster, "following a redirect to a linked cluster");
-        self.by_link(cluster).ok()
+        self.via_link(cluster).ok()
     }
 }

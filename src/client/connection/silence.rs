@@ -16,43 +16,43 @@ use crate::wire::v1;
 use crate::wire::v1::server_service_client::ServerServiceClient;
 
 /// How long a retryable call waits before probing the server. The probe has the same timeout.
-pub(crate) const SILENT: Duration = Duration::from_secs(1);
+pub(crate) const CALL_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// Probe delay for calls known to be slow, and for publish sessions with unacknowledged batches. Together with the
 /// probe timeout, it exceeds brief stalls of the leader, such as a live VM migration.
-pub(crate) const SILENT_AT_WORK: Duration = Duration::from_secs(4);
+pub(crate) const BUSY_PROBE_DELAY: Duration = Duration::from_secs(4);
 /// Probe delay for read sessions, which receive a heartbeat every 5 s.
-pub(crate) const SILENT_READER: Duration = Duration::from_secs(6);
+pub(crate) const READER_PROBE_DELAY: Duration = Duration::from_secs(6);
 /// A read session that receives no frame for this long is considered stalled, for example on a hung disk, even if its
 /// server responds to probes.
-pub(crate) const STUCK: Duration = Duration::from_secs(30);
+pub(crate) const SESSION_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a busy server may take to respond to a probe.
-const ANSWER: Duration = Duration::from_secs(3);
+const BUSY_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns whether the server responds to a probe on this connection.
-async fn answers(channel: Channel, time: Duration) -> bool {
+async fn is_responsive(channel: Channel, time: Duration) -> bool {
     let mut client = ServerServiceClient::new(channel);
     let request = client.get_server_info(v1::GetServerInfoRequest {});
     tokio::time::timeout(time, request).await.is_ok()
 }
 
-fn silent(time: Duration) -> Status {
+fn unresponsive(time: Duration) -> Status {
     Status::unavailable(format!("the server did not respond within {time:?}"))
 }
 
 /// Returns the error for a read session that exceeded [`SESSION_STALL_TIMEOUT`].
-pub(crate) fn stuck() -> Status {
+pub(crate) fn session_stalled() -> Status {
     Status::unavailable(format!(
         "the server is reachable, but the session has received nothing for {STUCK:?}"
     ))
 }
 
 /// Runs a call, aborting it early if the server fails a probe so that another server can be tried.
-pub(super) async fn unless_silent<T>(
+pub(super) async fn with_liveness_check<T>(
     channel: Channel,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<Response<T>, Status> {
     tokio::pin!(call);
-    let (mut timeout, mut time) = (SILENT, SILENT);
+    let (mut timeout, mut time) = (CALL_PROBE_DELAY, CALL_PROBE_DELAY);
     loop {
         if let Ok(answer) = tokio::time::timeout(timeout, &mut call).await {
             return answer;
@@ -60,12 +60,12 @@ pub(super) async fn unless_silent<T>(
         tokio::select! {
             biased;
             answer = &mut call => return answer,
-            is_there = answers(channel.clone(), time) => if !is_there {
-                return Err(silent(timeout + time));
+            is_there = is_responsive(channel.clone(), time) => if !is_there {
+                return Err(unresponsive(timeout + time));
             }
         }
         // The server is alive, so the call is merely slow.
-        (timeout, time) = (SILENT_AT_WORK, ANSWER);
+        (timeout, time) = (BUSY_PROBE_DELAY, BUSY_PROBE_TIMEOUT);
     }
 }
 
@@ -74,14 +74,14 @@ pub(crate) struct Inbox<T> {
     frames: Streaming<T>,
     channel: Channel,
     /// When the wait for the next frame started.
-    due: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// The probe in flight, which yields whether the server responded.
-    look: Option<JoinHandle<bool>>,
+    probe: Option<JoinHandle<bool>>,
 }
 
 impl<T> fmt::Debug for Inbox<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").field("due", &self.due).finish_non_exhaustive()
+        f.debug_struct("Inbox").field("due", &self.waiting_since).finish_non_exhaustive()
     }
 }
 
@@ -91,8 +91,8 @@ impl<T: Send + 'static> Inbox<T> {
         Self {
             frames,
             channel,
-            due: None,
-            look: None,
+            waiting_since: None,
+            probe: None,
         }
     }
 
@@ -100,15 +100,15 @@ impl<T: Send + 'static> Inbox<T> {
     /// probed. This method is cancel safe.
     pub(crate) async fn message(&mut self, timeout: Option<Duration>) -> Result<Option<T>, Status> {
         let Some(timeout) = timeout else {
-            (self.due, self.look) = (None, None);
+            (self.waiting_since, self.probe) = (None, None);
             return self.frames.message().await;
         };
         loop {
-            let due = *self.due.get_or_insert_with(Instant::now) + timeout;
-            let look = &mut self.look;
-            let is_looking = look.is_some();
-            let looked = async {
-                match look {
+            let due = *self.waiting_since.get_or_insert_with(Instant::now) + timeout;
+            let probe = &mut self.probe;
+            let is_probing = probe.is_some();
+            let probe_result = async {
+                match probe {
                     Some(look) => look.await,
                     None => std::future::pending().await,
                 }
@@ -116,17 +116,17 @@ impl<T: Send + 'static> Inbox<T> {
             tokio::select! {
                 biased;
                 frame = self.frames.message() => {
-                    (self.due, self.look) = (None, None);
+                    (self.waiting_since, self.probe) = (None, None);
                     return frame;
                 }
-                is_there = looked => {
-                    (self.due, self.look) = (None, None);
+                is_there = probe_result => {
+                    (self.waiting_since, self.probe) = (None, None);
                     if !is_there.unwrap_or(false) {
-                        return Err(silent(timeout + ANSWER));
+                        return Err(unresponsive(timeout + BUSY_PROBE_TIMEOUT));
                     }
                 }
-                () = tokio::time::sleep_until(due), if !is_looking => {
-                    self.look = Some(tokio::spawn(answers(self.channel.clone(), ANSWER)));
+                () = tokio::time::sleep_until(due), if !is_probing => {
+                    self.probe = Some(tokio::spawn(is_responsive(self.channel.clone(), BUSY_PROBE_TIMEOUT)));
                 }
             }
         }

@@ -11,7 +11,7 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Code, Request, Status, transport};
 
-use super::{Connection, LEARN_EVERY, LOOK};
+use super::{Connection, DISCOVERY_INTERVAL, PROBE_TIMEOUT};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::server_service_client::ServerServiceClient;
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, v1};
@@ -30,7 +30,7 @@ pub(crate) struct Destination {
 
 impl Destination {
     /// Addresses whichever server is at the other end, without forwarding or a cluster check.
-    pub(super) fn here() -> Self {
+    pub(super) fn direct() -> Self {
         Self {
             cluster_id: None,
             linked: None,
@@ -52,14 +52,14 @@ impl Interceptor for Destination {
 
 impl Connection {
     /// Returns whether the address was configured. Configured addresses are trusted without verification.
-    fn was_given(&self, index: usize) -> bool {
+    fn is_configured(&self, index: usize) -> bool {
         index < self.config.addresses.len()
     }
 
     pub(super) fn destination(&self, index: usize) -> Destination {
-        let cluster = match self.was_given(index) {
+        let cluster = match self.is_configured(index) {
             true => None,
-            false => Some(self.learned.lock().cluster.clone()).filter(|cluster| !cluster.is_empty()),
+            false => Some(self.discovery.lock().cluster.clone()).filter(|cluster| !cluster.is_empty()),
         };
         Destination {
             cluster_id: cluster.and_then(|cluster| cluster.parse().ok()),
@@ -68,13 +68,13 @@ impl Connection {
     }
 
     /// Returns whether `info`, received from the server at `index`, shows that it belongs to the cluster.
-    pub(super) fn is_known(&self, index: usize, info: &v1::GetServerInfoResponse) -> bool {
+    pub(super) fn verify_cluster(&self, index: usize, info: &v1::GetServerInfoResponse) -> bool {
         if info.cluster_id.is_empty() {
             // The server has just started and does not know its cluster yet.
             return true;
         }
-        let mut learned = self.learned.lock();
-        if self.was_given(index) {
+        let mut learned = self.discovery.lock();
+        if self.is_configured(index) {
             learned.cluster.clone_from(&info.cluster_id);
         }
         let is_known = learned.cluster.is_empty() || learned.cluster == info.cluster_id;
@@ -86,21 +86,21 @@ impl Connection {
     }
 
     /// Updates the node list from `info` if it describes this client's cluster.
-    pub(crate) fn take_info(&self, info: &v1::GetServerInfoResponse) {
-        if self.learned.lock().cluster == info.cluster_id {
-            self.take_nodes(&info.nodes);
+    pub(crate) fn apply_server_info(&self, info: &v1::GetServerInfoResponse) {
+        if self.discovery.lock().cluster == info.cluster_id {
+            self.set_nodes(&info.nodes);
         }
     }
 
-    async fn is_stranger(&self, index: usize, channel: &Channel) -> bool {
-        let is_recent = |at: Instant| at.elapsed() < LEARN_EVERY;
-        if self.was_given(index) || self.address(index).verified.lock().is_some_and(is_recent) {
+    async fn is_foreign(&self, index: usize, channel: &Channel) -> bool {
+        let is_recent = |at: Instant| at.elapsed() < DISCOVERY_INTERVAL;
+        if self.is_configured(index) || self.address(index).verified.lock().is_some_and(is_recent) {
             return false;
         }
         let mut client = ServerServiceClient::new(channel.clone());
         let request = client.get_server_info(v1::GetServerInfoRequest {});
-        match tokio::time::timeout(LOOK, request).await {
-            Ok(Ok(answer)) => !self.is_known(index, answer.get_ref()),
+        match tokio::time::timeout(PROBE_TIMEOUT, request).await {
+            Ok(Ok(answer)) => !self.verify_cluster(index, answer.get_ref()),
             // An unrelated service may not implement this method at all.
             Ok(Err(status)) => {
                 let error = ClientError::from(status);
@@ -110,7 +110,7 @@ impl Connection {
         }
     }
 
-    fn stranger(&self, index: usize) -> ClientError {
+    fn foreign_server_error(&self, index: usize) -> ClientError {
         let message = format!(
             "the server at {} does not belong to this cluster",
             self.address(index).name
@@ -119,25 +119,25 @@ impl Connection {
     }
 
     /// Replaces a permanent error with the retryable `NOT_THIS_CLUSTER` if it came from a foreign server.
-    pub(crate) async fn suspect(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
-        match error.retry == RetryClass::CannotWork && self.is_stranger(index, channel).await {
-            true => self.stranger(index),
+    pub(crate) async fn verify_error(&self, index: usize, channel: &Channel, error: ClientError) -> ClientError {
+        match error.retry == RetryClass::CannotWork && self.is_foreign(index, channel).await {
+            true => self.foreign_server_error(index),
             false => error,
         }
     }
 
     /// Like [`verify_error`](Self::verify_error) for the result of opening a session, which is also verified on
     /// success.
-    pub(crate) async fn vet<T>(
+    pub(crate) async fn verify_session<T>(
         &self,
         index: usize,
         channel: &Channel,
         opened: Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         match opened {
-            Ok(_) if self.is_stranger(index, channel).await => Err(self.stranger(index)),
+            Ok(_) if self.is_foreign(index, channel).await => Err(self.foreign_server_error(index)),
             Ok(opened) => Ok(opened),
-            Err(error) => Err(self.suspect(index, channel, error).await),
+            Err(error) => Err(self.verify_error(index, channel, error).await),
         }
     }
 }
@@ -147,15 +147,15 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::Message;
-    use crate::testing::{Fault, Peer};
+    use crate::testing::{Fault, MockServer};
 
     /// The cluster advertises an address that leads to a different server from the client's network.
     #[tokio::test]
-    async fn nothing_is_published_to_strangers_or_read_from_them() {
-        for refuses in [None, Some((Code::Unimplemented, "no such service"))] {
-            let (own, other) = (Peer::start(1).await, Peer::start(1).await);
+    async fn foreign_servers_are_not_used() {
+        for rejection in [None, Some((Code::Unimplemented, "no such service"))] {
+            let (own, other) = (MockServer::start(1).await, MockServer::start(1).await);
             other.state.lock().cluster = "other".to_owned();
-            other.state.lock().refuse_open = refuses;
+            other.state.lock().refuse_open = rejection;
             {
                 let mut state = own.state.lock();
                 state.cluster = "own".to_owned();

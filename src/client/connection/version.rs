@@ -12,7 +12,7 @@ use crate::wire::{VERSION_2, v1};
 
 impl Connection {
     /// Fails if the server does not support cluster version 2. Otherwise returns whether that version is active.
-    pub(crate) async fn needs_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
+    pub(crate) async fn require_version_2(&self, channel: &Channel, what: &str) -> Result<bool, Status> {
         let mut request = tonic::Request::new(v1::GetServerInfoRequest {});
         request.set_timeout(self.config.call_timeout);
         let mut server = ServerServiceClient::new(channel.clone());
@@ -29,8 +29,8 @@ impl Connection {
 
     /// Like [`require_version_2`](Self::require_version_2), but skips the check once version 2 is known to be active.
     /// Used for publishes, which are frequent.
-    pub(crate) async fn publish_needs_version_2(&self, channel: &Channel, what: &str) -> Result<(), Status> {
-        if !self.has_version_2.load(Ordering::Relaxed) && self.needs_version_2(channel, what).await? {
+    pub(crate) async fn require_version_2_cached(&self, channel: &Channel, what: &str) -> Result<(), Status> {
+        if !self.has_version_2.load(Ordering::Relaxed) && self.require_version_2(channel, what).await? {
             self.has_version_2.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -39,28 +39,28 @@ impl Connection {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::Peer;
+    use crate::testing::MockServer;
     use crate::{Expectations, Message, RetryClass, proto};
 
     /// The mock server reports no features, like a version 1 server.
     #[tokio::test]
-    async fn an_old_server_is_not_asked_for_what_it_would_misread() {
-        let peer = Peer::start(1).await;
+    async fn version_2_requests_are_not_sent_to_old_server() {
+        let peer = MockServer::start(1).await;
         let mut client = peer.client();
-        client.meant = Some("its id".into());
+        client.pinned_stream_id = Some("its id".into());
         let queue = proto::StreamSpec {
             name: "q".into(),
             retention: proto::RetentionPolicy::WorkQueue.into(),
             ..proto::StreamSpec::default()
         };
         let atomic = client.publish_atomic("s", vec![Message::new("s", "1")], Expectations::new());
-        for refused in [
+        for result in [
             client.delete_message("s", 0, 1).await.map(drop),
             client.create_stream(queue).await.map(drop),
             atomic.await.map(drop),
             client.increment("s", "s", 1).await.map(drop),
         ] {
-            let error = refused.expect_err("the request is rejected");
+            let error = result.expect_err("the request is rejected");
             assert!(error.message.contains("too old"), "{error}");
             assert_eq!(error.retry, RetryClass::CannotWork);
         }

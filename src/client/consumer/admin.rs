@@ -6,7 +6,7 @@ use super::ConsumerBuilder;
 use crate::Client;
 use crate::admin::required;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::{Channel, Repeat};
+use crate::connection::{Channel, Idempotency};
 use crate::error::ClientError;
 use crate::reader::Start;
 use crate::wire::v1;
@@ -36,8 +36,8 @@ impl Client {
             }),
         };
         let call = async |c| consumers(c).create_consumer(self.request(request.clone())).await;
-        let answer = self.connection.call(Repeat::Safe, call).await?;
-        Ok((required(answer.consumer)?, answer.existed))
+        let response = self.connection.call(Idempotency::Safe, call).await?;
+        Ok((required(response.consumer)?, response.existed))
     }
 
     /// Returns a consumer and its progress in each shard.
@@ -48,7 +48,7 @@ impl Client {
             name: name.to_owned(),
         };
         let call = async |c| consumers(c).get_consumer(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.consumer)
+        required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
 
     /// Lists all consumers of a stream, fetching every page.
@@ -63,7 +63,7 @@ impl Client {
                 page_size: 0,
             };
             let call = async |c| consumers(c).list_consumers(self.request(request.clone())).await;
-            let mut page = self.connection.call(Repeat::Safe, call).await?;
+            let mut page = self.connection.call(Idempotency::Safe, call).await?;
             all.append(&mut page.consumers);
             if page.next.is_empty() {
                 return Ok(all);
@@ -89,7 +89,7 @@ impl Client {
             expected_revision: None,
         };
         let call = async |c| consumers(c).update_consumer(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.consumer)
+        required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
 
     /// Deletes a consumer and all of its state.
@@ -103,7 +103,7 @@ impl Client {
             name: name.to_owned(),
         };
         let call = async |c| consumers(c).delete_consumer(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await.map(drop)
+        self.connection.call(Idempotency::Safe, call).await.map(drop)
     }
 
     /// Resets a consumer to `start`, or by default to the position at which it was created.
@@ -123,7 +123,7 @@ impl Client {
             revision: Some(revision),
         };
         let call = async |c| consumers(c).reset_consumer(self.request(request.clone())).await;
-        required(self.connection.call(Repeat::Safe, call).await?.consumer)
+        required(self.connection.call(Idempotency::Safe, call).await?.consumer)
     }
 
     /// Revokes an exclusive consumer from its active client and assigns it to the client that has waited longest.
@@ -136,7 +136,7 @@ impl Client {
         };
         let call = async |c| consumers(c).release_consumer(self.request(request.clone())).await;
         // A retry would revoke the consumer from the next client as well.
-        let holder = self.connection.call(Repeat::Unsafe, call).await?.holder;
+        let holder = self.connection.call(Idempotency::Unsafe, call).await?.holder;
         Ok(Some(holder).filter(|holder| !holder.is_empty()))
     }
 
@@ -155,7 +155,7 @@ impl Client {
             max_messages: 0,
         };
         let call = async |c| consumers(c).list_dead_letters(self.request(request.clone())).await;
-        self.connection.call(Repeat::Safe, call).await
+        self.connection.call(Idempotency::Safe, call).await
     }
 
     /// Redelivers the listed dead letters, or discards them if `drop` is set. An empty list selects all dead letters.
@@ -175,7 +175,7 @@ impl Client {
             drop,
         };
         let call = async |c| consumers(c).settle_dead_letters(self.request(request.clone())).await;
-        Ok(self.connection.call(Repeat::Unsafe, call).await?.settled)
+        Ok(self.connection.call(Idempotency::Unsafe, call).await?.settled)
     }
 
     /// Sends `acks` and fetches up to `max_messages` messages, waiting at most `wait` for the first one.
@@ -204,6 +204,6 @@ impl Client {
             call.set_timeout(self.connection.config.call_timeout + wait);
             consumers(c).consume(call).await
         };
-        Ok(self.connection.call(Repeat::Safe, call).await?.deliveries)
+        Ok(self.connection.call(Idempotency::Safe, call).await?.deliveries)
     }
 }

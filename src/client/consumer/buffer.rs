@@ -22,13 +22,13 @@ struct State {
     waiting: VecDeque<Delivered>,
     waker: Option<Waker>,
     /// Whether a message has been requested on demand and not yet handed to the application.
-    has_asked: bool,
+    has_requested: bool,
     /// Whether the application has closed or dropped the consumer.
     is_closed: bool,
     /// Whether messages must be handed to the application in order.
     keeps_order: bool,
     /// Whether the session has ended.
-    is_over: bool,
+    has_ended: bool,
     /// The error that ended the session, until it is returned to the application.
     error: Option<ClientError>,
     keys: KeysInUse,
@@ -127,8 +127,8 @@ impl PrefetchBuffer {
     }
 
     /// Records an on-demand request for a message. Returns `false` if one is already outstanding.
-    pub fn ask(&self) -> bool {
-        !std::mem::replace(&mut self.state.lock().has_asked, true)
+    pub fn begin_request(&self) -> bool {
+        !std::mem::replace(&mut self.state.lock().has_requested, true)
     }
 
     /// Waits until buffered messages are close to their ack deadline, then removes them or, for ordered consumers,
@@ -153,11 +153,11 @@ impl PrefetchBuffer {
             }
             // After a process pause or a late extension, another client may have these messages. Return all of them, so
             // that later messages cannot overtake them.
-            let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_in_time);
+            let is_lost = state.keeps_order && !state.waiting.iter().all(Delivered::is_before_deadline);
             let count = if is_lost { state.waiting.len() } else { count };
             return match state.keeps_order && !is_lost {
                 false => {
-                    state.has_asked = false;
+                    state.has_requested = false;
                     // The application may need to request a message again.
                     state.waker.take().into_iter().for_each(Waker::wake);
                     let gone = state.waiting.drain(..count);
@@ -178,7 +178,7 @@ impl PrefetchBuffer {
 
     /// Extends the deadlines of buffered messages whose in-progress acks, sent at `since`, have been confirmed.
     /// Deadlines that have already passed are not extended.
-    pub fn keep(&self, acks: &[Ack], since: Instant, wait: Duration) {
+    pub fn extend_deadlines(&self, acks: &[Ack], since: Instant, wait: Duration) {
         let kept = acks.iter().filter(|ack| ack.kind() == AckKind::InProgress);
         let kept: HashSet<_> = kept.map(|ack| (ack.shard, ack.sequence, ack.attempt)).collect();
         if kept.is_empty() {
@@ -214,7 +214,7 @@ impl PrefetchBuffer {
         let waiting = std::mem::take(&mut state.waiting).into_iter();
         let (removed, left): (VecDeque<_>, VecDeque<_>) = waiting.partition(which);
         if !removed.is_empty() {
-            state.has_asked = false;
+            state.has_requested = false;
             state.waker.take().into_iter().for_each(Waker::wake);
         }
         state.waiting = left;
@@ -245,7 +245,7 @@ impl PrefetchBuffer {
     /// Marks the end of the session and wakes the application.
     pub fn end(&self, error: Option<ClientError>) {
         let mut state = self.state.lock();
-        (state.is_over, state.error) = (true, error);
+        (state.has_ended, state.error) = (true, error);
         let waker = state.waker.take();
         drop(state);
         waker.into_iter().for_each(Waker::wake);

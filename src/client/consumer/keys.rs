@@ -20,7 +20,7 @@ impl Owner {
     }
 }
 
-struct Use {
+struct KeyUse {
     owner: Owner,
     /// The number of messages that the application has taken and not dropped.
     messages: usize,
@@ -31,7 +31,7 @@ struct Use {
 /// The keys of the messages that the application is processing.
 #[derive(Default)]
 pub(super) struct KeysInUse {
-    keys: HashMap<Key, Use>,
+    keys: HashMap<Key, KeyUse>,
     /// Whether a key's next message is withheld even from the task that holds the key.
     pub one_per_key: bool,
     pub ack_wait: Duration,
@@ -40,14 +40,14 @@ pub(super) struct KeysInUse {
 impl KeysInUse {
     pub fn is_available(&self, key: Key, owner: Owner) -> bool {
         let is_usable =
-            |used: &Use| (used.owner == owner && !self.one_per_key) || used.since.elapsed() >= self.ack_wait;
+            |used: &KeyUse| (used.owner == owner && !self.one_per_key) || used.since.elapsed() >= self.ack_wait;
         self.keys.get(&key).is_none_or(is_usable)
     }
 
     pub fn acquire(&mut self, key: Key, owner: Owner) {
         let messages = self.keys.get(&key).map_or(0, |used| used.messages) + 1;
         let since = Instant::now();
-        self.keys.insert(key, Use { owner, messages, since });
+        self.keys.insert(key, KeyUse { owner, messages, since });
     }
 
     /// Restarts the ack wait of a key whose message is in progress.

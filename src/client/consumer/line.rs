@@ -6,23 +6,23 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::outbox::settled_by;
 use crate::connection::Inbox;
-use crate::connection::silence::STUCK;
+use crate::connection::silence::SESSION_STALL_TIMEOUT;
 use crate::wire::v1::{self, consume_session_request::Frame as Out};
 
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct Transport {
     pub requests: mpsc::Sender<v1::ConsumeSessionRequest>,
     pub frames: Inbox<v1::ConsumeSessionResponse>,
     pub address: usize,
 }
 
-impl Line {
+impl Transport {
     /// Sends a frame. Returns `false` if the connection is broken or stalled.
     ///
     /// The timeout prevents a deadlock: nothing is read during a send, and the server may be waiting for the client to
     /// read.
     pub async fn send(&self, frame: Out) -> bool {
-        self.requests.send_timeout(request(frame), STUCK).await.is_ok()
+        self.requests.send_timeout(request(frame), SESSION_STALL_TIMEOUT).await.is_ok()
     }
 }
 
@@ -31,25 +31,25 @@ pub(super) fn request(frame: Out) -> v1::ConsumeSessionRequest {
 }
 
 /// If an ack takes longer than this to be confirmed, its message may already have been redelivered.
-pub(super) const SLOW: Duration = Duration::from_secs(1);
+pub(super) const SLOW_ACK_LIMIT: Duration = Duration::from_secs(1);
 
 /// Acks are abandoned once they have been resent in this many sessions and have reached this age. Their shard is
 /// unavailable, and they would block the confirmation of all later acks.
-pub(super) const GIVE_UP: (u32, Duration) = (3, Duration::from_secs(30));
+pub(super) const ACK_RESEND_LIMIT: (u32, Duration) = (3, Duration::from_secs(30));
 
 /// A frame of acks that was sent but is not confirmed yet.
-pub(super) struct Sent {
+pub(super) struct SentAcks {
     pub number: u64,
     pub acks: Vec<v1::Ack>,
     /// The callers that wait for a confirmation, each with the shard of its message.
     pub waiting: Vec<(u32, oneshot::Sender<()>)>,
     pub since: Instant,
     /// The number of later sessions in which the acks were resent.
-    pub repeats: u32,
+    pub resends: u32,
     pub has_unused: bool,
 }
 
-impl Sent {
+impl SentAcks {
     pub fn new(number: u64, acks: Vec<v1::Ack>, waiting: Vec<(u32, oneshot::Sender<()>)>) -> Self {
         Self {
             number,
@@ -57,7 +57,7 @@ impl Sent {
             acks,
             waiting,
             since: Instant::now(),
-            repeats: 0,
+            resends: 0,
         }
     }
 

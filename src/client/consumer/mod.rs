@@ -34,7 +34,7 @@ pub struct ConsumerBuilder {
     name: String,
     credit: ReadCredit,
     retry_for: Duration,
-    standing: Standing,
+    options: DeliveryOptions,
     one_per_key: bool,
 }
 
@@ -46,7 +46,7 @@ const NO_SESSION: u64 = u64::MAX;
 
 /// Options that decide which of a consumer's clients the server delivers to.
 #[derive(Debug, Default, Clone)]
-struct Standing {
+struct DeliveryOptions {
     priority: u32,
     min_behind: u64,
     min_ack_pending: u64,
@@ -54,7 +54,7 @@ struct Standing {
 }
 
 /// Returns the program name and process ID.
-fn this_process() -> String {
+fn default_client_name() -> String {
     let program = std::env::args_os().next().unwrap_or_default();
     let program = std::path::Path::new(&program).file_name().unwrap_or_default();
     let program: String = program.to_string_lossy().chars().take(20).collect();
@@ -73,9 +73,9 @@ impl ConsumerBuilder {
             },
             retry_for: Duration::from_secs(60),
             one_per_key: false,
-            standing: Standing {
-                client: this_process(),
-                ..Standing::default()
+            options: DeliveryOptions {
+                client: default_client_name(),
+                ..DeliveryOptions::default()
             },
         }
     }
@@ -101,27 +101,27 @@ impl ConsumerBuilder {
     /// This client receives messages only while no client with a lower number is accepting any. Give preferred clients
     /// a small [`prefetch`](Self::prefetch), because prefetched messages are unavailable to other clients.
     pub fn priority(mut self, priority: u32) -> Self {
-        self.standing.priority = priority;
+        self.options.priority = priority;
         self
     }
 
     /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
     /// undelivered.
     pub fn min_behind(mut self, messages: u64) -> Self {
-        self.standing.min_behind = messages;
+        self.options.min_behind = messages;
         self
     }
 
     /// Makes this an overflow client that receives messages from a shard only while at least `messages` are
     /// unacknowledged. If [`min_behind`](Self::min_behind) is also set, either condition is sufficient.
     pub fn min_ack_pending(mut self, messages: u64) -> Self {
-        self.standing.min_ack_pending = messages;
+        self.options.min_ack_pending = messages;
         self
     }
 
     /// Sets the client name shown to operators, at most 128 bytes. The default is the program name and process ID.
     pub fn client_name(mut self, name: impl Into<String>) -> Self {
-        self.standing.client = name.into();
+        self.options.client = name.into();
         self
     }
 
@@ -144,13 +144,13 @@ impl ConsumerBuilder {
             self.connection,
             (self.stream, self.name),
             self.credit,
-            self.standing,
+            self.options,
             self.retry_for,
             buffer.clone(),
         );
         session.open(&outbox).await?;
         if session.is_keyed() {
-            outbox.keep_keys();
+            outbox.enable_key_ordering();
         }
         let task = tokio::spawn(session.run(outbox.clone()));
         Ok(Consumer {
@@ -203,7 +203,7 @@ impl Consumer {
             let next = self.buffer.poll(cx);
             let Poll::Ready(Some(Ok(message))) = &next else {
                 if next.is_pending() && self.is_on_demand && self.buffer.ask() {
-                    self.outbox.push(Command::Want);
+                    self.outbox.push(Command::RequestMessage);
                 }
                 return next;
             };
@@ -212,7 +212,7 @@ impl Consumer {
                 self.outbox.push(Command::Ack(message.unused(), None));
                 continue;
             }
-            let said = if self.outbox.was_settled(message.place()) {
+            let ack = if self.outbox.was_settled(message.place()) {
                 // This is a redelivery of an acknowledged message, and the first ack may have been lost.
                 message.ack_of(AckKind::Done, Duration::ZERO)
             } else if !message.is_in_time() && !self.buffer.keeps_order() {
@@ -224,14 +224,14 @@ impl Consumer {
                 self.outbox.took(message.place(), message.until);
                 return next;
             };
-            self.outbox.push(Command::Ack(said, None));
+            self.outbox.push(Command::Ack(ack, None));
         }
     }
 
     /// Closes the session. Returns the prefetched messages to the server and waits until all acks are durable.
     pub async fn close(mut self) -> Result<(), ClientError> {
         let unused = self.buffer.close();
-        let unused = unused.iter().map(Delivered::unused).collect();
+        let unused = unused.iter().map(Delivered::unused_ack).collect();
         let (done, closed) = oneshot::channel();
         self.outbox.push(Command::Close(unused, done));
         let closed = closed.await;
@@ -271,13 +271,13 @@ pub struct Delivered {
     key_guard: Option<KeyGuard>,
     size: u64,
     /// The time after which the message may be redelivered to another client. `None` means never.
-    until: Option<Instant>,
+    ack_deadline: Option<Instant>,
     /// For an exclusive consumer, the local number of the session that delivered the message.
-    session: u64,
+    generation: u64,
     /// The number of consumer resets observed before this delivery.
     resets: u64,
     /// The server's ID of the session that delivered the message.
-    holder: u64,
+    session_id: u64,
     /// When the message is returned or extended if it is still in the prefetch buffer.
     stale_at: Option<Instant>,
     outbox: Arc<Outbox>,
@@ -292,11 +292,11 @@ impl std::ops::Deref for Delivered {
 }
 
 impl Delivered {
-    fn is_in_time(&self) -> bool {
-        self.until.is_none_or(|until| Instant::now() < until)
+    fn is_before_deadline(&self) -> bool {
+        self.ack_deadline.is_none_or(|until| Instant::now() < until)
     }
 
-    fn place(&self) -> (u32, u64) {
+    fn position(&self) -> (u32, u64) {
         (self.message.shard, self.message.sequence)
     }
 
@@ -305,14 +305,14 @@ impl Delivered {
     }
 
     /// Sets the deadlines for an ack wait that starts at `now`.
-    fn hold_for(&mut self, now: Instant, ack_wait: Duration) {
-        self.until = now.checked_add(ack_wait);
+    fn start_ack_wait(&mut self, now: Instant, ack_wait: Duration) {
+        self.ack_deadline = now.checked_add(ack_wait);
         self.stale_at = now.checked_add(ack_wait.mul_f64(0.7));
     }
 
     /// Builds the ack that returns the message without counting a delivery attempt.
-    fn unused(&self) -> Ack {
-        self.ack_of(AckKind::Unused, Duration::ZERO)
+    fn unused_ack(&self) -> Ack {
+        self.build_ack(AckKind::Unused, Duration::ZERO)
     }
 
     /// Returns the number of delivery attempts, including this one.
@@ -325,7 +325,7 @@ impl Delivered {
         self.message
     }
 
-    fn ack_of(&self, kind: AckKind, delay: Duration) -> Ack {
+    fn build_ack(&self, kind: AckKind, delay: Duration) -> Ack {
         Ack {
             shard: self.message.shard,
             sequence: self.message.sequence,
@@ -334,7 +334,7 @@ impl Delivered {
             delay_us: u64::try_from(delay.as_micros()).unwrap_or(u64::MAX),
             session: match kind == AckKind::Done {
                 true => NO_SESSION,
-                false => self.holder,
+                false => self.session_id,
             },
             attempt: self.attempt,
             reason: String::new(),
@@ -362,8 +362,8 @@ impl Delivered {
 
     /// Under ack policy `All`, also acknowledges the earlier messages that the application has received.
     fn settle_earlier(&self, is_done: bool) {
-        let is_late = self.outbox.has_begun_again(self.session);
-        for (sequence, count) in self.outbox.settle(self.place(), is_done) {
+        let is_late = self.outbox.has_begun_again(self.generation);
+        for (sequence, count) in self.outbox.settle(self.position(), is_done) {
             if is_late {
                 let shard = self.message.shard;
                 let places = (sequence..sequence + count).map(|sequence| (shard, sequence));
@@ -372,15 +372,15 @@ impl Delivered {
             let earlier = Ack {
                 sequence,
                 count,
-                ..self.ack_of(AckKind::Done, Duration::ZERO)
+                ..self.build_ack(AckKind::Done, Duration::ZERO)
             };
             self.outbox.push(Command::Ack(earlier, None));
         }
     }
 
     fn note_late(&self) {
-        if !self.is_in_time() || self.outbox.has_begun_again(self.session) {
-            self.outbox.note_late([self.place()]);
+        if !self.is_before_deadline() || self.outbox.has_begun_again(self.generation) {
+            self.outbox.note_late([self.position()]);
         }
     }
 
@@ -389,7 +389,7 @@ impl Delivered {
     /// The ack is sent within 10 ms and resent until the server confirms it. If the message's shard stays unavailable
     /// for about 30 s, the ack is abandoned and the message may be redelivered.
     pub fn ack(self) {
-        self.send(self.ack_of(AckKind::Done, Duration::ZERO), None);
+        self.send(self.build_ack(AckKind::Done, Duration::ZERO), None);
     }
 
     /// Acknowledges the message and waits until the ack is durable, after which the message is never redelivered.
@@ -397,7 +397,7 @@ impl Delivered {
     /// Fails if the consumer was reset after the message was delivered.
     pub async fn ack_confirmed(self) -> Result<(), ClientError> {
         let (confirmed, confirmation) = oneshot::channel();
-        self.send(self.ack_of(AckKind::Done, Duration::ZERO), Some(confirmed));
+        self.send(self.build_ack(AckKind::Done, Duration::ZERO), Some(confirmed));
         confirmation.await.map_err(|_| self.outbox.why_over())
     }
 
@@ -415,7 +415,7 @@ impl Delivered {
     /// Requests redelivery after `delay`, regardless of the consumer's back-off; zero means immediately. With a keyed consumer, later
     /// messages with the same key wait for this one.
     pub fn nak(self, delay: Duration) {
-        self.send(self.ack_of(AckKind::Return, delay), None);
+        self.send(self.build_ack(AckKind::Return, delay), None);
     }
 
     /// Reports that the message is still being processed, which restarts its ack wait.
@@ -423,7 +423,7 @@ impl Delivered {
         if let Some(guard) = &self.key_guard {
             guard.extend();
         }
-        let ack = self.ack_of(AckKind::InProgress, Duration::ZERO);
+        let ack = self.build_ack(AckKind::InProgress, Duration::ZERO);
         self.outbox.push_if_idle(Command::Ack(ack, None));
     }
 
@@ -438,7 +438,7 @@ impl Delivered {
         self.send(
             Ack {
                 reason: kept.map(|(_, char)| char).collect(),
-                ..self.ack_of(AckKind::Dead, Duration::ZERO)
+                ..self.build_ack(AckKind::Dead, Duration::ZERO)
             },
             None,
         );

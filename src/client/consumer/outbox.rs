@@ -13,22 +13,22 @@ use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::{Ack, AckKind};
 
 /// Queue length at which in-progress acks are dropped.
-const BUSY: usize = 100_000;
+const BUSY_QUEUE_LEN: usize = 100_000;
 /// Maximum time between a late ack and the redelivery that it failed to prevent. The redelivered message may then spend
 /// one more ack wait in the prefetch buffer.
-const LATE: Duration = Duration::from_secs(60);
+const LATE_REDELIVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Cap on the ack wait that is added to [`LATE_REDELIVERY_LIMIT`], which bounds memory use.
 const LATE_ACK_WAIT_MAX: Duration = Duration::from_secs(3_600);
 /// Minimum number of late acks at which expired entries are pruned.
-const LATE_MIN: usize = 1_000;
+const LATE_PRUNE_MIN: usize = 1_000;
 /// Number of queued commands that are flushed without lingering.
-const WORTH_A_FRAME: usize = 32;
+const FLUSH_COMMANDS: usize = 32;
 /// The credit of a message larger than this is returned without lingering.
 const SMALL_BYTES: u64 = 16 << 10;
 
 pub(super) enum Command {
     /// The application is waiting and the buffer is empty.
-    Want,
+    RequestMessage,
     /// A message of this size has left the prefetch buffer.
     Taken(u64),
     Ack(Ack, Option<oneshot::Sender<()>>),
@@ -38,11 +38,11 @@ pub(super) enum Command {
 
 impl Command {
     /// Returns whether the command can be delayed because nothing is likely to be waiting for it.
-    fn may_wait(&self) -> bool {
+    fn can_linger(&self) -> bool {
         match self {
             Command::Taken(bytes) => *bytes <= SMALL_BYTES,
             Command::Ack(ack, confirmed) => ack.kind() == AckKind::Done && confirmed.is_none(),
-            Command::Want | Command::Close(..) => false,
+            Command::RequestMessage | Command::Close(..) => false,
         }
     }
 }
@@ -53,12 +53,12 @@ type Taken = (u64, Option<Instant>);
 struct State {
     waiting: VecDeque<Command>,
     /// Whether the session task has exited.
-    is_over: bool,
+    has_ended: bool,
     /// The error that ended the session.
     error: Option<ClientError>,
     /// For an exclusive consumer, the local number of the current session. Messages from earlier sessions are
     /// redelivered.
-    session: u64,
+    generation: u64,
     /// For a keyed consumer, the number of unconfirmed naks per shard. Until they are confirmed, later messages with
     /// the same keys may be buffered or in flight, and must not be processed first.
     returning: Option<HashMap<u32, usize>>,
@@ -69,30 +69,30 @@ struct State {
     /// client.
     taken: Option<BTreeMap<(u32, u64), Taken>>,
     taken_count: u64,
-    late: Late,
+    late: LateAcks,
 }
 
 /// Acknowledged messages that may still be redelivered because the ack reached the server too late.
 #[derive(Default)]
-struct Late {
+struct LateAcks {
     /// When each late ack was recorded, by shard and sequence.
     noted: HashMap<(u32, u64), Instant>,
     /// The size above which expired entries are pruned.
-    max: usize,
+    prune_above: usize,
     /// How long a message may stay in the prefetch buffer.
     ack_wait: Duration,
 }
 
-impl Late {
-    fn kept_for(&self) -> Duration {
-        LATE + self.ack_wait.min(LATE_ACK_WAIT_MAX)
+impl LateAcks {
+    fn retention(&self) -> Duration {
+        LATE_REDELIVERY_LIMIT + self.ack_wait.min(LATE_ACK_WAIT_MAX)
     }
 
-    fn drop_old(&mut self) {
-        if self.noted.len() > self.max {
-            let kept_for = self.kept_for();
+    fn prune(&mut self) {
+        if self.noted.len() > self.prune_above {
+            let kept_for = self.retention();
             self.noted.retain(|_, noted| noted.elapsed() < kept_for);
-            self.max = (self.noted.len() * 2).max(LATE_MIN);
+            self.prune_above = (self.noted.len() * 2).max(LATE_PRUNE_MIN);
         }
     }
 }
@@ -116,8 +116,8 @@ impl std::fmt::Debug for Outbox {
 /// Returns the shard and sequence of each message that an ack marks as done. Dead letters are excluded because they can
 /// be replayed.
 pub(super) fn settled_by(ack: &Ack) -> impl Iterator<Item = (u32, u64)> + use<> {
-    let is_over = ack.kind() == AckKind::Done;
-    let (shard, count) = (ack.shard, if is_over { ack.count } else { 0 });
+    let is_done = ack.kind() == AckKind::Done;
+    let (shard, count) = (ack.shard, if is_done { ack.count } else { 0 });
     (ack.sequence..ack.sequence + count).map(move |sequence| (shard, sequence))
 }
 
@@ -126,7 +126,7 @@ impl Outbox {
     /// result.
     pub fn push(&self, command: Command) {
         let mut state = self.state.lock();
-        if !state.is_over {
+        if !state.has_ended {
             state.waiting.push_back(command);
             drop(state);
             self.more.notify_one();
@@ -135,7 +135,7 @@ impl Outbox {
 
     /// Queues an optional command, unless the queue is already long.
     pub fn push_if_idle(&self, command: Command) {
-        let is_busy = self.state.lock().waiting.len() >= BUSY;
+        let is_busy = self.state.lock().waiting.len() >= BUSY_QUEUE_LEN;
         if !is_busy {
             self.push(command);
         }
@@ -149,7 +149,7 @@ impl Outbox {
             let linger_until = linger_until.filter(|until| Instant::now() < *until);
             {
                 let waiting = &mut self.state.lock().waiting;
-                let may_wait = || waiting.len() < WORTH_A_FRAME && waiting.iter().all(Command::may_wait);
+                let may_wait = || waiting.len() < FLUSH_COMMANDS && waiting.iter().all(Command::can_linger);
                 if !waiting.is_empty() && (linger_until.is_none() || !may_wait()) {
                     return waiting.drain(..waiting.len().min(max)).collect();
                 }
@@ -163,23 +163,23 @@ impl Outbox {
 
     /// Starts a new generation for an exclusive consumer, whose unacknowledged messages are redelivered in the next
     /// session.
-    pub fn begin_again(&self) -> u64 {
+    pub fn next_generation(&self) -> u64 {
         let mut state = self.state.lock();
-        state.session += 1;
-        state.session
+        state.generation += 1;
+        state.generation
     }
 
-    pub fn has_begun_again(&self, since: u64) -> bool {
-        self.state.lock().session > since
+    pub fn has_newer_generation(&self, since: u64) -> bool {
+        self.state.lock().generation > since
     }
 
     /// Enables the tracking of naks that per-key ordering requires.
-    pub fn keep_keys(&self) {
+    pub fn enable_key_ordering(&self) {
         self.state.lock().returning.get_or_insert_default();
     }
 
     /// Enables or disables cumulative acks (ack policy `All`).
-    pub fn ack_all(&self, is_all: bool) {
+    pub fn set_cumulative_acks(&self, is_all: bool) {
         let mut state = self.state.lock();
         match is_all {
             true => drop(state.taken.get_or_insert_default()),
@@ -188,7 +188,7 @@ impl Outbox {
     }
 
     /// Records that the application has received a message.
-    pub fn took(&self, place: (u32, u64), until: Option<Instant>) {
+    pub fn record_taken(&self, place: (u32, u64), until: Option<Instant>) {
         let state = &mut *self.state.lock();
         if let Some(taken) = &mut state.taken {
             state.taken_count += 1;
@@ -227,7 +227,7 @@ impl Outbox {
                 None => runs.push((earlier.1, 1)),
             }
         }
-        late.drop_old();
+        late.prune();
         runs
     }
 
@@ -263,7 +263,7 @@ impl Outbox {
         let late = &mut self.state.lock().late;
         let now = Instant::now();
         late.noted.extend(places.into_iter().map(|place| (place, now)));
-        late.drop_old();
+        late.prune();
     }
 
     /// Sets how long a message may stay in the prefetch buffer.
@@ -304,7 +304,7 @@ impl Outbox {
     pub fn was_settled(&self, place: (u32, u64)) -> bool {
         let late = &mut self.state.lock().late;
         let noted = late.noted.remove(&place);
-        noted.is_some_and(|noted| noted.elapsed() < late.kept_for())
+        noted.is_some_and(|noted| noted.elapsed() < late.retention())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -312,7 +312,7 @@ impl Outbox {
     }
 
     /// Returns the error to report for an ack that may not have been stored.
-    pub fn why_over(&self) -> ClientError {
+    pub fn unconfirmed_error(&self) -> ClientError {
         self.state.lock().error.clone().unwrap_or_else(|| {
             let message =
                 "an ack may not have been stored: the consumer was closed or reset, or a shard was unavailable for \
@@ -325,7 +325,7 @@ impl Outbox {
     /// Drops all queued commands, which fails any callers waiting for their results.
     pub fn end(&self, error: Option<ClientError>) {
         let mut state = self.state.lock();
-        state.is_over = true;
+        state.has_ended = true;
         state.error = error;
         let left = std::mem::take(&mut state.waiting);
         drop(state);
@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ack_for_all_is_not_for_what_came_later() {
+    fn cumulative_ack_excludes_messages_received_later() {
         let outbox = Outbox::default();
         outbox.ack_all(true);
         [9, 10, 5, 10].into_iter().for_each(|at| outbox.took((0, at), None));
@@ -349,10 +349,10 @@ mod tests {
     }
 
     #[test]
-    fn a_late_ack_is_remembered_for_as_long_as_the_second_copy_may_wait() {
+    fn late_ack_is_retained_while_redelivery_can_be_buffered() {
         let outbox = Outbox::default();
         let ago = Instant::now()
-            .checked_sub(LATE + Duration::from_secs(1))
+            .checked_sub(LATE_REDELIVERY_LIMIT + Duration::from_secs(1))
             .expect("the clock is past the limit");
         outbox.state.lock().late.noted.extend([((0, 1), ago), ((0, 2), ago)]);
         assert!(!outbox.was_settled((0, 1)));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_few_acks_that_nobody_waits_for_are_held_back() {
+    async fn only_a_few_non_urgent_acks_linger() {
         let outbox = Outbox::default();
         let ack = |kind: AckKind, confirmed| {
             let kind = kind.into();
@@ -377,7 +377,7 @@ mod tests {
         assert_eq!(taken(later), Some(2));
         ack(AckKind::Return, None);
         assert_eq!(taken(later), Some(1));
-        (0..WORTH_A_FRAME).for_each(|_| ack(AckKind::Done, None));
+        (0..FLUSH_COMMANDS).for_each(|_| ack(AckKind::Done, None));
         assert_eq!(taken(later), Some(WORTH_A_FRAME));
         ack(AckKind::Done, None);
         let soon = Some(Instant::now() + Duration::from_millis(5));

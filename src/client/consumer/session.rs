@@ -11,12 +11,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use super::buffer::PrefetchBuffer;
-use super::line::{Line, Sent, request};
+use super::line::{Transport, SentAcks, request};
 use super::outbox::{Command, Outbox};
-use super::{Delivered, Standing};
+use super::{Delivered, DeliveryOptions};
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::silence::{SILENT_READER, STUCK, stuck};
-use crate::connection::{Backoff, Connection, Inbox, Repeat, may_repeat};
+use crate::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
+use crate::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::limits::{ACK_PENDING_DEFAULT, ACK_WAIT_DEFAULT_US};
 use crate::reader::MessageBatch;
@@ -26,19 +26,19 @@ use crate::wire::v1::{self, consume_session_request::Frame as Out, consume_sessi
 /// Maximum number of commands per frame.
 const ACKS_MAX: usize = 10_000;
 /// Capacity of the outgoing frame queue.
-const FRAMES: usize = 16;
+const FRAME_QUEUE_LEN: usize = 16;
 /// Minimum interval between frames of non-urgent acks. Each frame costs an fsync on every replica.
-const ACKS_EVERY: Duration = Duration::from_millis(10);
+const ACK_FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 /// Acks are not delayed if the prefetch or `max_ack_pending` is below this, because further deliveries may depend on
 /// them.
-const ROOM_MIN: u64 = 256;
+const ACK_LINGER_WINDOW_MIN: u64 = 256;
 
 pub(super) struct Session {
     connection: Arc<Connection>,
     stream: String,
     name: String,
     credit: v1::ReadCredit,
-    standing: Standing,
+    options: DeliveryOptions,
     retry_for: Duration,
     /// The client's conservative estimate of the ack wait, after which a message may go to another client.
     ack_wait: Duration,
@@ -51,32 +51,32 @@ pub(super) struct Session {
     may_hold_acks: bool,
     last_acks: Option<Instant>,
     /// The consumer's ID, or 0 if it is not known yet.
-    consumer: u64,
+    consumer_id: u64,
     /// The revision of the consumer's last reset.
     reset_revision: u64,
     /// The number of resets observed.
     resets: u64,
     /// For an exclusive consumer, the local number of the current session.
-    session: u64,
+    generation: u64,
     /// The server's ID of the current session.
-    holder: u64,
+    session_id: u64,
     buffer: Arc<PrefetchBuffer>,
-    line: Option<Line>,
+    transport: Option<Transport>,
     /// Whether an on-demand request for a message is outstanding.
-    is_wanted: bool,
+    has_requested: bool,
     /// Consumed credit that has not been returned to the server yet.
     used: v1::ReadCredit,
     /// The size of the prefetch buffer, which is deducted from the credit of a new session.
-    waiting: v1::ReadCredit,
-    sent: VecDeque<Sent>,
+    buffered: v1::ReadCredit,
+    sent: VecDeque<SentAcks>,
     number: u64,
     closing: Option<oneshot::Sender<Result<(), ClientError>>>,
     /// Whether the server has been asked to stop delivering.
     is_stopped: bool,
     /// Whether final acks were abandoned. See [`ACK_RESEND_LIMIT`](super::transport::ACK_RESEND_LIMIT).
-    has_given_up: bool,
+    has_abandoned_acks: bool,
     /// Under [`v1::AckPolicy::All`], the abandoned acks. They are resent with the next ack for their shard.
-    given_up: Vec<v1::Ack>,
+    abandoned_acks: Vec<v1::Ack>,
     /// The consumer's settings and revision when the current session began.
     spec: v1::ConsumerSpec,
     revision: u64,
@@ -84,7 +84,7 @@ pub(super) struct Session {
     must_leave: bool,
 }
 
-fn lost(what: &str) -> ClientError {
+fn connection_lost(what: &str) -> ClientError {
     ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, what).with_retry(RetryClass::DidNotHappen)
 }
 
@@ -100,7 +100,7 @@ impl Session {
         connection: Arc<Connection>,
         (stream, name): (String, String),
         credit: v1::ReadCredit,
-        standing: Standing,
+        standing: DeliveryOptions,
         retry_for: Duration,
         buffer: Arc<PrefetchBuffer>,
     ) -> Self {
@@ -109,7 +109,7 @@ impl Session {
             stream,
             name,
             credit,
-            standing,
+            options: standing,
             retry_for,
             ack_wait: Duration::from_micros(ACK_WAIT_DEFAULT_US),
             keeps_order: false,
@@ -117,22 +117,22 @@ impl Session {
             is_exclusive: false,
             may_hold_acks: false,
             last_acks: None,
-            consumer: 0,
+            consumer_id: 0,
             reset_revision: 0,
             resets: 0,
-            session: 0,
-            holder: 0,
+            generation: 0,
+            session_id: 0,
             buffer,
-            line: None,
-            is_wanted: false,
+            transport: None,
+            has_requested: false,
             used: v1::ReadCredit::default(),
-            waiting: v1::ReadCredit::default(),
+            buffered: v1::ReadCredit::default(),
             sent: VecDeque::new(),
             number: 0,
             closing: None,
             is_stopped: false,
-            has_given_up: false,
-            given_up: Vec::new(),
+            has_abandoned_acks: false,
+            abandoned_acks: Vec::new(),
             spec: v1::ConsumerSpec::default(),
             revision: 0,
             must_leave: false,
@@ -146,7 +146,7 @@ impl Session {
 
     /// Opens a session, retrying after retryable errors.
     pub(super) async fn open(&mut self, outbox: &Outbox) -> Result<(), ClientError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut backoff = Backoff::new();
         let mut tried = 0;
         loop {
@@ -155,7 +155,7 @@ impl Session {
                 Err(error) => error,
             };
             tried += 1;
-            if !may_repeat(&error, Repeat::Safe) || begun.elapsed() >= self.retry_for {
+            if !should_retry(&error, Idempotency::Safe) || started.elapsed() >= self.retry_for {
                 return Err(error);
             }
             if tried >= self.connection.choices() {
@@ -172,20 +172,20 @@ impl Session {
             namespace: connection.config.namespace.clone(),
             stream: self.stream.clone(),
             consumer: self.name.clone(),
-            priority: self.standing.priority,
-            min_behind: self.standing.min_behind,
-            min_ack_pending: self.standing.min_ack_pending,
-            client: self.standing.client.clone(),
+            priority: self.options.priority,
+            min_behind: self.options.min_behind,
+            min_ack_pending: self.options.min_ack_pending,
+            client: self.options.client.clone(),
             credit: Some(v1::ReadCredit {
                 messages: match self.is_on_demand() {
-                    true => u64::from(self.is_wanted),
-                    false => self.credit.messages.saturating_sub(self.waiting.messages),
+                    true => u64::from(self.has_requested),
+                    false => self.credit.messages.saturating_sub(self.buffered.messages),
                 },
-                bytes: self.credit.bytes.saturating_sub(self.waiting.bytes),
+                bytes: self.credit.bytes.saturating_sub(self.buffered.bytes),
             }),
         };
         let opening = async {
-            let (requests, receiver) = mpsc::channel(FRAMES);
+            let (requests, receiver) = mpsc::channel(FRAME_QUEUE_LEN);
             requests
                 .try_send(request(Out::Open(open)))
                 .expect("the channel is empty");
@@ -194,22 +194,22 @@ impl Session {
             let mut frames = Inbox::new(frames.into_inner(), used);
             match frames.message(None).await?.and_then(|answer| answer.frame) {
                 Some(In::Opened(opened)) => {
-                    let line = Line {
+                    let line = Transport {
                         requests,
                         frames,
                         address,
                     };
                     Ok((line, opened.session, opened.consumer.unwrap_or_default()))
                 }
-                Some(_) => Err(ClientError::bad_answer(
+                Some(_) => Err(ClientError::bad_response(
                     "the first frame of the session was not `opened`",
                 )),
-                None => Err(lost("the server closed the session before opening it")),
+                None => Err(connection_lost("the server closed the session before opening it")),
             }
         };
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(lost("timed out while opening the session")),
+            Err(_) => Err(connection_lost("timed out while opening the session")),
         };
         let (line, holder, consumer) = match connection.vet(address, &same, opened).await {
             Ok(opened) => opened,
@@ -220,16 +220,16 @@ impl Session {
         };
         connection.answered(address);
         connection.learn(address, same).await;
-        if self.consumer != 0 && consumer.id != self.consumer {
+        if self.consumer_id != 0 && consumer.id != self.consumer_id {
             return Err(replaced(&self.name));
         }
         // Messages may be redelivered before the server receives the acks that were queued while disconnected.
         outbox.note_waiting_late();
-        if self.consumer != 0 && consumer.reset_revision > self.reset_revision {
+        if self.consumer_id != 0 && consumer.reset_revision > self.reset_revision {
             // The consumer was reset, so its messages are redelivered regardless of unconfirmed acks.
             self.resets = outbox.reset();
             self.sent.clear();
-            self.given_up.clear();
+            self.abandoned_acks.clear();
             for message in self.buffer.remove(|_| true) {
                 outbox.push(Command::Taken(message.size));
             }
@@ -238,7 +238,7 @@ impl Session {
             self.return_prefetched(outbox);
         }
         self.revision = consumer.revision;
-        (self.consumer, self.reset_revision) = (consumer.id, consumer.reset_revision);
+        (self.consumer_id, self.reset_revision) = (consumer.id, consumer.reset_revision);
         let spec = consumer.spec.unwrap_or_default();
         self.spec = spec.clone();
         let shortest = spec.backoff_us.iter().copied().min().or(spec.ack_wait_us);
@@ -259,13 +259,13 @@ impl Session {
             0 => ACK_PENDING_DEFAULT,
             max => max.into(),
         };
-        self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ROOM_MIN;
+        self.may_hold_acks = !self.is_keyed && pending_max.min(self.credit.messages) >= ACK_LINGER_WINDOW_MIN;
         self.used = v1::ReadCredit::default();
-        outbox.ack_all(spec.ack() == v1::AckPolicy::All);
-        self.holder = holder;
+        outbox.set_cumulative_acks(spec.ack() == v1::AckPolicy::All);
+        self.session_id = holder;
         // Resend unconfirmed acks. This is safe because acks are idempotent, and a repeated nak does not take a message
         // from its new holder.
-        self.give_up_old_acks(outbox);
+        self.abandon_old_acks(outbox);
         for sent in &mut self.sent {
             sent.repeats += 1;
             let acks = v1::ConsumeAcks {
@@ -274,10 +274,10 @@ impl Session {
                 stop: false,
             };
             if !line.send(Out::Acks(acks)).await {
-                return Err(lost("the connection broke"));
+                return Err(connection_lost("the connection broke"));
             }
         }
-        self.line = Some(line);
+        self.transport = Some(line);
         self.is_stopped = false;
         // Without acks, a delivered message counts as done and is not redelivered.
         self.is_exclusive = spec.sharing() == v1::ConsumerSharing::Exclusive && spec.ack() != v1::AckPolicy::None;
@@ -293,13 +293,13 @@ impl Session {
     pub(super) async fn run(mut self, outbox: Arc<Outbox>) {
         let ended = self.serve(&outbox).await;
         // Closing the request stream tells the server that it can redeliver the remaining messages to other clients.
-        if let Some(Line {
+        if let Some(Transport {
             requests, mut frames, ..
-        }) = self.line.take()
+        }) = self.transport.take()
         {
             drop(requests);
             let rest = async { while let Ok(Some(_)) = frames.message(None).await {} };
-            let _ = tokio::time::timeout(SILENT_READER, rest).await;
+            let _ = tokio::time::timeout(READER_PROBE_DELAY, rest).await;
         }
         match (self.closing.take(), ended) {
             (Some(closing), ended) => drop(closing.send(ended)),
@@ -317,44 +317,44 @@ impl Session {
     async fn serve(&mut self, outbox: &Arc<Outbox>) -> Result<(), ClientError> {
         loop {
             if self.closing.is_some() && self.is_stopped && self.sent.is_empty() && outbox.is_empty() {
-                return if self.has_given_up {
+                return if self.has_abandoned_acks {
                     Err(outbox.why_over())
                 } else {
                     Ok(())
                 };
             }
             // Once the consumer and all its delivered messages are dropped, no further ack can be queued.
-            let is_alone = self.buffer.is_closed() && Arc::strong_count(outbox) <= 1;
-            let has_said_so = self.is_stopped || self.line.is_none();
-            if is_alone && has_said_so && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
+            let is_abandoned = self.buffer.is_closed() && Arc::strong_count(outbox) <= 1;
+            let has_stopped = self.is_stopped || self.transport.is_none();
+            if is_abandoned && has_stopped && self.closing.is_none() && outbox.is_empty() && self.sent.is_empty() {
                 return Ok(());
             }
             if std::mem::take(&mut self.must_leave) {
                 self.leave(outbox).await;
                 continue;
             }
-            if self.line.is_none() {
+            if self.transport.is_none() {
                 if self.is_exclusive {
-                    self.session = outbox.begin_again();
+                    self.generation = outbox.next_generation();
                     for message in self.buffer.remove(|_| true) {
                         outbox.push(Command::Ack(message.unused(), None));
                     }
-                    self.waiting = v1::ReadCredit::default();
+                    self.buffered = v1::ReadCredit::default();
                 }
                 // Messages may be redelivered before the server receives the resent acks.
-                outbox.note_late(self.sent.iter().flat_map(Sent::settled));
+                outbox.note_late(self.sent.iter().flat_map(SentAcks::settled));
                 self.open(outbox).await?;
             }
-            let Some(line) = &mut self.line else { continue };
+            let Some(line) = &mut self.transport else { continue };
             let linger_until = self
                 .last_acks
                 .filter(|_| self.may_hold_acks)
-                .map(|last| last + ACKS_EVERY);
+                .map(|last| last + ACK_FLUSH_INTERVAL);
             tokio::select! {
                 stale = self.buffer.stale() => {
                     if self.keeps_order && stale.iter().any(|(_, gone)| gone.is_some()) {
                         // Reconnect, so that messages in flight cannot overtake the returned ones.
-                        self.line = None;
+                        self.transport = None;
                     }
                     for (ack, gone) in stale {
                         if let Some(size) = gone {
@@ -367,7 +367,7 @@ impl Session {
                     // Once the stop is confirmed, all messages in flight have arrived.
                     self.is_stopped = true;
                     self.number += 1;
-                    self.sent.push_back(Sent::new(self.number, Vec::new(), Vec::new()));
+                    self.sent.push_back(SentAcks::new(self.number, Vec::new(), Vec::new()));
                     let stop = v1::ConsumeAcks {
                         stop: true,
                         number: self.number,
@@ -375,30 +375,30 @@ impl Session {
                     };
                     self.send(Out::Acks(stop)).await;
                 }
-                commands = outbox.take(ACKS_MAX, linger_until) => self.obey(commands).await,
-                frame = line.frames.message(Some(SILENT_READER)) => self.take(frame, outbox),
-                () = tokio::time::sleep(STUCK) => self.take(Err(stuck()), outbox),
+                commands = outbox.take(ACKS_MAX, linger_until) => self.handle_commands(commands).await,
+                frame = line.frames.message(Some(READER_PROBE_DELAY)) => self.handle_frame(frame, outbox),
+                () = tokio::time::sleep(SESSION_STALL_TIMEOUT) => self.handle_frame(Err(session_stalled()), outbox),
             }
         }
     }
 
-    async fn obey(&mut self, commands: Vec<Command>) {
+    async fn handle_commands(&mut self, commands: Vec<Command>) {
         let (mut acks, mut waiting, mut wanted) = (Vec::new(), Vec::new(), 0);
         for command in commands {
             match command {
-                Command::Want => {
-                    self.is_wanted = true;
+                Command::RequestMessage => {
+                    self.has_requested = true;
                     wanted = 1;
                 }
                 Command::Taken(bytes) => {
                     self.used.messages += u64::from(!self.is_on_demand());
                     self.used.bytes += bytes;
-                    self.waiting.messages = self.waiting.messages.saturating_sub(1);
-                    self.waiting.bytes = self.waiting.bytes.saturating_sub(bytes);
+                    self.buffered.messages = self.buffered.messages.saturating_sub(1);
+                    self.buffered.bytes = self.buffered.bytes.saturating_sub(bytes);
                 }
                 Command::Ack(ack, confirmed) => {
                     if ack.kind() == v1::AckKind::Done {
-                        acks.extend(self.given_up.extract_if(.., |earlier| earlier.shard == ack.shard));
+                        acks.extend(self.abandoned_acks.extract_if(.., |earlier| earlier.shard == ack.shard));
                     }
                     waiting.extend(confirmed.map(|confirmed| (ack.shard, confirmed)));
                     acks.push(ack);
@@ -413,7 +413,7 @@ impl Session {
             self.last_acks = Some(Instant::now());
             self.number += 1;
             let number = self.number;
-            self.sent.push_back(Sent::new(number, acks.clone(), waiting));
+            self.sent.push_back(SentAcks::new(number, acks.clone(), waiting));
             let stop = false;
             self.send(Out::Acks(v1::ConsumeAcks { acks, number, stop })).await;
         }
@@ -429,24 +429,24 @@ impl Session {
     }
 
     async fn send(&mut self, frame: Out) {
-        if let Some(line) = &self.line
+        if let Some(line) = &self.transport
             && !line.send(frame).await
         {
-            self.line = None;
+            self.transport = None;
         }
     }
 
-    fn take(&mut self, frame: Result<Option<v1::ConsumeSessionResponse>, tonic::Status>, outbox: &Arc<Outbox>) {
-        let address = self.line.as_ref().map_or(0, |line| line.address);
+    fn handle_frame(&mut self, frame: Result<Option<v1::ConsumeSessionResponse>, tonic::Status>, outbox: &Arc<Outbox>) {
+        let address = self.transport.as_ref().map_or(0, |line| line.address);
         let frame = match frame {
             Ok(Some(answer)) => answer.frame,
-            Ok(None) => return self.line = None,
+            Ok(None) => return self.transport = None,
             Err(status) => {
                 let error = ClientError::from(status);
                 self.connection.move_on(address, &error);
                 self.discard_if_deleted(&error);
-                self.line = None;
-                if !may_repeat(&error, Repeat::Safe) {
+                self.transport = None;
+                if !should_retry(&error, Idempotency::Safe) {
                     // Reopening the session shows whether the error is permanent.
                     tracing::debug!(%error, "consumer session ended");
                 }
@@ -476,15 +476,15 @@ impl Session {
     }
 
     /// Handles the naks among confirmed or abandoned acks.
-    fn note_returned(&self, sent: &Sent, outbox: &Outbox) {
+    fn finish_naks(&self, sent: &SentAcks, outbox: &Outbox) {
         for returned in sent.acks.iter().filter(|ack| ack.kind() == v1::AckKind::Return) {
-            self.take_back(returned.shard, outbox);
+            self.finish_nak(returned.shard, outbox);
         }
     }
 
     /// Completes a nak on a keyed consumer. The shard's buffered messages are returned too, because they may have the
     /// same key.
-    fn take_back(&self, shard: u32, outbox: &Outbox) {
+    fn finish_nak(&self, shard: u32, outbox: &Outbox) {
         if !self.is_keyed {
             return;
         }
@@ -497,9 +497,9 @@ impl Session {
 
     /// Drops unconfirmed `Unused` acks for messages that have just been redelivered. The attempt number is unchanged,
     /// so resending such an ack would return the new delivery.
-    fn forget_unused(&mut self, came: &[Delivered]) {
+    fn forget_unused(&mut self, delivered: &[Delivered]) {
         let has_come = |ack: &v1::Ack| {
-            came.binary_search_by_key(&(ack.shard, ack.sequence), Delivered::place)
+            delivered.binary_search_by_key(&(ack.shard, ack.sequence), Delivered::position)
                 .is_ok()
         };
         for sent in self.sent.iter_mut().filter(|sent| sent.has_unused) {
@@ -523,17 +523,17 @@ impl Session {
             Err(error) => {
                 // Reconnecting makes the server redeliver the corrupted batch.
                 tracing::warn!(%error, "received an invalid batch; reopening the consumer session");
-                return self.line = None;
+                return self.transport = None;
             }
         };
         let now = Instant::now();
         let since = now.checked_sub(age).unwrap_or(now);
         let size = (batch.encoded_bytes() as u64).div_ceil(u64::from(batch.len().max(1)));
-        self.is_wanted = false;
+        self.has_requested = false;
         let mut messages = Vec::with_capacity(batch.len() as usize);
         for (sequence, record) in &batch {
-            self.waiting.messages += 1;
-            self.waiting.bytes += size;
+            self.buffered.messages += 1;
+            self.buffered.bytes += size;
             let mut delivered = Delivered {
                 message: batch.to_owned_message(sequence, &record),
                 attempt,
@@ -541,14 +541,14 @@ impl Session {
                 key: keys.next().filter(|_| self.is_keyed),
                 key_guard: None,
                 size,
-                until: None,
-                session: self.session,
+                ack_deadline: None,
+                generation: self.generation,
                 resets: self.resets,
-                holder: self.holder,
+                session_id: self.session_id,
                 stale_at: None,
                 outbox: outbox.clone(),
             };
-            delivered.hold_for(since, self.ack_wait);
+            delivered.start_ack_wait(since, self.ack_wait);
             messages.push(delivered);
         }
         self.forget_unused(&messages);

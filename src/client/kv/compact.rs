@@ -10,14 +10,14 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::{Bucket, is_removal, next_kept};
+use super::{Bucket, is_delete_marker, next_retained};
 use crate::atomic::Expectations;
 use crate::error::{ClientError, reason};
 use crate::message::{Message, StoredMessage};
 use crate::model::instruction::KV_OPERATION;
 use crate::model::limits::PUBLISH_MESSAGES_MAX;
 use crate::model::rollup::Rollup;
-use crate::repeat::Repeat;
+use crate::repeat::Idempotency;
 use crate::wire::v1::{self, get_request::By};
 
 const PURGED: &str = "PURGE";
@@ -46,7 +46,7 @@ impl Bucket {
             let mut last_batch = Vec::new();
             while let Some(mut batch) = pending.pop() {
                 let has_begun = compacted > 0;
-                let failed = |error| Repeat::ById.after_all(self.explain(error), has_begun);
+                let failed = |error| Idempotency::ById.final_error(self.explain(error), has_begun);
                 match self.replace_markers(&batch).await {
                     Ok(sequences) => {
                         compacted += batch.len() as u64;
@@ -67,7 +67,7 @@ impl Bucket {
             last_batches.extend(last_batch.into_iter().map(|sequence| (shard, sequence)));
         }
         let expired = self.wait_until_expired(last_batches).await;
-        expired.map_err(|error| Repeat::ById.after_all(self.explain(error), true))?;
+        expired.map_err(|error| Idempotency::ById.final_error(self.explain(error), true))?;
         Ok(compacted)
     }
 
@@ -75,8 +75,8 @@ impl Bucket {
     async fn markers(&self) -> Result<BTreeMap<u32, Vec<Marker>>, ClientError> {
         let mut reader = self.client.reader(&self.stream).stop_at_tail().open().await?;
         let mut last = HashMap::new();
-        while let Some(message) = next_kept(&mut reader).await? {
-            if is_removal(&message) {
+        while let Some(message) = next_retained(&mut reader).await? {
+            if is_delete_marker(&message) {
                 last.insert(message.subject, (message.shard, message.sequence));
             } else {
                 last.remove(&message.subject);
@@ -125,7 +125,7 @@ impl Bucket {
             atomic: true,
         };
         // The expectations make a retry harmless, so the markers need no ids.
-        let acks = self.client.publish_request(request, Repeat::Safe).await?;
+        let acks = self.client.publish_request(request, Idempotency::Safe).await?;
         Ok(acks.iter().filter_map(|ack| ack.sequence).collect())
     }
 

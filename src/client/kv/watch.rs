@@ -206,7 +206,7 @@ impl Watcher {
     fn deliver(&mut self, message: StoredMessage) {
         let is_compaction = is_compaction_marker(&message);
         let entry = self.bucket.entry(message);
-        let is_news = if self.from == WatchFrom::Now {
+        let is_change = if self.from == WatchFrom::Now {
             true
         } else if entry.value.is_some() {
             self.live.insert(entry.key.clone(), entry.revision);
@@ -215,14 +215,14 @@ impl Watcher {
             let was_live = self.live.remove(&entry.key).or(self.unconfirmed.remove(&entry.key));
             was_live.is_some() || !is_compaction
         };
-        if is_news {
+        if is_change {
             self.ready.push_back(WatchEvent::Entry(entry));
         }
     }
 
     fn catch_up(&mut self) {
         let mut replayed: Vec<_> = std::mem::take(&mut self.replayed).into_values().collect();
-        replayed.retain(|message| !super::is_removal(message));
+        replayed.retain(|message| !super::is_delete_marker(message));
         replayed.sort_by_key(|message| (message.shard, message.sequence));
         for message in replayed {
             self.deliver(message);

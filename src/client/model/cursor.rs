@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use super::{Epoch, Sequence, StreamId};
 
-const VERSION: u8 = 1;
+const VERSION_PLAIN: u8 = 1;
 /// The format version that adds epoch markers.
-const WITH_MARKS: u8 = 2;
+const VERSION_WITH_MARKS: u8 = 2;
 
 /// Next sequence per shard, for one incarnation of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ impl Cursor {
     pub fn encode(&self) -> Bytes {
         let with_marks = self.marks.iter().any(|mark| *mark != 0);
         let mut out = Vec::with_capacity(31 + self.next.len() * 12);
-        out.push(if with_marks { WITH_MARKS } else { VERSION });
+        out.push(if with_marks { VERSION_WITH_MARKS } else { VERSION_PLAIN });
         out.extend_from_slice(&self.stream.get().to_le_bytes());
         out.extend_from_slice(&self.epoch.get().to_le_bytes());
         out.extend_from_slice(&u16::try_from(self.next.len()).unwrap_or(u16::MAX).to_le_bytes());
@@ -52,7 +52,7 @@ impl Cursor {
         }
         let mut rest = body;
         let [version] = take(&mut rest)?;
-        if ![VERSION, WITH_MARKS].contains(&version) {
+        if ![VERSION_PLAIN, VERSION_WITH_MARKS].contains(&version) {
             return Err("its format version is not supported by this server");
         }
         let stream = StreamId::new(u128::from_le_bytes(take(&mut rest)?));
@@ -64,7 +64,7 @@ impl Cursor {
             next.push((shard, Sequence::new(u64::from_le_bytes(take(&mut rest)?))));
         }
         let mut marks = Vec::new();
-        for _ in next.iter().filter(|_| version == WITH_MARKS) {
+        for _ in next.iter().filter(|_| version == VERSION_WITH_MARKS) {
             marks.push(u64::from_le_bytes(take(&mut rest)?));
         }
         if !rest.is_empty() {
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_survives_and_any_flipped_bit_is_found() {
+    fn cursor_round_trips_and_detects_corruption() {
         let plain = Cursor {
             stream: StreamId::new(7 << 70),
             epoch: Epoch::new(3),

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_of_time() {
+    fn durations_parse_and_round_trip() {
         for (text, us) in [
             ("90", 90_000_000),
             ("1h30m", 5_400_000_000),

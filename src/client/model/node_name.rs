@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_never_taken_where_a_name_was_meant() {
+    fn name_is_never_mistaken_for_an_id() {
         // n4 was replaced with an empty disk, and joined as the sixth node.
         let machines = [(1, "n1", false), (2, "n2", false), (4, "n4", true), (6, "n4", false)];
         assert_eq!(found("n4", &machines), Some(6));
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_taken_where_names_are_others() {
+    fn id_is_accepted_if_no_name_has_that_form() {
         let nodes = [(1, "alpha", false), (2, "node-1", false)];
         for (name_or_id, id) in [("alpha", 1), ("n1", 1), ("1", 1), ("#2", 2), ("node-1", 2)] {
             assert_eq!(found(name_or_id, &nodes), Some(id), "{name_or_id}");

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_fixed_for_ever() {
+    fn slot_hashes_are_stable() {
         // Golden: a change here would send known subjects to other shards.
         assert_eq!(Slot::of(b"").get(), 1_218);
         assert_eq!(Slot::of(b"orders.eu.17").get(), 79);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_positions() {
+    fn invalid_token_positions_are_rejected() {
         assert!(TokenPositions::new(vec![]).is_err());
         assert!(TokenPositions::new(vec![0]).is_err());
         assert!(TokenPositions::new(vec![2, 2]).is_err());
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_with_gaps_are_refused() {
+    fn maps_with_gaps_are_rejected() {
         let range = |first, last, shard| SlotRange { first, last, shard };
         assert!(ShardMap::from_ranges(1, vec![]).is_err());
         assert!(ShardMap::from_ranges(1, vec![range(0, 4_094, 0)]).is_err());

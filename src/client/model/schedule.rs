@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_with_their_zones() {
+    fn times_with_offsets_parse_and_round_trip() {
         for (text, us) in [
             ("1970-01-01T00:00:00Z", 0),
             ("2026-12-24T18:00:00Z", 1_798_135_200_000_000),
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules_are_read_as_they_are_written() {
+    fn schedules_parse_and_round_trip() {
         for (text, when) in [
             ("at 2026-12-24T18:00:00Z", When::At(1_798_135_200_000_000)),
             (" in  10m ", When::In(600_000_000)),

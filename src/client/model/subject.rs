@@ -268,7 +268,7 @@ impl fmt::Display for Filter {
 }
 
 /// Splits off the first token.
-fn cut(text: &[u8]) -> (&[u8], Option<&[u8]>) {
+fn split_token(text: &[u8]) -> (&[u8], Option<&[u8]>) {
     match text.iter().position(|&byte| byte == b'.') {
         Some(dot) => (&text[..dot], Some(&text[dot + 1..])),
         None => (text, None),
@@ -283,11 +283,11 @@ fn matches_general(filter: &[u8], subject: &[u8]) -> bool {
             (None, None) => return true,
             (None, Some(_)) | (Some(_), None) => return false,
             (Some(f), Some(s)) => {
-                let (filter_token, filter_rest) = cut(f);
+                let (filter_token, filter_rest) = split_token(f);
                 if filter_token == b">" {
                     return true;
                 }
-                let (subject_token, subject_rest) = cut(s);
+                let (subject_token, subject_rest) = split_token(s);
                 if filter_token != b"*" && filter_token != subject_token {
                     return false;
                 }
@@ -307,8 +307,8 @@ pub fn overlaps(a: &Filter, b: &Filter) -> bool {
             (None, None) => return true,
             (None, Some(_)) | (Some(_), None) => return false,
             (Some(l), Some(r)) => {
-                let (left_token, left_rest) = cut(l);
-                let (right_token, right_rest) = cut(r);
+                let (left_token, left_rest) = split_token(l);
+                let (right_token, right_rest) = split_token(r);
                 // The other side has at least one token left, which is what '>' needs.
                 if left_token == b">" || right_token == b">" {
                     return true;
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_covers_what_it_always_matches() {
+    fn filter_covers_narrower_filters() {
         for (outer, inner, wanted) in [
             ("a.>", "a.*.b", true),
             ("a.>", "a.>", true),
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_say_what_is_wrong() {
+    fn invalid_subjects_report_the_cause() {
         for good in ["a", "a.b", "orders.eu.17", "héllo.wörld", "$x.-_/", &"x".repeat(255)] {
             assert_eq!(validate_subject(good), Ok(()), "{good}");
         }
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_say_what_is_wrong() {
+    fn invalid_filters_report_the_cause() {
         for (bad, error) in [
             ("a.>.b", SubjectError::RestNotLast { at: 2 }),
             (">.>", SubjectError::RestNotLast { at: 0 }),
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn matching() {
+    fn filters_match_expected_subjects() {
         for (pattern, subject, expected) in [
             ("a", "a", true),
             ("a", "a.b", false),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping() {
+    fn overlap_is_detected_symmetrically() {
         for (a, b, expected) in [
             ("a", "a", true),
             ("a", "b", false),
@@ -531,14 +531,14 @@ mod tests {
     }
 
     #[test]
-    fn prefixes() {
+    fn literal_prefix_stops_at_first_wildcard() {
         for (pattern, prefix) in [("a.b", "a.b"), ("a.b.>", "a.b"), ("a.*.b", "a"), ("*.a", ""), (">", "")] {
             assert_eq!(filter(pattern).literal_prefix(), prefix);
         }
     }
 
     #[test]
-    fn sets() {
+    fn filter_set_matches_any_of_its_filters() {
         let set = FilterSet::parse(["a.*", "b.>"]).expect("valid");
         assert!(set.matches("a.x") && set.matches("b.x.y") && !set.matches("c") && !set.is_all());
         assert!(FilterSet::parse::<&str>([]).expect("valid").matches("anything"));

@@ -95,14 +95,14 @@ impl Transform {
 mod tests {
     use super::*;
 
-    fn new_of(from: &str, to: &str, subject: &str) -> Option<String> {
+    fn transformed(from: &str, to: &str, subject: &str) -> Option<String> {
         let mut new = String::new();
         let transform = Transform::new(from, to).expect("valid");
         transform.apply(subject, &mut new).expect("short enough").then_some(new)
     }
 
     #[test]
-    fn wildcards_stand_for_what_they_matched() {
+    fn wildcards_are_replaced_by_their_matches() {
         assert_eq!(new_of("", "", "a.b").as_deref(), Some("a.b"));
         assert_eq!(new_of("", "eu.>", "a.b").as_deref(), Some("eu.a.b"));
         assert_eq!(
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_that_get_too_long_are_refused() {
+    fn overlong_results_are_rejected() {
         let transform = Transform::new("", "eu.>").expect("valid");
         assert!(transform.apply(&"x".repeat(254), &mut String::new()).is_err());
     }

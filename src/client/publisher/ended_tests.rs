@@ -7,11 +7,11 @@ use tonic::Code;
 
 use super::tests::within;
 use crate::error::{RetryClass, reason};
-use crate::testing::{Fault, Peer};
+use crate::testing::{Fault, MockServer};
 use crate::{ClientError, Message};
 
 /// Asserts that the publisher rejects new messages, and that `flush` and `finish` return.
-async fn has_ended(publisher: &super::Publisher) {
+async fn assert_stopped(publisher: &super::Publisher) {
     let again = async {
         loop {
             match publisher.send("s", b"again").await {
@@ -31,14 +31,14 @@ async fn has_ended(publisher: &super::Publisher) {
 }
 
 #[tokio::test]
-async fn one_that_gave_up_says_so() {
-    let peer = Peer::start(1).await;
-    let refusal = Fault::Refuse {
+async fn publisher_closes_after_retry_timeout() {
+    let peer = MockServer::start(1).await;
+    let rejection = Fault::Fail {
         reason: "NO_QUORUM",
         code: Code::Unavailable,
         retry: crate::wire::v1::RetryClass::DidNotHappen,
     };
-    peer.state.lock().faults.extend(std::iter::repeat_n(refusal, 1_000));
+    peer.state.lock().faults.extend(std::iter::repeat_n(rejection, 1_000));
     let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(200));
     let publisher = publisher.open().await.unwrap();
     let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();
@@ -47,23 +47,23 @@ async fn one_that_gave_up_says_so() {
         (refused.reason.as_str(), refused.retry),
         ("NO_QUORUM", RetryClass::DidNotHappen)
     );
-    has_ended(&publisher).await;
+    assert_stopped(&publisher).await;
 }
 
 #[tokio::test]
-async fn one_whose_hook_panics_leaves_nobody_waiting() {
-    let peer = Peer::start(1).await;
+async fn hook_panic_fails_pending_acks() {
+    let peer = MockServer::start(1).await;
     let publisher = peer.client().publisher("s").on_batch(|_| panic!("on purpose"));
     let publisher = publisher.open().await.unwrap();
     let ack = publisher.publish(&Message::new("s", "x")).await.unwrap();
     let lost = within(ack).await.unwrap_err();
     assert_eq!(lost.retry, RetryClass::MayHaveHappened);
-    has_ended(&publisher).await;
+    assert_stopped(&publisher).await;
 }
 
 #[tokio::test]
-async fn one_may_try_for_ever() {
-    let peer = Peer::start(1).await;
+async fn unlimited_retry_time_does_not_overflow() {
+    let peer = MockServer::start(1).await;
     let publisher = peer
         .client()
         .publisher("s")
@@ -78,8 +78,8 @@ async fn one_may_try_for_ever() {
 }
 
 #[tokio::test]
-async fn messages_that_went_with_a_panic_of_a_hook_fail_the_close() {
-    let peer = Peer::start(1).await;
+async fn close_reports_messages_lost_to_hook_panic() {
+    let peer = MockServer::start(1).await;
     let publisher = peer.client().publisher("s").batch_messages(1);
     let publisher = publisher.on_batch(|_| panic!("the hook")).open().await.unwrap();
     within(async { while publisher.send("s", b"x").await.is_ok() {} }).await;
@@ -89,9 +89,9 @@ async fn messages_that_went_with_a_panic_of_a_hook_fail_the_close() {
 
 #[tokio::test]
 async fn flush_reports_that_a_later_batch_may_be_stored() {
-    let peer = Peer::start(1).await;
+    let peer = MockServer::start(1).await;
     let faults = [Fault::Reject { reason: "BAD_MESSAGE" }];
-    let unknown = Fault::Refuse {
+    let unknown = Fault::Fail {
         reason: "OUTCOME_UNKNOWN",
         code: Code::Unknown,
         retry: crate::wire::v1::RetryClass::MayHaveHappened,

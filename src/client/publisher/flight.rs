@@ -30,7 +30,7 @@ use crate::wire::v1;
 /// A batch that has a producer sequence.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) batch: Encoded,
+    pub(super) batch: EncodedBatch,
     sequence: u64,
     state: State,
     /// Whether an earlier attempt may have been applied.
@@ -40,18 +40,18 @@ pub(super) struct Entry {
     /// The session in which the batch was last sent, or 0 before the first attempt.
     session: u64,
     /// Whether the batch was sent in more than one session.
-    travelled: bool,
+    spans_sessions: bool,
     /// Positions of the messages that the stream rejected.
-    unfit: Vec<u32>,
+    rejected_positions: Vec<u32>,
     /// Whether later batches are held back until this one gets a response.
-    is_probe: bool,
+    is_barrier: bool,
     /// Whether the batch has several messages and was last sent as indivisible.
-    is_whole: bool,
+    is_indivisible: bool,
 }
 
 /// An encoded batch and the ticket on which its callers wait.
 #[derive(Debug)]
-pub(super) struct Encoded {
+pub(super) struct EncodedBatch {
     pub(super) shard: u32,
     pub(super) bytes: Bytes,
     pub(super) expect: Option<v1::Expectation>,
@@ -71,7 +71,7 @@ pub(super) struct Encoded {
     pub(super) is_resolved: bool,
 }
 
-impl Encoded {
+impl EncodedBatch {
     /// Passes the outcome to the waiting callers.
     pub(super) fn resolve(&mut self, outcome: Outcome) {
         self.is_resolved = true;
@@ -89,15 +89,15 @@ enum State {
     /// Sent in this session and awaiting a response.
     Sent,
     /// Rejected with a retryable error.
-    Refused(ClientError),
+    Rejected(ClientError),
     /// Complete. The outcome is reported after those of all earlier batches.
     Done(Result<BatchReceipt, ClientError>),
 }
 
 /// A batch whose outcome is known.
 #[derive(Debug)]
-pub(super) struct Landed {
-    pub(super) batch: Encoded,
+pub(super) struct Completed {
+    pub(super) batch: EncodedBatch,
     pub(super) outcome: Result<BatchReceipt, ClientError>,
 }
 
@@ -112,25 +112,25 @@ struct Lane {
     /// Number of entries in the `Waiting` state.
     waiting: usize,
     /// Whether any entry is in the `Rejected` state.
-    refused: bool,
+    has_rejected: bool,
     /// When to resend the rejected entries. Set once every sent entry has a response.
     resend_at: Option<Instant>,
     /// When an outcome was last reported, or when the lane last became non-empty.
     last_progress: Option<Instant>,
     /// Number of consecutive rejections, for exponential backoff.
-    strikes: u32,
+    rejections: u32,
     /// Whether no message may be stored after a rejected one (`stop_at_failure`).
     strict: bool,
     /// Whether the next session goes to another cluster, which knows only the batches that were replicated to it.
     has_moved: bool,
     /// The values that the previous cluster may report as its last sequence. Set if the sequences were rewound after a
     /// region failover.
-    former: Range<u64>,
+    previous_cluster_sequences: Range<u64>,
 }
 
 /// The action that the session must take after a response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum NextStep {
     Nothing,
     /// The server has lost producer state that it had acknowledged. Reopen the session to fetch its current sequences.
     Reopen,
@@ -149,16 +149,16 @@ pub(super) struct Flight {
     sent_batches: usize,
     sent_bytes: u64,
     /// The lane that `next_to_send` checks first, for round-robin fairness.
-    turn: usize,
+    next_lane: usize,
 }
 
 /// How long after the first attempt a batch with sequence 1 can be resent safely.
 ///
 /// A server that has expired the producer would store the batch again. The limit is the minimum lifetime of producer
 /// state, less one minute for clock differences.
-const KNOWN_FOR: Duration = Duration::from_micros(PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS - 60_000_000);
-const RESEND_FIRST: Duration = Duration::from_millis(5);
-const RESEND_MAX: Duration = Duration::from_millis(1_000);
+const FIRST_BATCH_RETRY_LIMIT: Duration = Duration::from_micros(PRODUCER_IDLE_US / PRODUCER_IDLE_PARTS - 60_000_000);
+const RESEND_DELAY_MIN: Duration = Duration::from_millis(5);
+const RESEND_DELAY_MAX: Duration = Duration::from_millis(1_000);
 
 impl Flight {
     /// If `strict` is set, a message that the stream may reject is sent alone, and later batches wait for its response.
@@ -171,7 +171,7 @@ impl Flight {
             session: 0,
             sent_batches: 0,
             sent_bytes: 0,
-            turn: 0,
+            next_lane: 0,
         }
     }
 
@@ -209,7 +209,7 @@ impl Flight {
     }
 
     /// Returns whether a batch of this size fits in the window. An empty window accepts a batch of any size.
-    fn has_room(&self, bytes: usize) -> bool {
+    fn fits_window(&self, bytes: usize) -> bool {
         self.sent_batches == 0
             || (self.sent_batches < self.window.batches as usize
                 && self.sent_bytes.saturating_add(bytes as u64) <= self.window.bytes)
@@ -218,7 +218,7 @@ impl Flight {
     /// Returns whether a new batch can be admitted. If that batch is too large for the window, it waits and blocks
     /// further admissions.
     pub(super) fn wants_more(&self) -> bool {
-        self.has_room(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.refused)
+        self.fits_window(1) && self.lanes.iter().all(|l| l.waiting == 0 || l.refused)
     }
 
     /// Returns whether this shard admits new batches. It does not while rejected batches await a resend, or while a new
@@ -230,7 +230,7 @@ impl Flight {
     }
 
     /// Assigns the next producer sequence to a batch and queues it for sending.
-    pub(super) fn admit(&mut self, batch: Encoded, now: Instant) {
+    pub(super) fn admit(&mut self, batch: EncodedBatch, now: Instant) {
         let lane = &mut self.lanes[batch.shard as usize];
         if lane.entries.is_empty() {
             lane.last_progress = Some(now);
@@ -246,7 +246,7 @@ impl Flight {
             .iter()
             .filter(|l| !l.refused)
             .filter_map(|l| l.first_waiting().map(|index| &l.entries[index]))
-            .any(|e| self.has_room(e.batch.bytes.len()))
+            .any(|e| self.fits_window(e.batch.bytes.len()))
     }
 
     /// Returns the next batch to send and marks it as sent.
@@ -260,13 +260,13 @@ impl Flight {
     ) -> Result<Option<v1::PublishBatch>, ClientError> {
         let lanes = self.lanes.len();
         for step in 0..lanes {
-            let at = (self.turn + step) % lanes;
+            let at = (self.next_lane + step) % lanes;
             let lane = &self.lanes[at];
             let Some(index) = lane.first_waiting().filter(|_| !lane.refused) else {
                 continue;
             };
             let bytes = lane.entries[index].batch.bytes.len();
-            if !self.has_room(bytes) {
+            if !self.fits_window(bytes) {
                 return Ok(None);
             }
             let lane = &mut self.lanes[at];
@@ -276,8 +276,8 @@ impl Flight {
             // A rejection would consume this batch's sequence, so later batches would be stored.
             entry.is_probe |= lane.strict && (!divisible || self.has_counters);
             // For any later sequence, a server that has expired the producer returns an error instead.
-            if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= KNOWN_FOR) {
-                return Err(forgotten());
+            if entry.sequence == 1 && entry.uncertain && entry.sent_at.is_some_and(|at| now.since(at) >= FIRST_BATCH_RETRY_LIMIT) {
+                return Err(producer_expired());
             }
             entry.sent_at.get_or_insert(now);
             entry.state = State::Sent;
@@ -287,7 +287,7 @@ impl Flight {
             lane.sent += 1;
             self.sent_batches += 1;
             self.sent_bytes += bytes as u64;
-            self.turn = at + 1;
+            self.next_lane = at + 1;
             return Ok(Some(v1::PublishBatch {
                 shard: at as u32,
                 map_epoch,
@@ -306,9 +306,9 @@ impl Flight {
         receipt: BatchReceipt,
         sequence: u64,
         now: Instant,
-    ) -> Result<(Vec<Landed>, Need), ClientError> {
+    ) -> Result<(Vec<Completed>, NextStep), ClientError> {
         let shard = receipt.shard;
-        let lane = self.answered(shard, sequence, State::Done(Ok(receipt)), false)?;
+        let lane = self.record_response(shard, sequence, State::Done(Ok(receipt)), false)?;
         if sequence + 1 >= lane.former.end {
             lane.former = 0..0;
         }
@@ -317,7 +317,7 @@ impl Flight {
     }
 
     /// Handles a batch error. Retryable batches are resent, and permanent failures are returned in order.
-    pub(super) fn refused(&mut self, error: &v1::BatchError, now: Instant) -> Result<(Vec<Landed>, Need), ClientError> {
+    pub(super) fn rejected(&mut self, error: &v1::BatchError, now: Instant) -> Result<(Vec<Completed>, NextStep), ClientError> {
         let found = ClientError::from_batch_error(error);
         let found_retry = found.retry;
         // `UNKNOWN_PRODUCER` means that this attempt was not stored. Attempts from earlier sessions that got no
@@ -327,9 +327,9 @@ impl Flight {
             RetryClass::CannotWork => State::Done(Err(found)),
             // The sequence is consumed, and another attempt would not reveal the outcome.
             RetryClass::MayHaveHappened if found.reason == reason::ANSWER_FORGOTTEN => State::Done(Err(found)),
-            RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Refused(found),
+            RetryClass::DidNotHappen | RetryClass::MayHaveHappened => State::Rejected(found),
         };
-        let lane = self.answered(error.shard, error.producer_sequence, state, uncertain)?;
+        let lane = self.record_response(error.shard, error.producer_sequence, state, uncertain)?;
         if found_retry == RetryClass::DidNotHappen && !error.records.is_empty() {
             lane.is_unfit(error.producer_sequence, &error.records);
         }
@@ -337,9 +337,9 @@ impl Flight {
     }
 
     /// Records the response to a sent batch.
-    fn answered(&mut self, shard: u32, sequence: u64, state: State, uncertain: bool) -> Result<&mut Lane, ClientError> {
+    fn record_response(&mut self, shard: u32, sequence: u64, state: State, uncertain: bool) -> Result<&mut Lane, ClientError> {
         let stray = || {
-            ClientError::bad_answer(format!(
+            ClientError::bad_response(format!(
                 "the server responded to batch {sequence} of shard {shard}, which was not sent"
             ))
             .with_retry(RetryClass::MayHaveHappened)
@@ -359,7 +359,7 @@ impl Flight {
                 receipt.drop_uncertain_place(entry.batch.messages);
                 State::Done(Ok(receipt))
             }
-            state @ (State::Waiting | State::Sent | State::Refused(_)) => state,
+            state @ (State::Waiting | State::Sent | State::Rejected(_)) => state,
         };
         entry.uncertain |= uncertain;
         if !entry.uncertain {
@@ -416,7 +416,7 @@ impl Flight {
     }
 
     /// Fails all batches with this error, adjusted to whether each may have been stored.
-    pub(super) fn give_up(&mut self, error: &ClientError) -> Vec<Landed> {
+    pub(super) fn fail_all(&mut self, error: &ClientError) -> Vec<Completed> {
         self.sent_batches = 0;
         self.sent_bytes = 0;
         let mut landed = Vec::new();
@@ -425,11 +425,11 @@ impl Flight {
                 let uncertain = entry.uncertain || matches!(entry.state, State::Sent);
                 let outcome = match entry.state {
                     State::Done(outcome) => outcome,
-                    State::Waiting | State::Sent | State::Refused(_) if uncertain => Err(error.of_uncertain()),
+                    State::Waiting | State::Sent | State::Rejected(_) if uncertain => Err(error.for_unknown_outcome()),
                     // The batch was never stored, whatever the retry class of the session's error.
-                    State::Waiting | State::Sent | State::Refused(_) => Err(error.of_unsent()),
+                    State::Waiting | State::Sent | State::Rejected(_) => Err(error.for_unsent()),
                 };
-                landed.push(Landed {
+                landed.push(Completed {
                     batch: entry.batch,
                     outcome,
                 });
@@ -445,7 +445,7 @@ impl Flight {
 
 impl Lane {
     /// Removes the batches with a known outcome from the front.
-    fn land(&mut self) -> Vec<Landed> {
+    fn pop_completed(&mut self) -> Vec<Completed> {
         let mut landed = Vec::new();
         while self.entries.front().is_some_and(|e| matches!(e.state, State::Done(_))) {
             if let Some(Entry {
@@ -454,7 +454,7 @@ impl Lane {
                 ..
             }) = self.entries.pop_front()
             {
-                landed.push(Landed { batch, outcome });
+                landed.push(Completed { batch, outcome });
             }
         }
         landed
@@ -465,46 +465,46 @@ impl Lane {
             return None;
         }
         let first = self.entries.iter().position(|e| matches!(e.state, State::Waiting))?;
-        let is_held = |e: &Entry| e.is_probe && matches!(e.state, State::Sent);
+        let is_held = |e: &Entry| e.is_barrier && matches!(e.state, State::Sent);
         (!self.entries.range(..first).any(is_held)).then_some(first)
     }
 
     /// Removes completed batches. If some batch was rejected and none is awaiting a response, also decides how to
     /// retry.
-    fn settle(&mut self, now: Instant) -> (Vec<Landed>, Need) {
-        let mut landed = self.land();
+    fn settle(&mut self, now: Instant) -> (Vec<Completed>, NextStep) {
+        let mut landed = self.pop_completed();
         if !landed.is_empty() {
             self.last_progress = Some(now);
         }
-        if self.sent > 0 || !self.refused {
-            return (landed, Need::Nothing);
+        if self.sent > 0 || !self.has_rejected {
+            return (landed, NextStep::Nothing);
         }
-        if self.divide(&mut landed) {
+        if self.split_rejected(&mut landed) {
             self.last_progress = Some(now);
             self.rewind();
-            return (landed, Need::Nothing);
+            return (landed, NextStep::Nothing);
         }
         if let Some(Entry {
-            state: State::Refused(why),
-            is_probe,
+            state: State::Rejected(why),
+            is_barrier: is_probe,
             ..
         }) = self.entries.front_mut()
         {
             if matches!(why.reason.as_str(), reason::OUT_OF_ORDER | reason::UNKNOWN_PRODUCER) {
                 // All earlier batches have completed, so the server must have lost the producer's state.
-                return (landed, Need::Reopen);
+                return (landed, NextStep::Reopen);
             }
             // Hold back the later batches, which cannot succeed until this one is accepted.
             *is_probe = true;
         }
-        self.pause(now);
-        (landed, Need::Nothing)
+        self.schedule_resend(now);
+        (landed, NextStep::Nothing)
     }
 
-    fn pause(&mut self, now: Instant) {
-        if self.refused {
-            let pause = RESEND_FIRST.saturating_mul(1 << self.strikes.min(8)).min(RESEND_MAX);
-            self.strikes += 1;
+    fn schedule_resend(&mut self, now: Instant) {
+        if self.has_rejected {
+            let pause = RESEND_DELAY_MIN.saturating_mul(1 << self.rejections.min(8)).min(RESEND_DELAY_MAX);
+            self.rejections += 1;
             self.resend_at = Some(now + pause);
         }
     }
@@ -513,7 +513,7 @@ impl Lane {
     /// sequences are consumed.
     fn rewind(&mut self) {
         self.resend_at = None;
-        self.refused = false;
+        self.has_rejected = false;
         self.sent = 0;
         for entry in &mut self.entries {
             if matches!(entry.state, State::Refused(_)) {
@@ -528,7 +528,7 @@ impl Lane {
     }
 }
 
-fn forgotten() -> ClientError {
+fn producer_expired() -> ClientError {
     ClientError::local(
         tonic::Code::Aborted,
         "PRODUCER_FORGOTTEN",
@@ -537,7 +537,7 @@ fn forgotten() -> ClientError {
     .with_retry(RetryClass::MayHaveHappened)
 }
 
-impl Drop for Encoded {
+impl Drop for EncodedBatch {
     fn drop(&mut self) {
         // A dropped batch must not leave its callers waiting forever.
         if !self.is_resolved {

@@ -6,41 +6,41 @@ use std::time::{Duration, Instant};
 use crate::wire::v1;
 
 /// Minimum time between two moves to a leader's node.
-const MOVE_EVERY: Duration = Duration::from_secs(3);
+const MOVE_INTERVAL_MIN: Duration = Duration::from_secs(3);
 
 /// The leaders of the stream's shards, as far as the server has reported them.
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
     /// The node that serves the session.
-    here: u64,
+    session_node: u64,
     by_shard: BTreeMap<u32, v1::ShardLeader>,
     /// Whether leaders have changed since the session's node was last found to be the best.
-    unsettled: bool,
+    needs_check: bool,
     /// When a move was last suggested.
     suggested: Option<Instant>,
 }
 
 impl Leaders {
     pub(super) fn opened(&mut self, opened: &v1::PublishOpened) {
-        self.here = opened.node_id;
+        self.session_node = opened.node_id;
         self.update(opened.leaders.clone());
     }
 
     pub(super) fn update(&mut self, leaders: Vec<v1::ShardLeader>) {
-        self.unsettled |= !leaders.is_empty();
+        self.needs_check |= !leaders.is_empty();
         self.by_shard.extend(leaders.into_iter().map(|l| (l.shard, l)));
     }
 
     /// Returns the address of the node that leads the most shards, if it leads more than the session's node and no move
     /// was suggested recently.
-    pub(super) fn elsewhere(&mut self, now: Instant) -> Option<&str> {
+    pub(super) fn better_node(&mut self, now: Instant) -> Option<&str> {
         // An older server does not send its node id. Usually there is nothing to do.
-        if !self.unsettled || self.here == 0 {
+        if !self.needs_check || self.session_node == 0 {
             return None;
         }
         if self
             .suggested
-            .is_some_and(|at| now.saturating_duration_since(at) < MOVE_EVERY)
+            .is_some_and(|at| now.saturating_duration_since(at) < MOVE_INTERVAL_MIN)
         {
             return None;
         }
@@ -48,10 +48,10 @@ impl Leaders {
         for leader in self.by_shard.values() {
             *counts.entry(leader.node_id).or_default() += 1;
         }
-        let led_here = counts.get(&self.here).copied().unwrap_or(0);
+        let led_here = counts.get(&self.session_node).copied().unwrap_or(0);
         let (node, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
         if count <= led_here {
-            self.unsettled = false;
+            self.needs_check = false;
             return None;
         }
         self.suggested = Some(now);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_moves_to_the_node_that_leads_most_and_not_too_often() {
+    fn session_moves_to_majority_leader_with_rate_limit() {
         let now = Instant::now();
         let mut leaders = Leaders::default();
         announce(&mut leaders, &[(0, 2), (1, 2)]);

@@ -32,8 +32,8 @@ use self::open::open_retrying;
 use self::queue::{Queue, Queued, Sizes};
 use self::rules::Rules;
 use self::session::{Identity, Producer, Session};
-use self::split::Splitter;
-use self::waiting::Waiting;
+use self::split::Partitioner;
+use self::waiting::StallState;
 use super::config::FOREVER;
 use super::connection::Connection;
 use super::error::{ClientError, RetryClass, reason};
@@ -61,7 +61,7 @@ type Hook = Arc<dyn Fn(&BatchReport<'_>) + Send + Sync>;
 type WaitHook = Arc<dyn Fn(&WaitReport<'_>) + Send + Sync>;
 
 /// How long after a session opens a failed earlier open request may still reach the server.
-const LATE_OPEN: Duration = Duration::from_secs(30);
+const LATE_OPEN_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 struct PublisherConfig {
@@ -226,11 +226,11 @@ impl PublisherBuilder {
                 .await?
             }
         };
-        let splitter = Splitter::new(opened.spec.as_ref(), opened.map.as_ref())?;
+        let splitter = Partitioner::new(opened.spec.as_ref(), opened.map.as_ref())?;
         if opened.batch_bytes_max > 0 {
             self.sizes.batch_bytes = self.sizes.batch_bytes.min(opened.batch_bytes_max as usize);
         }
-        self.sizes = self.sizes.within(opened.spec.as_ref());
+        self.sizes = self.sizes.capped_by(opened.spec.as_ref());
         let rules = self.config.stop_at_failure.then(|| Rules::new(opened.spec.as_ref()));
         let mut flight = Flight::new(self.config.stop_at_failure);
         flight.has_counters = opened.spec.as_ref().is_some_and(|spec| spec.counters);
@@ -252,19 +252,19 @@ impl PublisherBuilder {
             leaders,
             home,
             connection: self.connection,
-            unreached: 0,
-            late_opens: (failed > 0 && self.producer.is_some()).then(|| Instant::now() + LATE_OPEN),
+            link_failures: 0,
+            late_open_deadline: (failed > 0 && self.producer.is_some()).then(|| Instant::now() + LATE_OPEN_LIMIT),
             config: self.config,
             queue: Arc::clone(&queue),
             flight,
             identity: identity.clone(),
             map_epoch,
             waiting_since: None,
-            trouble: None,
-            waiting: Waiting::new(opened.spec.as_ref()),
+            last_error: None,
+            waiting: StallState::new(opened.spec.as_ref()),
             stop: None,
         };
-        let ends = Ends(Arc::clone(&queue));
+        let ends = CloseOnDrop(Arc::clone(&queue));
         let task = tokio::spawn(async move {
             let _ends = ends;
             session.run(line).await;
@@ -342,10 +342,10 @@ impl Publisher {
     ) -> Result<PendingAck, ClientError> {
         if message.with_fields(|fields| self.fits(fields)) {
             let push = || message.with_fields(|fields| self.push(fields, expect));
-            return self.placed(push).await;
+            return self.enqueue(push).await;
         }
         let expect = expect.cloned().unwrap_or_default();
-        self.apart(|| message.with_fields(|fields| self.push(fields, Some(&expect))))
+        self.publish_isolated(|| message.with_fields(|fields| self.push(fields, Some(&expect))))
             .await
     }
 
@@ -361,16 +361,16 @@ impl Publisher {
         })
     }
 
-    async fn placed(
+    async fn enqueue(
         &self,
         push: impl Fn() -> Result<Result<Queued, usize>, ClientError>,
     ) -> Result<PendingAck, ClientError> {
-        give_way().await;
+        yield_if_needed().await;
         loop {
             match push()? {
                 Ok(Queued { ticket, position }) => {
                     return Ok(PendingAck {
-                        fate: ticket.wait(),
+                        outcome: ticket.wait(),
                         position,
                     });
                 }
@@ -388,7 +388,7 @@ impl Publisher {
     /// completed and before any later ones.
     ///
     /// `push` must attach an expectation, possibly empty, because that is what isolates a message in its own batch.
-    async fn apart(
+    async fn publish_isolated(
         &self,
         push: impl Fn() -> Result<Result<Queued, usize>, ClientError>,
     ) -> Result<PendingAck, ClientError> {
@@ -396,7 +396,7 @@ impl Publisher {
             // After a failure, the publisher is closed and `push` returns the error.
             let _ = ticket.wait().await;
         }
-        let ack = self.placed(push).await?;
+        let ack = self.enqueue(push).await?;
         ack.fate.ticket().wait().await.map_err(|e| ClientError::clone(&e))?;
         // The message was stored, so the cached rules are out of date.
         if let Some(rules) = &self.rules {
@@ -422,9 +422,9 @@ impl Publisher {
     pub async fn send_fields(&self, fields: &RecordFields<'_>) -> Result<(), ClientError> {
         if !self.fits(fields) {
             let alone = v1::Expectation::default();
-            return self.apart(|| self.push(fields, Some(&alone))).await.map(drop);
+            return self.publish_isolated(|| self.push(fields, Some(&alone))).await.map(drop);
         }
-        give_way().await;
+        yield_if_needed().await;
         while self.queue.push(fields, None, false)?.is_none() {
             self.queue
                 .wait_for_space(RECORD_PREFIX_BYTES + content_bytes(fields))
@@ -459,16 +459,16 @@ impl Publisher {
     /// The error has the reason of the first failure since the last flush. Its retry class covers all failures: `MayHaveHappened` if
     /// any failed batch may be stored, otherwise `CannotWork` if any cannot work.
     pub async fn flush(&self) -> Result<(), ClientError> {
-        let mut of_tickets = None;
+        let mut ticket_failure = None;
         for ticket in self.queue.flush() {
             if let Err(error) = ticket.wait().await {
-                queue::add_failure(&mut of_tickets, &error);
+                queue::add_failure(&mut ticket_failure, &error);
             }
         }
         // The queue records failures in order, including those of batches that completed earlier. A failure appears
         // only in a ticket if the session ended without reporting it.
         let mut failure = self.queue.take_failure();
-        if let Some(error) = of_tickets {
+        if let Some(error) = ticket_failure {
             queue::add_failure(&mut failure, &error);
         }
         failure.map_or(Ok(()), Err)
@@ -535,24 +535,24 @@ impl Drop for Publisher {
 }
 
 /// Fails all pending operations when the session task exits, even if its runtime was dropped or a hook panicked.
-struct Ends(Arc<Queue>);
+struct CloseOnDrop(Arc<Queue>);
 
-impl Drop for Ends {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.close(gone());
+        self.0.close(task_exited());
         if self.0.has_unreported() {
-            self.0.failed(&gone().of_uncertain(), &[]);
+            self.0.failed(&task_exited().for_unknown_outcome(), &[]);
         }
         drop(self.0.drain());
     }
 }
 
 /// Yields occasionally. Otherwise a caller that never blocks could starve the session task on the same thread.
-async fn give_way() {
+async fn yield_if_needed() {
     tokio::task::coop::consume_budget().await;
 }
 
-fn gone() -> ClientError {
+fn task_exited() -> ClientError {
     let why = "the publisher has stopped because its runtime shut down or a hook panicked; open a new one";
     ClientError::local(tonic::Code::Cancelled, reason::CLOSED, why).with_retry(RetryClass::CannotWork)
 }

@@ -8,29 +8,29 @@ use tonic::Code;
 
 use super::session::Producer;
 use crate::config::GRPC_MESSAGE_BYTES_MAX;
-use crate::connection::{Backoff, Connection, Inbox, Repeat, may_repeat};
+use crate::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::wire::v1::publish_service_client::PublishServiceClient;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
 
 /// Capacity of the outgoing request queue. It is small because each request holds a batch, and the window already
 /// bounds them.
-const OUTBOX: usize = 4;
+const REQUEST_QUEUE_LEN: usize = 4;
 /// How long to wait for the server to close a session that has no outstanding batches.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The gRPC stream of a publish session.
-pub(super) struct Line {
+pub(super) struct Transport {
     pub(super) outbox: mpsc::Sender<v1::PublishSessionRequest>,
     pub(super) inbox: Inbox<v1::PublishSessionResponse>,
     /// Index of the server's address.
     pub(super) address: usize,
 }
 
-impl Line {
+impl Transport {
     /// Ends the session cleanly, so that the server sees a finished producer and not a broken connection.
     pub(super) async fn end(self) {
-        let Line { outbox, mut inbox, .. } = self;
+        let Transport { outbox, mut inbox, .. } = self;
         let done = v1::PublishSessionRequest {
             frame: Some(request::Frame::Done(v1::PublishDone {})),
         };
@@ -50,11 +50,11 @@ pub(super) async fn open(
     stream: &str,
     producer: Option<Producer>,
     some_shards: bool,
-) -> Result<(Line, v1::PublishOpened), ClientError> {
+) -> Result<(Transport, v1::PublishOpened), ClientError> {
     let (address, channel) = connection.session_channel(stream).await?;
     let (same, used) = (channel.clone(), channel.clone());
     let opening = async {
-        let (outbox, requests) = mpsc::channel(OUTBOX);
+        let (outbox, requests) = mpsc::channel(REQUEST_QUEUE_LEN);
         let open = v1::PublishOpen {
             namespace: connection.config.namespace.clone(),
             stream: stream.to_owned(),
@@ -72,8 +72,8 @@ pub(super) async fn open(
         let frames = client.publish_session(ReceiverStream::new(requests)).await?;
         let mut inbox = Inbox::new(frames.into_inner(), used);
         match inbox.message(None).await?.and_then(|r| r.frame) {
-            Some(response::Frame::Opened(opened)) => Ok((Line { outbox, inbox, address }, opened)),
-            Some(response::Frame::GoAway(away)) => Err(away_error(&away)),
+            Some(response::Frame::Opened(opened)) => Ok((Transport { outbox, inbox, address }, opened)),
+            Some(response::Frame::GoAway(away)) => Err(go_away_error(&away)),
             Some(
                 response::Frame::Ack(_)
                 | response::Frame::Error(_)
@@ -81,10 +81,10 @@ pub(super) async fn open(
                 | response::Frame::Map(_)
                 | response::Frame::Leaders(_)
                 | response::Frame::Nodes(_),
-            ) => Err(ClientError::bad_answer(
+            ) => Err(ClientError::bad_response(
                 "the first frame of the session was not `opened`",
             )),
-            None => Err(lost("the server closed the session before opening it")),
+            None => Err(connection_lost("the server closed the session before opening it")),
         }
     };
     let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
@@ -95,14 +95,14 @@ pub(super) async fn open(
             "timed out while opening the session",
         )),
     };
-    match connection.vet(address, &same, opened).await {
+    match connection.verify_session(address, &same, opened).await {
         Ok(opened) => {
-            connection.answered(address);
-            connection.learn(address, same).await;
+            connection.mark_reachable(address);
+            connection.discover_nodes(address, same).await;
             Ok(opened)
         }
         Err(e) => {
-            connection.failed(address, same, &e).await;
+            connection.discover_and_fail_over(address, same, &e).await;
             Err(connection.explain(e))
         }
     }
@@ -115,8 +115,8 @@ pub(super) async fn open_retrying(
     producer: Option<Producer>,
     retry_for: Duration,
     tried: &mut usize,
-) -> Result<(Line, v1::PublishOpened), ClientError> {
-    let begun = Instant::now();
+) -> Result<(Transport, v1::PublishOpened), ClientError> {
+    let started = Instant::now();
     let mut backoff = Backoff::new();
     let before = *tried;
     let mut earlier = None;
@@ -126,23 +126,23 @@ pub(super) async fn open_retrying(
             Err(e) => e,
         };
         *tried += 1;
-        if !may_repeat(&error, Repeat::Safe) {
+        if !should_retry(&error, Idempotency::Safe) {
             return Err(error);
         }
-        let error = error.after(earlier.take());
-        if *tried - before < connection.choices() {
+        let error = error.merge_earlier(earlier.take());
+        if *tried - before < connection.address_count() {
             earlier = Some(error);
             continue;
         }
         let pause = backoff.next();
-        if begun.elapsed() + pause >= retry_for {
+        if started.elapsed() + pause >= retry_for {
             return Err(error);
         }
         tokio::time::sleep(pause).await;
     }
 }
 
-pub(super) fn away_error(away: &v1::PublishGoAway) -> ClientError {
+pub(super) fn go_away_error(away: &v1::PublishGoAway) -> ClientError {
     ClientError {
         leader: away.addresses.first().cloned(),
         ..ClientError::local(
@@ -153,6 +153,6 @@ pub(super) fn away_error(away: &v1::PublishGoAway) -> ClientError {
     }
 }
 
-pub(super) fn lost(what: &str) -> ClientError {
+pub(super) fn connection_lost(what: &str) -> ClientError {
     ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, what).with_retry(RetryClass::MayHaveHappened)
 }

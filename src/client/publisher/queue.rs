@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::flight::Encoded;
-use super::split::Splitter;
+use super::flight::EncodedBatch;
+use super::split::Partitioner;
 use super::ticket::{Ticket, closed_error};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::message::Message;
@@ -29,7 +29,7 @@ pub(super) struct Sizes {
     pub(super) linger: Duration,
 }
 
-const TIDY_TICKETS: usize = 1_024;
+const TICKET_PRUNE_MIN: usize = 1_024;
 
 /// The queue, shared by the callers and the session task.
 #[derive(Debug)]
@@ -44,19 +44,19 @@ pub(super) struct Queue {
 #[derive(Debug)]
 struct Inner {
     sizes: Sizes,
-    splitter: Splitter,
-    open: Vec<Option<Open>>,
+    splitter: Partitioner,
+    open: Vec<Option<OpenBatch>>,
     /// Shards with an open batch, oldest first, with the batch's number. An entry is stale if the shard's open batch
     /// has another number.
     by_age: VecDeque<(u32, u64)>,
-    full: VecDeque<Open>,
+    full: VecDeque<OpenBatch>,
     next_batch: u64,
     next_ordinal: u64,
     memory: usize,
     /// Tickets of outstanding batches, oldest first. May include some that are already resolved.
-    unanswered: VecDeque<Arc<Ticket>>,
+    tickets: VecDeque<Arc<Ticket>>,
     /// The number of tickets at which resolved ones are pruned.
-    tidy_at: usize,
+    prune_at: usize,
     /// Open batches below this number are sent without waiting for more messages.
     flush_below: u64,
     /// The error for new messages once the queue is closed.
@@ -67,7 +67,7 @@ struct Inner {
 
 /// A batch that is being filled or is waiting to be sent.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenBatch {
     number: u64,
     shard: u32,
     builder: BatchBuilder,
@@ -78,7 +78,7 @@ pub(super) struct Open {
     ids: u32,
     memory: usize,
     since: Instant,
-    sent_off: bool,
+    is_encoded: bool,
 }
 
 /// The location of a queued message.
@@ -105,7 +105,7 @@ pub(super) fn add_failure(combined: &mut Option<ClientError>, next: &ClientError
 }
 
 impl Queue {
-    pub(super) fn new(sizes: Sizes, splitter: Splitter) -> Self {
+    pub(super) fn new(sizes: Sizes, splitter: Partitioner) -> Self {
         let mut open = Vec::new();
         open.resize_with(splitter.shards(), || None);
         Queue {
@@ -118,8 +118,8 @@ impl Queue {
                 next_batch: 0,
                 next_ordinal: 0,
                 memory: 0,
-                unanswered: VecDeque::new(),
-                tidy_at: TIDY_TICKETS,
+                tickets: VecDeque::new(),
+                prune_at: TICKET_PRUNE_MIN,
                 flush_below: 0,
                 closed: None,
                 failure: None,
@@ -138,11 +138,11 @@ impl Queue {
         place: bool,
     ) -> Result<Option<Option<Queued>>, ClientError> {
         let mut wake = false;
-        let answer = self.inner.lock().push(fields, expect, place, &mut wake);
+        let result = self.inner.lock().push(fields, expect, place, &mut wake);
         if wake {
             self.work.notify_one();
         }
-        answer
+        result
     }
 
     /// Adds the longest prefix of `messages` that fits the memory limit, under a single lock. Returns its length.
@@ -187,7 +187,7 @@ impl Queue {
         codec: Codec,
         shard_open: impl Fn(u32) -> bool,
         shard_idle: impl Fn(u32) -> bool,
-    ) -> Option<Encoded> {
+    ) -> Option<EncodedBatch> {
         let open = self.inner.lock().take(now, shard_open, shard_idle)?;
         Some(open.encode(codec))
     }
@@ -230,7 +230,7 @@ impl Queue {
     pub(super) fn release(&self, memory: usize) {
         let mut inner = self.inner.lock();
         inner.memory -= memory;
-        inner.forget_answered();
+        inner.prune_tickets();
         drop(inner);
         self.space.notify_waiters();
     }
@@ -239,7 +239,7 @@ impl Queue {
     pub(super) fn flush(&self) -> Vec<Arc<Ticket>> {
         let mut inner = self.inner.lock();
         inner.flush_below = inner.next_batch;
-        let waiting = inner.unanswered.iter().filter(|t| !t.is_resolved()).cloned().collect();
+        let waiting = inner.tickets.iter().filter(|t| !t.is_resolved()).cloned().collect();
         drop(inner);
         self.work.notify_one();
         waiting
@@ -280,7 +280,7 @@ impl Queue {
     }
 
     /// Removes and returns all unsent batches.
-    pub(super) fn drain(&self) -> Vec<Open> {
+    pub(super) fn drain(&self) -> Vec<OpenBatch> {
         let mut inner = self.inner.lock();
         let mut all: Vec<_> = inner.full.drain(..).collect();
         all.extend(inner.open.iter_mut().filter_map(Option::take));
@@ -289,7 +289,7 @@ impl Queue {
     }
 
     /// Sets the shard map for future messages.
-    pub(super) fn set_splitter(&self, splitter: Splitter) {
+    pub(super) fn set_splitter(&self, splitter: Partitioner) {
         let mut inner = self.inner.lock();
         if inner.open.len() < splitter.shards() {
             inner.open.resize_with(splitter.shards(), || None);
@@ -297,7 +297,7 @@ impl Queue {
         inner.splitter = splitter;
     }
 
-    pub(super) fn splitter(&self) -> Splitter {
+    pub(super) fn splitter(&self) -> Partitioner {
         self.inner.lock().splitter.clone()
     }
 
@@ -332,7 +332,7 @@ impl Inner {
             return Ok(None);
         }
         let shard = self.splitter.shard_of(fields)?;
-        let is_full = |b: &Open, sizes: &Sizes| {
+        let is_full = |b: &OpenBatch, sizes: &Sizes| {
             b.builder.len() >= sizes.batch_messages
                 || b.ids >= sizes.batch_ids
                 || b.builder.bytes() + bytes > sizes.batch_bytes
@@ -346,7 +346,7 @@ impl Inner {
             Some(open) => open,
             None => {
                 let number = self.next_batch;
-                let open = Open {
+                let open = OpenBatch {
                     number,
                     shard,
                     builder: BatchBuilder::with_bytes_max(self.sizes.batch_bytes),
@@ -356,7 +356,7 @@ impl Inner {
                     ids: 0,
                     memory: 0,
                     since: Instant::now(),
-                    sent_off: false,
+                    is_encoded: false,
                 };
                 slot.insert(open)
             }
@@ -383,7 +383,7 @@ impl Inner {
         let position = open.builder.len() - 1;
         if position == 0 {
             self.by_age.push_back((shard, open.number));
-            self.unanswered.push_back(Arc::clone(&open.ticket));
+            self.tickets.push_back(Arc::clone(&open.ticket));
             self.next_batch += 1;
             *wake = true;
         }
@@ -395,7 +395,7 @@ impl Inner {
             Some(_) | None => open.ordinals.push((self.next_ordinal, self.next_ordinal)),
         }
         self.next_ordinal += 1;
-        let answer = place.then(|| Queued {
+        let queued = place.then(|| Queued {
             ticket: Arc::clone(&open.ticket),
             position,
         });
@@ -404,17 +404,17 @@ impl Inner {
             self.full.extend(slot.take());
             *wake = true;
         }
-        Ok(Some(answer))
+        Ok(Some(queued))
     }
 
-    fn forget_answered(&mut self) {
-        while self.unanswered.front().is_some_and(|t| t.is_resolved()) {
-            self.unanswered.pop_front();
+    fn prune_tickets(&mut self) {
+        while self.tickets.front().is_some_and(|t| t.is_resolved()) {
+            self.tickets.pop_front();
         }
         // A stalled shard must not cause the resolved tickets of other shards to accumulate.
-        if self.unanswered.len() >= self.tidy_at {
-            self.unanswered.retain(|t| !t.is_resolved());
-            self.tidy_at = TIDY_TICKETS.max(2 * self.unanswered.len());
+        if self.tickets.len() >= self.prune_at {
+            self.tickets.retain(|t| !t.is_resolved());
+            self.prune_at = TICKET_PRUNE_MIN.max(2 * self.tickets.len());
         }
     }
 
@@ -459,7 +459,7 @@ impl Inner {
         now: Instant,
         shard_open: impl Fn(u32) -> bool,
         shard_idle: impl Fn(u32) -> bool,
-    ) -> Option<Open> {
+    ) -> Option<OpenBatch> {
         if let Some(index) = self.full.iter().position(|b| shard_open(b.shard)) {
             return self.full.remove(index);
         }
@@ -470,15 +470,15 @@ impl Inner {
     }
 }
 
-impl Open {
-    pub(super) fn encode(mut self, codec: Codec) -> Encoded {
+impl OpenBatch {
+    pub(super) fn encode(mut self, codec: Codec) -> EncodedBatch {
         let messages = self.builder.len();
         let bytes = self
             .builder
             .build(codec)
             .expect("a batch is opened by its first message");
-        self.sent_off = true;
-        Encoded {
+        self.is_encoded = true;
+        EncodedBatch {
             shard: self.shard,
             bytes,
             expect: self.expect.take(),
@@ -494,9 +494,9 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenBatch {
     fn drop(&mut self) {
-        if !self.sent_off && !self.builder.is_empty() && !self.ticket.is_resolved() {
+        if !self.is_encoded && !self.builder.is_empty() && !self.ticket.is_resolved() {
             self.ticket.resolve(Err(Arc::new(closed_error(false))));
         }
     }

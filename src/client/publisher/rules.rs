@@ -16,7 +16,7 @@ pub(super) struct Rules {
     subjects: FilterSet,
     message_bytes_max: u64,
     /// Whether the stream has accepted a message that violates these rules.
-    forgotten: AtomicBool,
+    is_outdated: AtomicBool,
 }
 
 impl Rules {
@@ -33,25 +33,25 @@ impl Rules {
                 .max_message_bytes
                 .map_or(u64::MAX, u64::from)
                 .min(limits.max_bytes.unwrap_or(u64::MAX)),
-            forgotten: AtomicBool::new(false),
+            is_outdated: AtomicBool::new(false),
         }
     }
 
     /// Returns whether the stream is expected to accept this message.
     pub(super) fn fits(&self, fields: &RecordFields<'_>) -> bool {
         let fits = self.subjects.matches(fields.subject) && content_bytes(fields) as u64 <= self.message_bytes_max;
-        fits || self.forgotten.load(Ordering::Relaxed)
+        fits || self.is_outdated.load(Ordering::Relaxed)
     }
 
     /// Disables the rules because the stream's settings have changed.
-    pub(super) fn forget(&self) {
-        self.forgotten.store(true, Ordering::Relaxed);
+    pub(super) fn invalidate(&self) {
+        self.is_outdated.store(true, Ordering::Relaxed);
     }
 }
 
 impl Sizes {
     /// Caps the batch limits at the amount that the stream can accept in one batch.
-    pub(super) fn within(mut self, spec: Option<&v1::StreamSpec>) -> Self {
+    pub(super) fn capped_by(mut self, spec: Option<&v1::StreamSpec>) -> Self {
         let Some(spec) = spec else { return self };
         if let Some(limits) = spec.limits.filter(|l| l.discard() == v1::DiscardPolicy::New) {
             let messages = u32::try_from(limits.max_messages.unwrap_or(u64::MAX)).unwrap_or(u32::MAX);

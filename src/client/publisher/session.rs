@@ -8,16 +8,16 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tonic::Code;
 
-use super::flight::{Flight, Landed, Need};
+use super::flight::{Flight, Completed, NextStep};
 use super::leaders::Leaders;
 use super::moment::Moment;
-use super::open::{Line, away_error, lost, open};
+use super::open::{Transport, go_away_error, connection_lost, open};
 use super::queue::Queue;
 use super::ticket::BatchReceipt;
-use super::waiting::Waiting;
+use super::waiting::StallState;
 use super::{BatchReport, PublisherConfig};
-use crate::connection::silence::SILENT_AT_WORK;
-use crate::connection::{Backoff, Connection, Repeat, may_repeat};
+use crate::connection::silence::BUSY_PROBE_DELAY;
+use crate::connection::{Backoff, Connection, Idempotency, should_retry};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::Codec;
 use crate::wire::v1::{self, publish_session_request as request, publish_session_response as response};
@@ -26,7 +26,7 @@ use crate::wire::v1::{self, publish_session_request as request, publish_session_
 const GO_AWAY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that has not reached a shard's leader for this long may be partitioned, so another node is tried.
-const ASTRAY: Duration = Duration::from_secs(3);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Identifies a producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,10 +49,10 @@ pub(super) struct Session {
     /// The connection to the cluster that writes the stream, forwarded by the home cluster if they differ.
     pub(super) connection: Arc<Connection>,
     /// Number of home cluster nodes that have failed to reach the linked cluster.
-    pub(super) unreached: usize,
+    pub(super) link_failures: usize,
     /// Until this time, a failed attempt to open the first session may still reach the server and replace the current
     /// session. The first response after the deadline shows whether that happened.
-    pub(super) late_opens: Option<Instant>,
+    pub(super) late_open_deadline: Option<Instant>,
     pub(super) config: PublisherConfig,
     pub(super) queue: Arc<Queue>,
     pub(super) flight: Flight,
@@ -61,19 +61,19 @@ pub(super) struct Session {
     /// When messages started waiting for a session.
     pub(super) waiting_since: Option<Instant>,
     /// The most informative error since the last ack.
-    pub(super) trouble: Option<ClientError>,
-    pub(super) waiting: Waiting,
+    pub(super) last_error: Option<ClientError>,
+    pub(super) waiting: StallState,
     /// With `stop_at_failure`, the failure after which no message may be stored.
     pub(super) stop: Option<ClientError>,
     pub(super) leaders: Leaders,
 }
 
 /// The reason why a session ended.
-enum End {
+enum SessionEnd {
     /// The publisher is closed and all batches have completed.
     Done,
     /// The connection broke or the server asked the client to reconnect.
-    Again(ClientError),
+    Reconnect(ClientError),
     /// The server's producer state is behind the client's. Reopen the session to fetch its current sequences.
     Reopen,
     /// The node at this address index leads most shards, so the next session goes there.
@@ -84,7 +84,7 @@ enum End {
 
 impl Session {
     /// Runs until the publisher is closed and all batches have completed, or until a permanent error.
-    pub(super) async fn run(mut self, line: Line) {
+    pub(super) async fn run(mut self, line: Transport) {
         let mut line = Some(line);
         let mut backoff = Backoff::new();
         loop {
@@ -109,19 +109,19 @@ impl Session {
                 return self.fail(error);
             }
             let error = match end {
-                End::Done => return,
-                End::Move(index) => {
+                SessionEnd::Done => return,
+                SessionEnd::Move(index) => {
                     self.connection.prefer(&self.config.stream, index);
                     continue;
                 }
-                End::Fatal(e) => return self.fail(e),
-                End::Reopen => {
+                SessionEnd::Fatal(e) => return self.fail(e),
+                SessionEnd::Reopen => {
                     tokio::time::sleep(backoff.next()).await;
                     continue;
                 }
-                End::Again(e) => e,
+                SessionEnd::Reconnect(e) => e,
             };
-            if let Err(e) = self.pause(error, backoff.next()).await {
+            if let Err(e) = self.wait_before_reconnect(error, backoff.next()).await {
                 return self.fail(e);
             }
             if self.is_done() {
@@ -136,7 +136,7 @@ impl Session {
 
     /// Waits before reconnecting, and then until there is something to send. Fails if there has been no progress for
     /// too long.
-    async fn pause(&mut self, error: ClientError, pause: Duration) -> Result<(), ClientError> {
+    async fn wait_before_reconnect(&mut self, error: ClientError, pause: Duration) -> Result<(), ClientError> {
         tokio::time::sleep(pause).await;
         let mut idle = false;
         while self.flight.is_empty() && self.queue.is_empty() {
@@ -157,17 +157,17 @@ impl Session {
     }
 
     /// Returns whether this node may be partitioned from the shard's leader, so that another node should be tried.
-    fn is_astray(&self, now: Instant, error: &ClientError) -> bool {
+    fn may_be_partitioned(&self, now: Instant, error: &ClientError) -> bool {
         let lacks_leader =
             ["NO_QUORUM", "LEADERLESS", "NOT_LEADER", "OUTCOME_UNKNOWN"].contains(&error.reason.as_str());
         let stuck = self.flight.idle_since();
         lacks_leader
             && self.connection.choices() > 1
-            && stuck.is_some_and(|since| now.saturating_duration_since(since) >= ASTRAY)
+            && stuck.is_some_and(|since| now.saturating_duration_since(since) >= NO_LEADER_TIMEOUT)
     }
 
     /// Opens a new session as the same producer.
-    async fn reopen(&mut self) -> Result<Line, End> {
+    async fn reopen(&mut self) -> Result<Transport, SessionEnd> {
         let opened = open(
             &self.connection,
             &self.config.stream,
@@ -177,12 +177,12 @@ impl Session {
         .await;
         let (line, opened) = match opened {
             Ok(opened) => opened,
-            Err(e) if self.goes_elsewhere(&e) => return Err(End::Again(e)),
-            Err(e) if may_repeat(&e, Repeat::Safe) => return Err(End::Again(e)),
-            Err(e) => return Err(End::Fatal(e)),
+            Err(e) if self.follow_redirect(&e) => return Err(SessionEnd::Reconnect(e)),
+            Err(e) if should_retry(&e, Idempotency::Safe) => return Err(SessionEnd::Reconnect(e)),
+            Err(e) => return Err(SessionEnd::Fatal(e)),
         };
         if *opened.stream_id != *self.identity.stream_id || opened.epoch != self.identity.stream_epoch {
-            return Err(End::Fatal(ClientError::local(
+            return Err(SessionEnd::Fatal(ClientError::local(
                 Code::FailedPrecondition,
                 "STREAM_REPLACED",
                 format!(
@@ -191,14 +191,14 @@ impl Session {
                 ),
             )));
         }
-        self.unreached = 0;
+        self.link_failures = 0;
         self.leaders.opened(&opened);
-        self.take_map(opened.map.as_ref())?;
+        self.apply_map(opened.map.as_ref())?;
         let last: &BTreeMap<u32, u64> = &opened.last_producer_sequence;
-        let is_silent = |shard| opened.unanswered_shards.contains(&shard);
+        let is_unreported = |shard| opened.unanswered_shards.contains(&shard);
         self.flight
-            .resume(|shard| (!is_silent(shard)).then(|| last.get(&shard).copied().unwrap_or(0)))
-            .map_err(End::Fatal)?;
+            .resume(|shard| (!is_unreported(shard)).then(|| last.get(&shard).copied().unwrap_or(0)))
+            .map_err(SessionEnd::Fatal)?;
         self.flight
             .opened(self.queue.splitter().shards(), opened.window.unwrap_or_default());
         Ok(line)
@@ -206,16 +206,16 @@ impl Session {
 
     /// Applies a new shard map. Pending batches were partitioned by the old map, so while there are any, the new map
     /// must assign the same slots.
-    fn take_map(&mut self, map: Option<&v1::ShardMap>) -> Result<(), End> {
+    fn apply_map(&mut self, map: Option<&v1::ShardMap>) -> Result<(), SessionEnd> {
         let Some(map) = map else { return Ok(()) };
         if map.epoch == self.map_epoch {
             return Ok(());
         }
         let old = self.queue.splitter();
-        let new = old.with_map(map).map_err(End::Fatal)?;
+        let new = old.with_map(map).map_err(SessionEnd::Fatal)?;
         let busy = !self.flight.is_empty() || !self.queue.is_empty();
         if busy && !new.places_like(&old) {
-            return Err(End::Fatal(ClientError::local(
+            return Err(SessionEnd::Fatal(ClientError::local(
                 Code::Aborted,
                 reason::MAP_CHANGED,
                 "the stream's shard map changed while messages were in flight: open a new publisher",
@@ -227,9 +227,9 @@ impl Session {
     }
 
     /// Runs one session until it ends. Also returns whether any frame was received.
-    async fn serve(&mut self, mut line: Line) -> (End, bool) {
+    async fn serve(&mut self, mut line: Transport) -> (SessionEnd, bool) {
         let mut progress = false;
-        let mut going: Option<(Instant, End)> = None;
+        let mut draining: Option<(Instant, SessionEnd)> = None;
         let mut probe: Option<BoxFuture<'static, Option<usize>>> = None;
         self.waiting_since = None;
         loop {
@@ -237,28 +237,28 @@ impl Session {
             self.flight.rewind_due(now);
             if self.is_done() {
                 line.end().await;
-                return (End::Done, progress);
+                return (SessionEnd::Done, progress);
             }
-            if let Some(error) = self.stop.clone().filter(|_| going.is_none()) {
+            if let Some(error) = self.stop.clone().filter(|_| draining.is_none()) {
                 // Wait for the in-flight batches of other shards first.
-                going = Some((now + GO_AWAY_TIMEOUT, End::Fatal(error)));
+                draining = Some((now + GO_AWAY_TIMEOUT, SessionEnd::Fatal(error)));
             }
-            if going.is_none()
+            if draining.is_none()
                 && probe.is_none()
-                && let Some(address) = self.leaders.elsewhere(now)
+                && let Some(address) = self.leaders.better_node(now)
             {
                 let (connection, address) = (Arc::clone(&self.connection), address.to_owned());
                 probe = Some(async move { connection.probe(&address).await }.boxed());
             }
             let mut wake_at = self.flight.resend_at();
             let mut can_send = false;
-            match going.take() {
+            match draining.take() {
                 Some((until, end)) => {
                     if self.flight.is_quiet() || now >= until {
                         return (end, progress);
                     }
                     wake_at = Some(until);
-                    going = Some((until, end));
+                    draining = Some((until, end));
                 }
                 None => {
                     can_send = self.flight.can_send();
@@ -281,14 +281,14 @@ impl Session {
                 // With retries disabled, the single attempt gets the call timeout.
                 let timeout = match self.config.retry_for {
                     Duration::ZERO => self.connection.config.call_timeout,
-                    _ => self.timeout(self.trouble.as_ref()),
+                    _ => self.timeout(self.last_error.as_ref()),
                 };
                 let stuck = now.saturating_duration_since(since);
                 if stuck >= timeout {
                     if let Err(e) = self.check_timeout(now, silence) {
-                        return (End::Fatal(e), progress);
+                        return (SessionEnd::Fatal(e), progress);
                     }
-                } else if let Some(after) = self.report_silence(stuck, timeout, silence) {
+                } else if let Some(after) = self.report_no_response(stuck, timeout, silence) {
                     wake_at = wake_at.into_iter().chain([since + after]).min();
                 }
                 wake_at = wake_at.into_iter().chain([since + timeout]).min();
@@ -305,25 +305,25 @@ impl Session {
                     None => std::future::pending().await,
                 }
             };
-            let timeout = (!self.flight.is_quiet()).then_some(SILENT_AT_WORK);
+            let timeout = (!self.flight.is_quiet()).then_some(BUSY_PROBE_DELAY);
             tokio::select! {
                 biased;
                 answer = line.inbox.message(timeout) => {
                     let frame = match answer {
                         Ok(Some(answer)) => answer.frame,
-                        Ok(None) => return (End::Again(lost("the server closed the session")), progress),
-                        Err(status) => return (self.broken(status, line.address), progress),
+                        Ok(None) => return (SessionEnd::Reconnect(connection_lost("the server closed the session")), progress),
+                        Err(status) => return (self.handle_stream_error(status, line.address), progress),
                     };
                     let now = Instant::now();
-                    match self.take(frame, now) {
+                    match self.handle_frame(frame, now) {
                         Ok(None) => progress = true,
                         Ok(Some(wish)) => {
                             progress = true;
-                            if let End::Again(error) = &wish {
+                            if let SessionEnd::Reconnect(error) = &wish {
                                 self.connection.move_on(line.address, error);
                             }
                             // Wait for outstanding batches first.
-                            going.get_or_insert((now + GO_AWAY_TIMEOUT, wish));
+                            draining.get_or_insert((now + GO_AWAY_TIMEOUT, wish));
                         }
                         Err(end) => return (end, progress),
                     }
@@ -332,8 +332,8 @@ impl Session {
                     // A closed outbox means that the connection is gone; the inbox has the reason.
                     let Ok(permit) = permit else {
                         let end = match line.inbox.message(None).await {
-                            Err(status) => self.broken(status, line.address),
-                            Ok(_) => End::Again(lost("the connection was closed")),
+                            Err(status) => self.handle_stream_error(status, line.address),
+                            Ok(_) => SessionEnd::Reconnect(connection_lost("the connection was closed")),
                         };
                         return (end, progress);
                     };
@@ -342,7 +342,7 @@ impl Session {
                             permit.send(v1::PublishSessionRequest { frame: Some(request::Frame::Batch(batch)) });
                         }
                         Ok(None) => {}
-                        Err(e) => return (End::Fatal(e), progress),
+                        Err(e) => return (SessionEnd::Fatal(e), progress),
                     }
                 }
                 () = self.queue.work.notified() => {}
@@ -351,7 +351,7 @@ impl Session {
                     probe = None;
                     if let Some(index) = found.filter(|index| *index != line.address) {
                         // Wait for outstanding batches first, to preserve order and avoid unknown outcomes.
-                        going.get_or_insert((Instant::now() + GO_AWAY_TIMEOUT, End::Move(index)));
+                        draining.get_or_insert((Instant::now() + GO_AWAY_TIMEOUT, SessionEnd::Move(index)));
                     }
                 }
             }
@@ -360,16 +360,16 @@ impl Session {
 
     /// Returns whether the error indicates that another cluster may now write the stream, and if so switches to that
     /// cluster. It deduplicates the batches that were replicated to it by their producer sequences.
-    fn goes_elsewhere(&mut self, error: &ClientError) -> bool {
+    fn follow_redirect(&mut self, error: &ClientError) -> bool {
         let is_lost = error.reason == "CLUSTER_UNREACHABLE" && !Arc::ptr_eq(&self.connection, &self.home);
         if is_lost {
-            self.unreached += 1;
+            self.link_failures += 1;
             // Another node of the home cluster may reach the linked cluster.
-            if self.unreached < self.connection.choices() {
+            if self.link_failures < self.connection.choices() {
                 return false;
             }
         }
-        self.unreached = 0;
+        self.link_failures = 0;
         let other = match is_lost {
             // Ask the home cluster, which knows whether a region failover has happened.
             true => Some(Arc::clone(&self.home)),
@@ -377,21 +377,21 @@ impl Session {
         };
         let Some(other) = other else { return false };
         self.connection = other;
-        self.flight.moved();
+        self.flight.cluster_changed();
         true
     }
 
-    fn broken(&mut self, status: tonic::Status, address: usize) -> End {
+    fn handle_stream_error(&mut self, status: tonic::Status, address: usize) -> SessionEnd {
         let error = ClientError::from(status);
-        if self.goes_elsewhere(&error) {
-            return End::Again(error);
+        if self.follow_redirect(&error) {
+            return SessionEnd::Reconnect(error);
         }
         self.connection.move_on(address, &error);
         // Batches have sequences, so a new session is always safe unless the server calls the error permanent.
         if error.retry != RetryClass::CannotWork {
-            End::Again(error)
+            SessionEnd::Reconnect(error)
         } else {
-            End::Fatal(error)
+            SessionEnd::Fatal(error)
         }
     }
 
@@ -414,40 +414,40 @@ impl Session {
     }
 
     /// Handles a frame. Returns `Some` if the session must end once all sent batches have responses.
-    fn take(&mut self, frame: Option<response::Frame>, now: Instant) -> Result<Option<End>, End> {
+    fn handle_frame(&mut self, frame: Option<response::Frame>, now: Instant) -> Result<Option<SessionEnd>, SessionEnd> {
         let (landed, need) = match frame {
             Some(response::Frame::Ack(ack)) => {
-                self.trouble = None;
-                self.late_opens.take_if(|until| *until <= now);
+                self.last_error = None;
+                self.late_open_deadline.take_if(|until| *until <= now);
                 let sequence = ack.producer_sequence;
                 let receipt = BatchReceipt::from_ack(ack, &self.identity.stream_id, self.identity.stream_epoch);
-                self.flight.acked(receipt, sequence, now).map_err(End::Fatal)?
+                self.flight.acked(receipt, sequence, now).map_err(SessionEnd::Fatal)?
             }
             Some(response::Frame::Error(error)) => {
-                let (landed, need) = self.flight.refused(&error, now).map_err(End::Fatal)?;
+                let (landed, need) = self.flight.rejected(&error, now).map_err(SessionEnd::Fatal)?;
                 self.report(landed);
                 let error = ClientError::from_batch_error(&error);
-                if error.reason == reason::SESSION_REPLACED && self.late_opens.is_some() {
-                    self.late_opens.take_if(|until| *until <= now);
-                    return Ok(Some(End::Reopen));
+                if error.reason == reason::SESSION_REPLACED && self.late_open_deadline.is_some() {
+                    self.late_open_deadline.take_if(|until| *until <= now);
+                    return Ok(Some(SessionEnd::Reopen));
                 }
                 if error.retry != RetryClass::CannotWork {
                     tracing::debug!(reason = %error.reason, "batch rejected: {}", error.message);
-                    let is_astray = self.is_astray(now, &error);
-                    self.check_timeout(now, error.clone()).map_err(End::Fatal)?;
-                    if is_astray && need == Need::Nothing {
-                        return Ok(Some(End::Again(error)));
+                    let may_be_partitioned = self.may_be_partitioned(now, &error);
+                    self.check_timeout(now, error.clone()).map_err(SessionEnd::Fatal)?;
+                    if may_be_partitioned && need == NextStep::Nothing {
+                        return Ok(Some(SessionEnd::Reconnect(error)));
                     }
                 }
                 (Vec::new(), need)
             }
-            Some(response::Frame::GoAway(away)) => return Ok(Some(End::Again(away_error(&away)))),
+            Some(response::Frame::GoAway(away)) => return Ok(Some(SessionEnd::Reconnect(go_away_error(&away)))),
             Some(response::Frame::Window(window)) => {
                 self.flight.set_window(window);
                 return Ok(None);
             }
             Some(response::Frame::Map(map)) => {
-                self.take_map(Some(&map))?;
+                self.apply_map(Some(&map))?;
                 return Ok(None);
             }
             Some(response::Frame::Leaders(leaders)) => {
@@ -459,7 +459,7 @@ impl Session {
                 return Ok(None);
             }
             Some(response::Frame::Opened(_)) => {
-                return Err(End::Fatal(ClientError::bad_answer(
+                return Err(SessionEnd::Fatal(ClientError::bad_response(
                     "the server opened the session twice",
                 )));
             }
@@ -468,14 +468,14 @@ impl Session {
         };
         self.report(landed);
         match need {
-            Need::Nothing => Ok(None),
-            Need::Reopen => Ok(Some(End::Reopen)),
+            NextStep::Nothing => Ok(None),
+            NextStep::Reopen => Ok(Some(SessionEnd::Reopen)),
         }
     }
 
     /// Reports the outcomes of batches, in order.
-    fn report(&mut self, landed: Vec<Landed>) {
-        for Landed { mut batch, outcome } in landed {
+    fn report(&mut self, landed: Vec<Completed>) {
+        for Completed { mut batch, outcome } in landed {
             let outcome = outcome.map(Arc::new).map_err(Arc::new);
             if let Some(hook) = &self.config.on_batch {
                 hook(&BatchReport {
@@ -500,15 +500,15 @@ impl Session {
     /// Closes the publisher permanently and fails all pending messages with `error`.
     fn fail(&mut self, error: ClientError) {
         tracing::debug!(reason = %error.reason, "publisher stopped: {}", error.message);
-        let of_unsent = error.of_unsent();
+        let unsent_error = error.for_unsent();
         // Report later calls as permanent failures, because this publisher cannot recover.
         let ended = format!("the publisher has stopped; open a new one: {}", error.message);
         let ended = ClientError::local(Code::Cancelled, reason::CLOSED, ended);
         self.queue.close(ended.with_retry(RetryClass::CannotWork));
-        let mut landed = self.flight.give_up(&error);
-        landed.extend(self.queue.drain().into_iter().map(|open| Landed {
+        let mut landed = self.flight.fail_all(&error);
+        landed.extend(self.queue.drain().into_iter().map(|open| Completed {
             batch: open.encode(Codec::None),
-            outcome: Err(of_unsent.clone()),
+            outcome: Err(unsent_error.clone()),
         }));
         self.report(landed);
     }

@@ -9,39 +9,39 @@ use crate::wire::v1;
 
 /// Maps messages to the shards of a stream.
 #[derive(Debug, Clone)]
-pub(super) struct Splitter {
+pub(super) struct Partitioner {
     partitioning: Partitioning,
     /// The stream's subject transform. Messages are partitioned by the transformed subject.
     transform: Option<Transform>,
     map: ShardMap,
 }
 
-impl Splitter {
+impl Partitioner {
     pub(super) fn new(spec: Option<&v1::StreamSpec>, map: Option<&v1::ShardMap>) -> Result<Self, ClientError> {
         let partitioning = match spec.and_then(|s| s.partitioning.as_ref()).and_then(|p| p.by.as_ref()) {
             None | Some(v1::partitioning::By::Subject(_)) => Partitioning::Subject,
             Some(v1::partitioning::By::SubjectTokens(t)) => {
                 let positions = TokenPositions::new(t.positions.clone())
-                    .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid partitioning: {e}")))?;
+                    .map_err(|e| ClientError::bad_response(format!("the server sent an invalid partitioning: {e}")))?;
                 Partitioning::SubjectTokens(positions)
             }
             Some(v1::partitioning::By::Key(_)) => Partitioning::Key,
         };
-        let map = map.ok_or_else(|| ClientError::bad_answer("the server did not send the stream's shard map"))?;
+        let map = map.ok_or_else(|| ClientError::bad_response("the server did not send the stream's shard map"))?;
         let transform = spec.and_then(|spec| spec.transform.as_ref());
         let transform = transform.map(|transform| Transform::new(&transform.filter, &transform.subject));
-        Ok(Splitter {
+        Ok(Partitioner {
             partitioning,
             transform: transform
                 .transpose()
-                .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid subject transform: {e}")))?,
+                .map_err(|e| ClientError::bad_response(format!("the server sent an invalid subject transform: {e}")))?,
             map: read_map(map)?,
         })
     }
 
     /// Returns a copy that uses another shard map.
     pub(super) fn with_map(&self, map: &v1::ShardMap) -> Result<Self, ClientError> {
-        Ok(Splitter {
+        Ok(Partitioner {
             partitioning: self.partitioning.clone(),
             transform: self.transform.clone(),
             map: read_map(map)?,
@@ -72,7 +72,7 @@ impl Splitter {
     }
 
     /// Returns whether both maps assign every slot to the same shard.
-    pub(super) fn places_like(&self, other: &Splitter) -> bool {
+    pub(super) fn has_same_slots(&self, other: &Partitioner) -> bool {
         self.map.ranges() == other.map.ranges()
     }
 }
@@ -88,5 +88,5 @@ fn read_map(map: &v1::ShardMap) -> Result<ShardMap, ClientError> {
         })
         .collect();
     ShardMap::from_ranges(map.epoch, ranges)
-        .map_err(|e| ClientError::bad_answer(format!("the server sent an invalid shard map: {e}")))
+        .map_err(|e| ClientError::bad_response(format!("the server sent an invalid shard map: {e}")))
 }

@@ -10,14 +10,14 @@ use rand::{Rng as _, SeedableRng as _};
 use tonic::Code;
 
 use super::*;
-use crate::testing::{Fault, Peer};
+use crate::testing::{Fault, MockServer};
 
-const OVERLOAD: Fault = Fault::Refuse {
+const OVERLOAD: Fault = Fault::Fail {
     reason: "OVERLOADED",
     code: Code::ResourceExhausted,
     retry: v1::RetryClass::DidNotHappen,
 };
-const FULL: Fault = Fault::Refuse {
+const FULL: Fault = Fault::Fail {
     reason: reason::STREAM_FULL,
     code: Code::ResourceExhausted,
     retry: v1::RetryClass::DidNotHappen,
@@ -34,8 +34,8 @@ fn message(n: usize) -> Message {
 }
 
 #[tokio::test]
-async fn acks_come_in_order_and_tell_the_place() {
-    let peer = Peer::start(3).await;
+async fn acks_are_ordered_and_report_sequences() {
+    let peer = MockServer::start(3).await;
     let publisher = peer.client().publisher("s").batch_messages(10).open().await.unwrap();
     let mut acks = Vec::new();
     for n in 0..1_000 {
@@ -64,7 +64,7 @@ async fn acks_come_in_order_and_tell_the_place() {
 
 #[tokio::test]
 async fn a_lone_message_does_not_linger() {
-    let peer = Peer::start(1).await;
+    let peer = MockServer::start(1).await;
     let publisher = peer
         .client()
         .publisher("s")
@@ -79,9 +79,9 @@ async fn a_lone_message_does_not_linger() {
 }
 
 #[tokio::test]
-async fn messages_behind_one_on_its_way_share_a_batch() {
-    let peer = Peer::start(1).await;
-    peer.state.lock().faults.push_back(Fault::Silence);
+async fn messages_are_batched_while_one_is_in_flight() {
+    let peer = MockServer::start(1).await;
+    peer.state.lock().faults.push_back(Fault::NoResponse);
     let publisher = peer
         .client()
         .publisher("s")
@@ -112,13 +112,13 @@ async fn messages_behind_one_on_its_way_share_a_batch() {
 
 /// Under random faults, each message is stored exactly once, in order, at the sequence in its ack.
 #[tokio::test]
-async fn trouble_neither_loses_nor_repeats_nor_reorders() {
+async fn faults_cause_no_loss_duplication_or_reordering() {
     for _ in 0..8 {
         let seed: u64 = rand::rng().random();
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let shards = rng.random_range(1..4);
-        let peer = Peer::start(shards).await;
+        let peer = MockServer::start(shards).await;
         {
             let mut state = peer.state.lock();
             for _ in 0..rng.random_range(20..200) {
@@ -126,9 +126,9 @@ async fn trouble_neither_loses_nor_repeats_nor_reorders() {
                     0 => Fault::StoreAndBreak,
                     1 => Fault::Break,
                     2 | 3 => OVERLOAD,
-                    4 => Fault::StoreAndDoubt,
+                    4 => Fault::StoreWithUnknownOutcome,
                     5 => Fault::GoAway,
-                    6 => Fault::Refuse {
+                    6 => Fault::Fail {
                         reason: "NO_QUORUM",
                         code: Code::Unavailable,
                         retry: v1::RetryClass::MayHaveHappened,
@@ -210,7 +210,7 @@ async fn trouble_neither_loses_nor_repeats_nor_reorders() {
 
 #[tokio::test]
 async fn memory_is_bounded() {
-    let peer = Peer::start(1).await;
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend(vec![Fault::Silence; 1_000]);
     let publisher = peer
         .client()
@@ -233,8 +233,8 @@ async fn memory_is_bounded() {
 }
 
 #[tokio::test]
-async fn room_comes_back_with_the_acks() {
-    let peer = Peer::start(1).await;
+async fn acks_free_buffer_space() {
+    let peer = MockServer::start(1).await;
     let publisher = peer
         .client()
         .publisher("s")
@@ -260,7 +260,7 @@ async fn room_comes_back_with_the_acks() {
 
 #[tokio::test]
 async fn one_bad_batch_fails_alone() {
-    let peer = Peer::start(1).await;
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend([
         Fault::None,
         Fault::Reject {
@@ -281,8 +281,8 @@ async fn one_bad_batch_fails_alone() {
 }
 
 #[tokio::test]
-async fn a_full_stream_refuses_and_later_messages_go_on() {
-    let peer = Peer::start(1).await;
+async fn publisher_continues_after_stream_full() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend([Fault::None, FULL, FULL]);
     let publisher = peer
         .client()
@@ -316,8 +316,8 @@ async fn a_full_stream_refuses_and_later_messages_go_on() {
 }
 
 #[tokio::test]
-async fn a_message_that_cannot_be_is_refused_at_once() {
-    let peer = Peer::start(1).await;
+async fn invalid_message_is_rejected_locally() {
+    let peer = MockServer::start(1).await;
     let publisher = peer.client().publisher("s").open().await.unwrap();
     for bad in [
         Message::new("", "x"),
@@ -335,8 +335,8 @@ async fn a_message_that_cannot_be_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn when_timeout_ends_each_message_says_whether_it_may_have_happened() {
-    let peer = Peer::start(1).await;
+async fn retry_timeout_classifies_each_message() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend([Fault::Break]);
     let publisher = peer
         .client()
@@ -369,16 +369,16 @@ async fn when_timeout_ends_each_message_says_whether_it_may_have_happened() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_there_is_reported_at_once() {
-    let peer = Peer::start(1).await;
+async fn missing_stream_fails_without_retries() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().refuse_open = Some((Code::NotFound, "no such stream"));
     let e = within(peer.client().publisher("s").open()).await.unwrap_err();
     assert!(e.is_not_found());
 }
 
 #[tokio::test]
-async fn nobody_listening_is_unavailable_and_did_not_happen() {
-    let peer = Peer::start(1).await;
+async fn unreachable_server_reports_did_not_happen() {
+    let peer = MockServer::start(1).await;
     let mut config = crate::ClientConfig::new([peer.address.to_string()]);
     drop(peer);
     config.retry_for = Duration::from_millis(100);
@@ -400,8 +400,8 @@ async fn nobody_listening_is_unavailable_and_did_not_happen() {
 }
 
 #[tokio::test]
-async fn closing_answers_everything_first() {
-    let peer = Peer::start(2).await;
+async fn close_waits_for_all_acks() {
+    let peer = MockServer::start(2).await;
     peer.state.lock().faults.extend([OVERLOAD, Fault::StoreAndBreak]);
     let publisher = peer
         .client()
@@ -418,8 +418,8 @@ async fn closing_answers_everything_first() {
 }
 
 #[tokio::test]
-async fn dropping_tells_those_who_wait() {
-    let peer = Peer::start(1).await;
+async fn drop_fails_pending_acks() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend(vec![Fault::Silence; 100]);
     let publisher = peer.client().publisher("s").open().await.unwrap();
     let sent = publisher.publish(&message(0)).await.unwrap();
@@ -435,8 +435,8 @@ async fn dropping_tells_those_who_wait() {
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_is_given_up() {
-    let peer = Peer::start(1).await;
+async fn unresponsive_server_times_out() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.extend(vec![Fault::Silence; 10]);
     let publisher = peer
         .client()
@@ -454,22 +454,22 @@ async fn a_server_that_never_answers_is_given_up() {
 }
 
 /// A waker that checks for a recorded failure as soon as it is woken, as `flush` would on another thread.
-struct Asks(Arc<Queue>, Mutex<Vec<bool>>);
+struct FailureChecker(Arc<Queue>, Mutex<Vec<bool>>);
 
-impl std::task::Wake for Asks {
+impl std::task::Wake for FailureChecker {
     fn wake(self: Arc<Self>) {
         self.1.lock().push(self.0.take_failure().is_some());
     }
 }
 
 #[tokio::test]
-async fn a_failure_is_known_before_anybody_who_waits_is_woken() {
-    let peer = Peer::start(1).await;
+async fn failure_is_recorded_before_waiters_wake() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().faults.push_back(Fault::Break);
     let publisher = peer.client().publisher("s").batch_messages(1);
     let publisher = publisher.retry_for(Duration::from_millis(200)).open().await.unwrap();
     peer.state.lock().refuse_open = Some((Code::Unavailable, "not now"));
-    let asks = Arc::new(Asks(Arc::clone(&publisher.queue), Mutex::default()));
+    let asks = Arc::new(FailureChecker(Arc::clone(&publisher.queue), Mutex::default()));
     let waker = std::task::Waker::from(Arc::clone(&asks));
     // Exceed the window, so that some batches are never sent.
     for n in 0..20 {
@@ -490,14 +490,14 @@ async fn a_failure_is_known_before_anybody_who_waits_is_woken() {
 }
 
 #[tokio::test]
-async fn what_the_server_said_is_the_reason_when_timeout_ends() {
-    let peer = Peer::start(1).await;
-    let no_quorum = Fault::Refuse {
+async fn retry_timeout_reports_last_server_error() {
+    let peer = MockServer::start(1).await;
+    let no_quorum = Fault::Fail {
         reason: "NO_QUORUM",
         code: Code::Unavailable,
         retry: v1::RetryClass::DidNotHappen,
     };
-    peer.state.lock().faults.extend([no_quorum, Fault::Silence]);
+    peer.state.lock().faults.extend([no_quorum, Fault::NoResponse]);
     let publisher = peer.client().publisher("s").retry_for(Duration::from_millis(300));
     let publisher = publisher.open().await.unwrap();
     publisher.send("s", b"x").await.unwrap();
@@ -508,7 +508,7 @@ async fn what_the_server_said_is_the_reason_when_timeout_ends() {
 /// Without retries there is still one attempt.
 #[tokio::test]
 async fn without_retries_every_batch_is_tried_once() {
-    let peer = Peer::start(1).await;
+    let peer = MockServer::start(1).await;
     let open = async || {
         let client = peer.client();
         let publisher = client.publisher("s").batch_messages(1).retry_for(Duration::ZERO);
@@ -538,8 +538,8 @@ async fn without_retries_every_batch_is_tried_once() {
 
 /// The server expires idle producers. The publisher continues without losing messages.
 #[tokio::test]
-async fn a_producer_that_was_forgotten_begins_again() {
-    let peer = Peer::start(3).await;
+async fn publisher_continues_after_producer_expires() {
+    let peer = MockServer::start(3).await;
     let publisher = peer.client().publisher("s").batch_messages(5).open().await.unwrap();
     for round in 0..5 {
         for n in 0..200 {
@@ -565,7 +565,7 @@ async fn a_producer_that_was_forgotten_begins_again() {
 /// Prints the CPU cost of publishing, including the mock server. Run with `--ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "microbenchmark"]
-async fn cost() {
+async fn bench_publish_cpu_cost() {
     let ticks = || {
         let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
         let fields: Vec<u64> = stat
@@ -579,7 +579,7 @@ async fn cost() {
         (fields[10] + fields[11]) as f64 / 100.0
     };
     for shards in [1, 4] {
-        let peer = Peer::start(shards).await;
+        let peer = MockServer::start(shards).await;
         peer.state.lock().forget = true;
         let publisher = peer.client().publisher("s").open().await.unwrap();
         let payload = [7u8; 128];

@@ -83,7 +83,7 @@ impl BatchReceipt {
 
     /// Clears `first` if it would yield wrong sequences. This happens if a batch was trimmed before it was resent,
     /// because the ack then no longer lists its duplicates.
-    pub(super) fn drop_uncertain_place(&mut self, messages: u32) {
+    pub(super) fn clear_unreliable_first(&mut self, messages: u32) {
         let stored = self.first.zip(self.last).map(|(first, last)| last + 1 - first);
         if self.repeated && stored.is_some_and(|stored| stored + self.duplicates.len() as u64 != u64::from(messages)) {
             self.first = None;
@@ -91,7 +91,7 @@ impl BatchReceipt {
     }
 
     /// Returns the ack of the message at `position` in the batch.
-    fn of(&self, position: u32) -> PubAck {
+    fn ack_at(&self, position: u32) -> PubAck {
         let (duplicate, before) = match self.duplicates.binary_search(&position) {
             Ok(_) => (true, 0),
             Err(before) => (false, before as u64),
@@ -131,7 +131,7 @@ struct State {
     /// Wakers in registration order, so that acks wake in message order.
     wakers: Vec<Waker>,
     /// Incremented whenever the wakers are drained, which invalidates indexes into them.
-    turn: u32,
+    generation: u32,
 }
 
 #[derive(Debug)]
@@ -143,7 +143,7 @@ struct Part {
 
 impl State {
     /// Returns the outcome of the message at `position`, and the position at which its part starts.
-    fn of(&self, position: u32) -> Option<(Outcome, u32)> {
+    fn outcome_at(&self, position: u32) -> Option<(Outcome, u32)> {
         let index = self.parts.partition_point(|part| part.end <= position);
         let part = self.parts.get(index)?;
         let begin = index.checked_sub(1).map_or(0, |before| self.parts[before].end);
@@ -151,7 +151,7 @@ impl State {
     }
 
     /// Returns the outcome of the whole batch once it is complete: the first failure, if any.
-    fn of_all(&self) -> Option<Outcome> {
+    fn batch_outcome(&self) -> Option<Outcome> {
         let failed = self.parts.iter().find(|part| part.outcome.is_err());
         let first_failure_or_last = failed.or(self.parts.last()).filter(|_| self.complete)?;
         Some(first_failure_or_last.outcome.clone())
@@ -177,7 +177,7 @@ impl Ticket {
             }
             state.parts.push(Part { end, outcome });
             state.complete = end == u32::MAX;
-            state.turn = state.turn.wrapping_add(1);
+            state.generation = state.generation.wrapping_add(1);
             std::mem::take(&mut state.wakers)
         };
         wakers.into_iter().for_each(Waker::wake);
@@ -192,13 +192,13 @@ impl Ticket {
         &self,
         slot: &mut Option<(u32, usize)>,
         cx: &Context<'_>,
-        look: impl FnOnce(&State) -> Option<T>,
+        check: impl FnOnce(&State) -> Option<T>,
     ) -> Poll<T> {
         let mut state = self.state.lock();
-        if let Some(found) = look(&state) {
+        if let Some(found) = check(&state) {
             return Poll::Ready(found);
         }
-        let turn = state.turn;
+        let turn = state.generation;
         match slot
             .filter(|(of, _)| *of == turn)
             .and_then(|(_, at)| state.wakers.get_mut(at))
@@ -213,8 +213,8 @@ impl Ticket {
     }
 
     /// Waits for the batch's outcome.
-    pub(super) fn wait(self: &Arc<Self>) -> Fate {
-        Fate {
+    pub(super) fn wait(self: &Arc<Self>) -> OutcomeFuture {
+        OutcomeFuture {
             ticket: Arc::clone(self),
             slot: None,
         }
@@ -239,23 +239,23 @@ pub(super) fn closed_error(sent: bool) -> ClientError {
 
 /// A future that resolves to the outcome of a batch.
 #[derive(Debug)]
-pub(super) struct Fate {
+pub(super) struct OutcomeFuture {
     ticket: Arc<Ticket>,
     slot: Option<(u32, usize)>,
 }
 
-impl Fate {
+impl OutcomeFuture {
     pub(super) fn ticket(&self) -> &Arc<Ticket> {
         &self.ticket
     }
 }
 
-impl Future for Fate {
+impl Future for OutcomeFuture {
     type Output = Outcome;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome> {
-        let Fate { ticket, slot } = &mut *self;
-        ticket.poll(slot, cx, State::of_all)
+        let OutcomeFuture { ticket, slot } = &mut *self;
+        ticket.poll(slot, cx, State::batch_outcome)
     }
 }
 
@@ -263,7 +263,7 @@ impl Future for Fate {
 #[derive(Debug)]
 #[must_use = "await the ack to find out whether the message was stored"]
 pub struct PendingAck {
-    pub(super) fate: Fate,
+    pub(super) outcome: OutcomeFuture,
     pub(super) position: u32,
 }
 
@@ -272,7 +272,7 @@ impl Future for PendingAck {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let position = self.position;
-        let Fate { ticket, slot } = &mut self.fate;
+        let OutcomeFuture { ticket, slot } = &mut self.fate;
         let fate = ticket.poll(slot, cx, |state| state.of(position));
         fate.map(|(outcome, begin)| match outcome {
             Ok(receipt) => Ok(receipt.of(position - begin)),
@@ -303,14 +303,14 @@ mod tests {
 
     /// A batch with one duplicate and one new message was stored, and then trimmed before it was resent.
     #[test]
-    fn a_repeated_ack_that_lacks_its_duplicates_names_no_sequence() {
+    fn resend_ack_without_duplicates_has_no_sequence() {
         for (repeated, messages, first) in [(true, 2, None), (true, 1, Some(10)), (false, 1, Some(10))] {
             let mut repetition = BatchReceipt {
                 repeated,
                 last: Some(10),
                 ..receipt(Some(10), Vec::new())
             };
-            repetition.drop_uncertain_place(messages);
+            repetition.clear_unreliable_first(messages);
             assert_eq!(repetition.first, first);
         }
     }
@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn sequences_skip_the_duplicates_of_the_batch() {
         let r = receipt(Some(10), vec![1, 2, 5]);
-        let got: Vec<_> = (0..7).map(|i| (r.of(i).sequence, r.of(i).duplicate)).collect();
+        let got: Vec<_> = (0..7).map(|i| (r.ack_at(i).sequence, r.ack_at(i).duplicate)).collect();
         assert_eq!(
             got,
             [
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_outcome_counts_and_every_waiter_gets_it() {
+    async fn first_outcome_wins_and_reaches_every_waiter() {
         let ticket = Ticket::new();
         let waiting = tokio::spawn(ticket.wait());
         tokio::task::yield_now().await;
@@ -358,10 +358,10 @@ mod tests {
     /// Each message gets the outcome of its part as soon as that is known. A caller that waits for the whole batch gets
     /// the first failure.
     #[tokio::test]
-    async fn a_divided_batch_has_several_fates() {
+    async fn split_batch_has_one_outcome_per_part() {
         let ticket = Ticket::new();
         let message = |position| PendingAck {
-            fate: ticket.wait(),
+            outcome: ticket.wait(),
             position,
         };
         let all = tokio::spawn(ticket.wait());

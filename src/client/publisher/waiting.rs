@@ -8,14 +8,14 @@ use crate::model::limits::DUPLICATE_WINDOW_DEFAULT_US;
 use crate::wire::v1;
 
 /// How long a stall lasts before it is reported. Most faults, such as a leader election, end sooner.
-const REPORT_AFTER: Duration = Duration::from_secs(2);
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Minimum time between two reports of the same reason.
-const REPORT_EVERY: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Long-lasting conditions, which are reported immediately.
-const LASTING: [&str; 3] = [IDS_FULL, "DISK_LOW", "TOO_MANY_PRODUCERS"];
+const LASTING_REASONS: [&str; 3] = [IDS_FULL, "DISK_LOW", "TOO_MANY_PRODUCERS"];
 const IDS_FULL: &str = "MESSAGE_IDS_FULL";
 /// Margin added to the deduplication window when waiting for message IDs to expire.
-const IDS_SLACK: Duration = Duration::from_secs(30);
+const ID_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 
 /// A report of a stalled publisher, for [`PublisherBuilder::on_wait`](super::PublisherBuilder::on_wait).
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub struct WaitReport<'a> {
 
 /// State for timing out and reporting stalls.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct StallState {
     /// The stream's deduplication window.
     ids_window: Duration,
     /// Reason and time of the last report.
     last_report: Option<(String, Instant)>,
 }
 
-impl Waiting {
+impl StallState {
     pub(super) fn new(spec: Option<&v1::StreamSpec>) -> Self {
         let window = spec.and_then(|spec| spec.duplicate_window_us);
-        Waiting {
+        StallState {
             ids_window: Duration::from_micros(window.unwrap_or(DUPLICATE_WINDOW_DEFAULT_US)),
             last_report: None,
         }
@@ -53,16 +53,16 @@ impl Session {
         let stuck = match self.flight.stuck_since().into_iter().chain(self.waiting_since).min() {
             Some(since) => now.saturating_duration_since(since),
             None => {
-                self.trouble = None;
+                self.last_error = None;
                 return Ok(());
             }
         };
         // The last attempt may have been cut short, so prefer a more informative earlier error.
-        let error = error.after(self.trouble.take());
+        let error = error.merge_earlier(self.last_error.take());
         let timeout = self.timeout(Some(&error));
         if stuck < timeout {
             self.report_wait(stuck, timeout, &error);
-            self.trouble = Some(error);
+            self.last_error = Some(error);
             return Ok(());
         }
         let message = format!(
@@ -79,7 +79,7 @@ impl Session {
         match reason {
             // This condition clears automatically within the deduplication window.
             Some(e) if e.reason == IDS_FULL && !retry_for.is_zero() => {
-                retry_for.max(self.waiting.ids_window + IDS_SLACK)
+                retry_for.max(self.waiting.ids_window + ID_EXPIRY_MARGIN)
             }
             Some(_) | None => retry_for,
         }
@@ -87,17 +87,17 @@ impl Session {
 
     /// Reports that the server has not responded for `stuck`. If it is too early to report, returns the stall duration
     /// at which to call again.
-    pub(super) fn report_silence(
+    pub(super) fn report_no_response(
         &mut self,
         stuck: Duration,
         timeout: Duration,
         silence: ClientError,
     ) -> Option<Duration> {
-        if self.config.on_wait.is_none() || self.trouble.is_some() {
+        if self.config.on_wait.is_none() || self.last_error.is_some() {
             return None;
         }
-        if stuck < REPORT_AFTER {
-            return Some(REPORT_AFTER);
+        if stuck < REPORT_DELAY {
+            return Some(REPORT_DELAY);
         }
         self.report_wait(stuck, timeout, &silence);
         None
@@ -106,11 +106,11 @@ impl Session {
     fn report_wait(&mut self, waited: Duration, timeout: Duration, reason: &ClientError) {
         let Some(hook) = &self.config.on_wait else { return };
         let is_known =
-            |(last_reason, at): &(String, Instant)| *last_reason == reason.reason && at.elapsed() < REPORT_EVERY;
+            |(last_reason, at): &(String, Instant)| *last_reason == reason.reason && at.elapsed() < REPORT_INTERVAL;
         if self.waiting.last_report.as_ref().is_some_and(is_known) {
             return;
         }
-        if waited >= REPORT_AFTER || LASTING.contains(&reason.reason.as_str()) {
+        if waited >= REPORT_DELAY || LASTING_REASONS.contains(&reason.reason.as_str()) {
             hook(&WaitReport {
                 reason,
                 waited,

@@ -32,7 +32,7 @@ pub struct MessageBatch {
 #[derive(Debug, Clone)]
 enum SequenceLayout {
     /// Consecutive from the base, skipping the records at these ascending positions.
-    DenseBut(Vec<u32>),
+    DenseExcept(Vec<u32>),
     /// The ascending offset of each record from the base.
     Offsets(Vec<u32>),
 }
@@ -42,14 +42,14 @@ impl MessageBatch {
     pub(crate) fn parse(frame: v1::ReadBatch) -> Result<Self, ClientError> {
         let at = (frame.shard, frame.base_sequence);
         let bad =
-            |what: String| ClientError::bad_answer(format!("the batch at sequence {} of shard {} {what}", at.1, at.0));
+            |what: String| ClientError::bad_response(format!("the batch at sequence {} of shard {} {what}", at.1, at.0));
         let view = BatchView::parse(frame.batch).map_err(|e| bad(format!("is damaged: {e}")))?;
         let ascending = |list: &[u32]| list.windows(2).all(|w| w[0] < w[1]);
         let layout = if frame.sequence_offsets.is_empty() {
             if !ascending(&frame.absent) || frame.absent.last().is_some_and(|&p| p >= view.len()) {
                 return Err(bad("lists invalid positions of absent records".to_owned()));
             }
-            SequenceLayout::DenseBut(frame.absent)
+            SequenceLayout::DenseExcept(frame.absent)
         } else {
             if !ascending(&frame.sequence_offsets) || frame.sequence_offsets.len() != view.len() as usize {
                 return Err(bad("has invalid sequence offsets".to_owned()));
@@ -82,7 +82,7 @@ impl MessageBatch {
         self.skip_below = self.skip_below.max(sequence);
         let wanted_from = self.skip_below.saturating_sub(self.base);
         self.messages = match &self.layout {
-            SequenceLayout::DenseBut(absent) => {
+            SequenceLayout::DenseExcept(absent) => {
                 let placed = u64::from(self.view.len()) - absent.len() as u64;
                 placed.saturating_sub(wanted_from) as u32
             }
@@ -110,7 +110,7 @@ impl MessageBatch {
     /// Returns the sequence after the last record of the batch.
     pub(super) fn end(&self) -> u64 {
         match &self.layout {
-            SequenceLayout::DenseBut(absent) => self.base + u64::from(self.view.len()) - absent.len() as u64,
+            SequenceLayout::DenseExcept(absent) => self.base + u64::from(self.view.len()) - absent.len() as u64,
             SequenceLayout::Offsets(offsets) => self.base + offsets.last().map_or(0, |&o| u64::from(o) + 1),
         }
     }
@@ -183,7 +183,7 @@ impl<'a> Iterator for Messages<'a> {
         loop {
             let record = self.records.next()?.expect("the batch was validated on arrival");
             let sequence = match &self.batch.layout {
-                SequenceLayout::DenseBut(absent) => {
+                SequenceLayout::DenseExcept(absent) => {
                     if absent.get(self.absent) == Some(&record.position) {
                         self.absent += 1;
                         continue;
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn filtered_batches_tell_each_sequence() {
+    fn filtered_batches_use_sequence_offsets() {
         let offsets = vec![3, 7, 9];
         let batch = MessageBatch::parse(v1::ReadBatch {
             sequence_offsets: offsets,
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_that_cannot_be_are_refused() {
+    fn inconsistent_frames_are_rejected() {
         for bad in [
             frame(3, 2),
             v1::ReadBatch {
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_found() {
+    fn flipped_bit_is_detected() {
         let good = frame(3, 3);
         for at in 0..good.batch.len() {
             let mut bytes = good.batch.to_vec();
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn owned_messages_are_whole_with_every_codec() {
+    fn owned_messages_are_complete_with_every_codec() {
         for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {
             let batch = MessageBatch::parse(v1::ReadBatch {
                 batch: encoded(9, codec),

@@ -20,12 +20,12 @@ use tonic::Code;
 pub use batch::{MessageBatch, Messages};
 pub use settings::{ReaderBuilder, Start};
 
-use partly::Partly;
+use partly::PartialBatch;
 use settings::ReaderConfig;
 
 use super::config::GRPC_MESSAGE_BYTES_MAX;
-use super::connection::silence::{SILENT_READER, STUCK, stuck};
-use super::connection::{Backoff, Connection, Inbox, Repeat, may_repeat};
+use super::connection::silence::{READER_PROBE_DELAY, SESSION_STALL_TIMEOUT, session_stalled};
+use super::connection::{Backoff, Connection, Inbox, Idempotency, should_retry};
 use super::error::{ClientError, RetryClass, reason};
 use super::message::StoredMessage;
 use crate::wire::v1::read_service_client::ReadServiceClient;
@@ -106,7 +106,7 @@ pub enum ReadEvent {
 pub struct Reader {
     connection: Arc<Connection>,
     config: ReaderConfig,
-    line: Option<Line>,
+    transport: Option<Transport>,
     /// The stream's ID and epoch, once known.
     identity: Option<(String, u64)>,
     /// The cursor at which to resume, once known.
@@ -114,7 +114,7 @@ pub struct Reader {
     /// The sequence after the last one received, per shard.
     next: BTreeMap<u32, u64>,
     /// A batch that `next` has partially returned.
-    partly: Option<Partly>,
+    partial: Option<PartialBatch>,
     /// For a reader that starts at the beginning, the first retained sequence of each shard.
     ///
     /// It follows truncation until the shard's first message is read or the reader catches up. After that, a message
@@ -124,19 +124,19 @@ pub struct Reader {
     /// Whether the last frame was `caught_up`.
     caught_up: bool,
     /// Number of consecutive sessions that ended without a frame.
-    fruitless: u32,
+    empty_sessions: u32,
 }
 
 /// Maximum number of attempts that may follow a redirect to a linked cluster.
-const HOPS_MAX: usize = 3;
+const REDIRECTS_MAX: usize = 3;
 
 /// Default time for which a read is retried.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const DEFAULT_RETRY_LIMIT: Duration = Duration::from_secs(60);
 /// Maximum number of consecutive sessions that may end without a frame. Each one costs a connection.
-const FRUITLESS_MAX: u32 = 20;
+const EMPTY_SESSIONS_MAX: u32 = 20;
 
 #[derive(Debug)]
-struct Line {
+struct Transport {
     requests: mpsc::Sender<v1::ReadSessionRequest>,
     frames: Inbox<v1::ReadSessionResponse>,
     address: usize,
@@ -144,7 +144,7 @@ struct Line {
     used: v1::ReadCredit,
 }
 
-fn lost(what: &str) -> ClientError {
+fn connection_lost(what: &str) -> ClientError {
     ClientError::local(Code::Unavailable, reason::CONNECTION_LOST, what).with_retry(RetryClass::DidNotHappen)
 }
 
@@ -175,7 +175,7 @@ impl Reader {
     /// The cursor points after the last returned message, even within a batch, and after any gap that has been
     /// reported. Before the first message it points at the start position, except that older servers yield `None`.
     pub fn cursor(&self) -> Option<&Bytes> {
-        match &self.partly {
+        match &self.partial {
             Some(partly) => partly.standing(&self.next).cursor.as_ref(),
             None => self.cursor.as_ref(),
         }
@@ -189,7 +189,7 @@ impl Reader {
 
     /// Returns the next sequence to be read from each shard.
     pub fn positions(&self) -> &BTreeMap<u32, u64> {
-        match &self.partly {
+        match &self.partial {
             Some(partly) => &partly.standing(&self.next).positions,
             None => &self.next,
         }
@@ -203,10 +203,10 @@ impl Reader {
     /// reader that starts from the current [`cursor`](Self::cursor).
     pub async fn next(&mut self) -> Result<Option<StoredMessage>, ClientError> {
         loop {
-            if let Some(partly) = &mut self.partly {
+            if let Some(partly) = &mut self.partial {
                 let message = partly.next();
                 if partly.is_over() {
-                    self.partly = None;
+                    self.partial = None;
                 }
                 if message.is_some() {
                     return Ok(message);
@@ -216,7 +216,7 @@ impl Reader {
             let Some(batch) = self.next_batch().await? else {
                 return Ok(None);
             };
-            self.partly = Some(Partly::new(batch, before));
+            self.partial = Some(PartialBatch::new(batch, before));
         }
     }
 
@@ -237,22 +237,22 @@ impl Reader {
     /// Waits for the next event. Returns `None` at the end of the stream if
     /// [`stop_at_tail`](ReaderBuilder::stop_at_tail) is set.
     pub async fn next_event(&mut self) -> Result<Option<ReadEvent>, ClientError> {
-        if let Some(partly) = self.partly.take() {
+        if let Some(partly) = self.partial.take() {
             return Ok(Some(ReadEvent::Batch(partly.rest())));
         }
         loop {
             if self.ended {
                 return Ok(None);
             }
-            let Some(line) = &mut self.line else {
+            let Some(line) = &mut self.transport else {
                 self.reopen(self.retry_for()).await?;
                 continue;
             };
             let address = line.address;
-            let frame = tokio::time::timeout(STUCK, line.frames.message(Some(SILENT_READER))).await;
-            let frame = match frame.unwrap_or_else(|_| Err(stuck())) {
+            let frame = tokio::time::timeout(SESSION_STALL_TIMEOUT, line.frames.message(Some(READER_PROBE_DELAY))).await;
+            let frame = match frame.unwrap_or_else(|_| Err(session_stalled())) {
                 Ok(Some(answer)) => {
-                    self.fruitless = 0;
+                    self.empty_sessions = 0;
                     answer.frame
                 }
                 // A closed session marks the end of the stream only if the reader had caught up.
@@ -261,18 +261,18 @@ impl Reader {
                     return Ok(None);
                 }
                 Ok(None) => {
-                    self.line = None;
-                    self.fruitless += 1;
-                    if self.fruitless > FRUITLESS_MAX {
-                        return Err(lost("the server keeps closing sessions immediately"));
+                    self.transport = None;
+                    self.empty_sessions += 1;
+                    if self.empty_sessions > EMPTY_SESSIONS_MAX {
+                        return Err(connection_lost("the server keeps closing sessions immediately"));
                     }
                     continue;
                 }
                 Err(status) => {
-                    self.line = None;
+                    self.transport = None;
                     let error = ClientError::from(status);
                     self.connection.move_on(address, &error);
-                    if !may_repeat(&error, Repeat::Safe) {
+                    if !should_retry(&error, Idempotency::Safe) {
                         return Err(error);
                     }
                     continue;
@@ -329,11 +329,11 @@ impl Reader {
                         )
                     };
                     self.connection.move_on(address, &away);
-                    self.line = None;
+                    self.transport = None;
                 }
                 Some(response::Frame::Nodes(nodes)) => self.connection.take_nodes(&nodes.nodes),
                 Some(response::Frame::Opened(_)) => {
-                    return Err(ClientError::bad_answer("the server opened the session twice"));
+                    return Err(ClientError::bad_response("the server opened the session twice"));
                 }
                 // A frame of a newer protocol version.
                 None => {}
@@ -344,7 +344,7 @@ impl Reader {
     /// Validates a batch and returns its credit to the server. Returns `None` if all of its messages were already
     /// delivered.
     fn take_batch(&mut self, frame: v1::ReadBatch) -> Result<Option<MessageBatch>, ClientError> {
-        if let Some(line) = &mut self.line {
+        if let Some(line) = &mut self.transport {
             line.used.messages += u64::from(frame.messages);
             line.used.bytes += frame.batch.len() as u64;
             // Return credit after a quarter is used. This keeps the server from stalling and needs few frames.
@@ -364,7 +364,7 @@ impl Reader {
             Ok(batch) => batch,
             Err(e) => {
                 // Continuing after a corrupted batch would skip messages silently.
-                self.line = None;
+                self.transport = None;
                 return Err(e);
             }
         };
@@ -388,13 +388,13 @@ impl Reader {
     }
 
     fn retry_for(&self) -> Duration {
-        self.config.retry_for.unwrap_or(RETRY_FOR)
+        self.config.retry_for.unwrap_or(DEFAULT_RETRY_LIMIT)
     }
 
     /// Opens a session, retrying after retryable errors. `unreachable_limit` is how long to retry if no server is
     /// reachable.
-    async fn reopen(&mut self, silence: Duration) -> Result<(), ClientError> {
-        let begun = Instant::now();
+    async fn reopen(&mut self, unreachable_limit: Duration) -> Result<(), ClientError> {
+        let started = Instant::now();
         let mut backoff = Backoff::new();
         let mut tried = 0;
         let mut earlier = None;
@@ -405,22 +405,22 @@ impl Reader {
             };
             tried += 1;
             // The stream may live in a linked cluster.
-            if let Some(other) = self.connection.toward(&error).filter(|_| tried < HOPS_MAX) {
+            if let Some(other) = self.connection.toward(&error).filter(|_| tried < REDIRECTS_MAX) {
                 self.connection = other;
                 continue;
             }
-            if !may_repeat(&error, Repeat::Safe) {
+            if !should_retry(&error, Idempotency::Safe) {
                 return Err(error);
             }
-            let error = error.after(earlier.take());
+            let error = error.merge_earlier(earlier.take());
             if tried < self.connection.choices() {
                 earlier = Some(error);
                 continue;
             }
             let pause = backoff.next();
-            let is_away = error.is_silence() || error.reason == "CLUSTER_UNREACHABLE";
-            let retry_for = if is_away { silence } else { self.retry_for() };
-            if begun.elapsed() + pause >= retry_for {
+            let is_unreachable = error.is_connection_failure() || error.reason == "CLUSTER_UNREACHABLE";
+            let retry_for = if is_unreachable { unreachable_limit } else { self.retry_for() };
+            if started.elapsed() + pause >= retry_for {
                 return Err(error);
             }
             tokio::time::sleep(pause).await;
@@ -458,7 +458,7 @@ impl Reader {
             let mut frames = Inbox::new(frames.into_inner(), used);
             match frames.message(None).await?.and_then(|r| r.frame) {
                 Some(response::Frame::Opened(opened)) => Ok((
-                    Line {
+                    Transport {
                         requests,
                         frames,
                         address,
@@ -468,7 +468,7 @@ impl Reader {
                 )),
                 Some(response::Frame::GoAway(away)) => Err(ClientError {
                     leader: away.addresses.first().cloned(),
-                    ..lost(&format!("the server asked the client to reconnect: {}", away.reason))
+                    ..connection_lost(&format!("the server asked the client to reconnect: {}", away.reason))
                 }),
                 Some(
                     response::Frame::Batch(_)
@@ -476,15 +476,15 @@ impl Reader {
                     | response::Frame::Heartbeat(_)
                     | response::Frame::Truncated(_)
                     | response::Frame::Nodes(_),
-                ) => Err(ClientError::bad_answer(
+                ) => Err(ClientError::bad_response(
                     "the first frame of the session was not `opened`",
                 )),
-                None => Err(lost("the server closed the session before opening it")),
+                None => Err(connection_lost("the server closed the session before opening it")),
             }
         };
         let opened = match tokio::time::timeout(connection.config.call_timeout, opening).await {
             Ok(opened) => opened,
-            Err(_) => Err(lost("timed out while opening the session")),
+            Err(_) => Err(connection_lost("timed out while opening the session")),
         };
         let (line, opened) = match connection.vet(address, &same, opened).await {
             Ok(opened) => opened,
@@ -523,7 +523,7 @@ impl Reader {
             self.cursor = Some(opened.cursor);
         }
         self.caught_up = false;
-        self.line = Some(line);
+        self.transport = Some(line);
         Ok(())
     }
 }

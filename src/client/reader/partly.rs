@@ -11,45 +11,45 @@ use crate::model::{Cursor, Sequence};
 
 /// A batch and the messages that have not been returned yet.
 #[derive(Debug)]
-pub(super) struct Partly {
+pub(super) struct PartialBatch {
     batch: MessageBatch,
-    left: std::vec::IntoIter<StoredMessage>,
+    remaining: std::vec::IntoIter<StoredMessage>,
     /// The cursor before this batch.
     before: Option<Bytes>,
     /// Computed lazily and invalidated after each message.
-    standing: OnceLock<Standing>,
+    position: OnceLock<Position>,
 }
 
 /// The position of a reader within a partially returned batch.
 #[derive(Debug)]
-pub(super) struct Standing {
+pub(super) struct Position {
     pub(super) cursor: Option<Bytes>,
     pub(super) positions: BTreeMap<u32, u64>,
 }
 
-impl Partly {
+impl PartialBatch {
     pub(super) fn new(batch: MessageBatch, before: Option<Bytes>) -> Self {
         let messages: Vec<_> = batch.iter().map(|(s, r)| batch.to_owned_message(s, &r)).collect();
         Self {
             batch,
-            left: messages.into_iter(),
+            remaining: messages.into_iter(),
             before,
-            standing: OnceLock::new(),
+            position: OnceLock::new(),
         }
     }
 
     pub(super) fn next(&mut self) -> Option<StoredMessage> {
-        self.standing = OnceLock::new();
-        self.left.next()
+        self.position = OnceLock::new();
+        self.remaining.next()
     }
 
     /// Returns whether all messages have been returned.
-    pub(super) fn is_over(&self) -> bool {
-        self.left.as_slice().is_empty()
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.remaining.as_slice().is_empty()
     }
 
     fn next_sequence(&self) -> u64 {
-        self.left.as_slice().first().map_or(self.batch.end(), |m| m.sequence)
+        self.remaining.as_slice().first().map_or(self.batch.end(), |m| m.sequence)
     }
 
     /// Returns the remaining messages as a batch.
@@ -61,8 +61,8 @@ impl Partly {
     }
 
     /// Returns the reader's position. `next` holds the next sequence of each shard after this batch.
-    pub(super) fn standing(&self, next: &BTreeMap<u32, u64>) -> &Standing {
-        self.standing.get_or_init(|| {
+    pub(super) fn position(&self, next: &BTreeMap<u32, u64>) -> &Position {
+        self.position.get_or_init(|| {
             let (shard, sequence) = (self.batch.shard, self.next_sequence());
             let mut positions = next.clone();
             positions.insert(shard, sequence);
@@ -78,7 +78,7 @@ impl Partly {
                 // but skips nothing.
                 Err(_) => self.before.clone(),
             };
-            Standing { cursor, positions }
+            Position { cursor, positions }
         })
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use crate::wire::v1;
 
     #[test]
-    fn a_cursor_inside_a_batch_keeps_the_mark_of_each_shard() {
+    fn mid_batch_cursor_keeps_epoch_markers() {
         let cursor = |first| Cursor {
             stream: StreamId::new(7),
             epoch: Epoch::new(1),
@@ -113,7 +113,7 @@ mod tests {
             cursor: cursor(3).encode(),
             ..v1::ReadBatch::default()
         };
-        let mut partly = Partly::new(MessageBatch::parse(frame).expect("intact"), None);
+        let mut partly = PartialBatch::new(MessageBatch::parse(frame).expect("intact"), None);
         partly.next().expect("a message");
         assert_eq!(partly.standing(&BTreeMap::new()).cursor, Some(cursor(2).encode()));
     }

@@ -143,19 +143,19 @@ impl ReaderBuilder {
         let mut reader = Reader {
             connection: self.connection,
             config: self.config,
-            line: None,
+            transport: None,
             identity: None,
             cursor: None,
             next: BTreeMap::new(),
-            partly: None,
+            partial: None,
             beginnings: BTreeMap::new(),
             ended: false,
             caught_up: false,
-            fruitless: 0,
+            empty_sessions: 0,
         };
-        let silence = reader.connection.config.retry_for;
+        let unreachable_limit = reader.connection.config.retry_for;
         reader
-            .reopen(silence.max(reader.config.retry_for.unwrap_or_default()))
+            .reopen(unreachable_limit.max(reader.config.retry_for.unwrap_or_default()))
             .await?;
         Ok(reader)
     }

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::*;
-use crate::testing::Peer;
+use crate::testing::MockServer;
 
-async fn filled(batches: usize, each: usize) -> Peer {
-    let peer = Peer::start(1).await;
+async fn filled(batches: usize, each: usize) -> MockServer {
+    let peer = MockServer::start(1).await;
     let publisher = peer
         .client()
         .publisher("s")
@@ -41,14 +41,14 @@ async fn rest(reader: &mut Reader) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn everything_once_and_in_order() {
+async fn messages_are_read_once_in_order() {
     let peer = filled(20, 50).await;
     let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
     assert!(rest(&mut reader).await.into_iter().eq(1..=1_000));
 }
 
 #[tokio::test]
-async fn a_broken_session_goes_on_where_it_ended() {
+async fn reader_resumes_after_broken_session() {
     let peer = filled(20, 50).await;
     // Each session delivers at most two batches, and the first starts in the middle of a batch.
     peer.state.lock().break_reads_after = Some(3);
@@ -68,8 +68,8 @@ async fn a_broken_session_goes_on_where_it_ended() {
 
 /// A node whose replica is catching up rejects the read, and it is the only configured address.
 #[tokio::test]
-async fn a_node_that_cannot_serve_a_read_is_left_for_another_one() {
-    let (busy, other) = (Peer::start(1).await, filled(1, 10).await);
+async fn reader_fails_over_to_discovered_node() {
+    let (busy, other) = (MockServer::start(1).await, filled(1, 10).await);
     busy.state.lock().refuse_reads = u32::MAX;
     busy.state.lock().others = vec![busy.address.to_string(), other.address.to_string()];
     let mut config = crate::ClientConfig::new([busy.address.to_string()]);
@@ -80,7 +80,7 @@ async fn a_node_that_cannot_serve_a_read_is_left_for_another_one() {
 }
 
 #[tokio::test]
-async fn a_read_is_tried_again_when_it_begins() {
+async fn opening_a_reader_is_retried() {
     let peer = filled(1, 10).await;
     let mut config = crate::ClientConfig::new([peer.address.to_string()]);
     config.retry_for = Duration::ZERO;
@@ -93,7 +93,7 @@ async fn a_read_is_tried_again_when_it_begins() {
 }
 
 #[tokio::test]
-async fn new_is_judged_once() {
+async fn start_new_is_evaluated_only_once() {
     let peer = filled(2, 10).await;
     peer.state.lock().break_reads_after = Some(1);
     let mut reader = peer
@@ -119,7 +119,7 @@ async fn new_is_judged_once() {
 }
 
 #[tokio::test]
-async fn credit_is_given_back() {
+async fn credit_is_returned_to_server() {
     let peer = filled(40, 50).await;
     let mut reader = peer
         .client()
@@ -137,7 +137,7 @@ async fn credit_is_given_back() {
 }
 
 #[tokio::test]
-async fn a_cursor_takes_reading_up_again() {
+async fn reader_resumes_from_cursor() {
     let peer = filled(4, 10).await;
     let mut reader = peer.client().reader("s").open().await.unwrap();
     assert_eq!(reader.next_batch().await.unwrap().unwrap().len(), 10);
@@ -155,7 +155,7 @@ async fn a_cursor_takes_reading_up_again() {
 
 /// Simulates a program that saves its cursor and restarts after each message.
 #[tokio::test]
-async fn a_cursor_covers_no_message_that_was_not_returned() {
+async fn cursor_does_not_skip_unreturned_messages() {
     let peer = filled(3, 10).await;
     let mut cursor = None;
     for n in 1..=30 {
@@ -168,7 +168,7 @@ async fn a_cursor_covers_no_message_that_was_not_returned() {
 }
 
 #[tokio::test]
-async fn messages_and_batches_can_be_taken_in_turn() {
+async fn next_and_next_batch_can_be_mixed() {
     let peer = filled(2, 10).await;
     let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
     for n in 1..=4 {
@@ -181,7 +181,7 @@ async fn messages_and_batches_can_be_taken_in_turn() {
 }
 
 #[tokio::test]
-async fn damage_on_the_way_is_an_error() {
+async fn corrupted_batch_is_an_error() {
     let peer = filled(3, 10).await;
     {
         let mut state = peer.state.lock();
@@ -198,7 +198,7 @@ async fn damage_on_the_way_is_an_error() {
 }
 
 #[tokio::test]
-async fn what_was_trimmed_is_reported_by_one_error_and_reading_goes_on() {
+async fn gap_is_reported_once_and_reading_continues() {
     let peer = filled(6, 10).await;
     // Each session delivers two batches.
     peer.state.lock().break_reads_after = Some(3);
@@ -214,7 +214,7 @@ async fn what_was_trimmed_is_reported_by_one_error_and_reading_goes_on() {
 }
 
 #[tokio::test]
-async fn a_beginning_that_moves_on_before_anything_was_read_is_no_gap() {
+async fn truncation_before_first_read_is_not_a_gap() {
     let peer = filled(6, 10).await;
     peer.state.lock().break_reads_after = Some(1);
     let mut reader = peer.client().reader("s").stop_at_tail().open().await.unwrap();
@@ -227,7 +227,7 @@ async fn a_beginning_that_moves_on_before_anything_was_read_is_no_gap() {
 }
 
 #[tokio::test]
-async fn what_is_removed_unread_after_the_reader_has_caught_up_is_a_gap() {
+async fn truncation_after_catching_up_is_a_gap() {
     let peer = filled(3, 10).await;
     let stored = std::mem::take(&mut peer.state.lock().shards[0]);
     let mut reader = peer.client().reader("s").open().await.unwrap();

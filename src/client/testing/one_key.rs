@@ -9,11 +9,11 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 use crate::wire::v1;
 
 #[derive(Debug, Default)]
-pub(crate) struct OneKey {
+pub(crate) struct MockKey {
     last: Option<v1::StoredMessage>,
     pub(crate) fault: KeyFault,
     /// Delay of the next publish response.
-    pub(crate) late: Duration,
+    pub(crate) response_delay: Duration,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -21,21 +21,21 @@ pub(crate) enum KeyFault {
     #[default]
     None,
     /// Writes are applied, but all responses are lost.
-    Mute,
+    LoseResponses,
     /// Writes are dropped with an unknown outcome. Reads succeed.
-    Full,
+    DropWrites,
 }
 
 fn lost() -> Status {
     Status::internal("lost on request")
 }
 
-impl OneKey {
+impl MockKey {
     pub(super) fn publish(&mut self, request: v1::PublishRequest) -> Result<v1::PublishResponse, Status> {
         let now = self.last.as_ref().map_or(0, |last| last.sequence);
         let expected = request.expect.and_then(|expect| expect.subject);
         let is_expected = expected.is_none_or(|expected| expected.last_sequence == now);
-        if is_expected && self.fault != KeyFault::Full {
+        if is_expected && self.fault != KeyFault::DropWrites {
             self.last = Some(v1::StoredMessage {
                 message: request.messages.into_iter().next(),
                 sequence: now + 1,
@@ -43,8 +43,8 @@ impl OneKey {
             });
         }
         match self.fault {
-            KeyFault::Mute => Err(lost()),
-            KeyFault::None | KeyFault::Full if !is_expected => {
+            KeyFault::LoseResponses => Err(lost()),
+            KeyFault::None | KeyFault::DropWrites if !is_expected => {
                 let retry = HashMap::from([("retry".to_owned(), "cannot_work".to_owned())]);
                 let details = ErrorDetails::with_error_info("EXPECTATION_FAILED", "mainstem.dev", retry);
                 Err(Status::with_error_details(
@@ -53,7 +53,7 @@ impl OneKey {
                     details,
                 ))
             }
-            KeyFault::Full => Err(lost()),
+            KeyFault::DropWrites => Err(lost()),
             KeyFault::None => Ok(v1::PublishResponse {
                 acks: vec![v1::MessageAck {
                     sequence: now + 1,
@@ -65,7 +65,7 @@ impl OneKey {
     }
 
     pub(super) fn get(&self) -> Result<v1::GetResponse, Status> {
-        if self.fault == KeyFault::Mute {
+        if self.fault == KeyFault::LoseResponses {
             return Err(lost());
         }
         let message = self.last.clone().ok_or_else(|| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 
 use super::{ACKS_MAX, In, Session};
-use crate::consumer::line::{GIVE_UP, Line, SLOW, Sent};
+use crate::consumer::line::{ACK_RESEND_LIMIT, Transport, SLOW_ACK_LIMIT, SentAcks};
 use crate::consumer::outbox::{Command, Outbox};
 use crate::error::ClientError;
 use crate::wire::v1;
@@ -16,17 +16,17 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 impl Session {
     pub(super) fn confirm(&mut self, acked: v1::ConsumeAcked, outbox: &Outbox) {
         let whole = self.sent.partition_point(|sent| sent.number <= acked.through);
-        let mut confirmed: Vec<Sent> = self.sent.drain(..whole).collect();
+        let mut confirmed: Vec<SentAcks> = self.sent.drain(..whole).collect();
         let partial = self
             .sent
             .iter_mut()
             .take_while(|sent| sent.number <= acked.shard_through);
         confirmed.extend(partial.map(|sent| sent.split_off(acked.shard)));
         for sent in confirmed {
-            if sent.since.elapsed() > SLOW {
+            if sent.since.elapsed() > SLOW_ACK_LIMIT {
                 outbox.note_late(sent.settled());
             }
-            self.note_returned(&sent, outbox);
+            self.finish_naks(&sent, outbox);
             self.buffer.keep(&sent.acks, sent.since, self.ack_wait);
             for (_, waiting) in sent.waiting {
                 let _ = waiting.send(());
@@ -35,22 +35,22 @@ impl Session {
     }
 
     /// Stops resending acks that several sessions have failed to confirm.
-    pub(super) fn give_up_old_acks(&mut self, outbox: &Outbox) {
-        let is_hopeless = |sent: &Sent| sent.repeats >= GIVE_UP.0 && sent.since.elapsed() >= GIVE_UP.1;
+    pub(super) fn abandon_old_acks(&mut self, outbox: &Outbox) {
+        let is_hopeless = |sent: &SentAcks| sent.resends >= ACK_RESEND_LIMIT.0 && sent.since.elapsed() >= ACK_RESEND_LIMIT.1;
         while self.sent.front().is_some_and(is_hopeless)
             && let Some(sent) = self.sent.pop_front()
         {
-            self.has_given_up |= sent.is_final();
-            self.note_returned(&sent, outbox);
+            self.has_abandoned_acks |= sent.is_final();
+            self.finish_naks(&sent, outbox);
             if self.spec.ack() == v1::AckPolicy::All {
-                self.given_up.extend(sent.acks.into_iter().filter(is_done));
+                self.abandoned_acks.extend(sent.acks.into_iter().filter(is_done));
             }
         }
         // Confirming a later cumulative ack implies that the earlier messages are done, so resend them with it.
         for sent in &mut self.sent {
             let is_covered =
                 |earlier: &mut v1::Ack| sent.acks.iter().any(|ack| is_done(ack) && ack.shard == earlier.shard);
-            let covered: Vec<_> = self.given_up.extract_if(.., is_covered).collect();
+            let covered: Vec<_> = self.abandoned_acks.extract_if(.., is_covered).collect();
             sent.acks.extend(covered);
         }
     }
@@ -78,12 +78,12 @@ impl Session {
         if let Some(commands) = outbox.take(usize::MAX, None).now_or_never() {
             let mut commands = commands.into_iter().peekable();
             while commands.peek().is_some() {
-                self.obey(commands.by_ref().take(ACKS_MAX).collect()).await;
+                self.handle_commands(commands.by_ref().take(ACKS_MAX).collect()).await;
             }
         }
-        let Some(Line {
+        let Some(Transport {
             requests, mut frames, ..
-        }) = self.line.take()
+        }) = self.transport.take()
         else {
             return;
         };

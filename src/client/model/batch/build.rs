@@ -195,12 +195,12 @@ impl BatchBuilder {
     }
 
     /// Copies an encoded record, replacing its payload (the last `old` bytes).
-    pub(super) fn push_changed(&mut self, raw: &[u8], old: usize, payload: &[u8]) {
+    pub(super) fn push_with_payload(&mut self, raw: &[u8], old: usize, payload: &[u8]) {
         self.push_parts(&[&raw[RECORD_PREFIX_BYTES..raw.len() - old], payload]);
     }
 
     /// Copies an encoded record, replacing its subject.
-    pub(super) fn push_renamed(&mut self, raw: &[u8], subject: &str) {
+    pub(super) fn push_with_subject(&mut self, raw: &[u8], subject: &str) {
         let content = &raw[RECORD_PREFIX_BYTES..];
         // The flags come first, then the subject with its length.
         let after = 2 + usize::from(content[1]);
@@ -222,7 +222,7 @@ impl BatchBuilder {
     }
 
     /// Adds a placeholder record of the minimum size.
-    pub(super) fn push_nothing(&mut self) {
+    pub(super) fn push_placeholder(&mut self) {
         let fields = RecordFields {
             subject: "-",
             ..RecordFields::default()
@@ -263,10 +263,10 @@ pub fn erased_batch(count: u32) -> Option<Bytes> {
     const TOKEN_MAX: usize = 15;
     let mut builder = BatchBuilder::new();
     if count < 4 {
-        (0..count).for_each(|_| builder.push_nothing());
+        (0..count).for_each(|_| builder.push_placeholder());
         return builder.build(Codec::None);
     }
-    builder.push_nothing();
+    builder.push_placeholder();
     let record = &builder.encoded[HEADER_BYTES..];
     let body_bytes = record.len() * count as usize;
     let extra = body_bytes - 2 * record.len() - MATCH_MIN - TOKEN_MAX;

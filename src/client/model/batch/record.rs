@@ -135,7 +135,7 @@ fn take_header_value<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
 
 /// Decodes the flags and subject, and returns them with the remaining bytes.
 #[inline]
-fn begin(content: &[u8]) -> Result<(u8, &[u8], &[u8]), RecordError> {
+fn decode_start(content: &[u8]) -> Result<(u8, &[u8], &[u8]), RecordError> {
     let mut rest = content;
     let [flags] = *take_array::<1>(&mut rest, "flags")?;
     if flags & !FLAGS_KNOWN != 0 {
@@ -166,7 +166,7 @@ fn take_message_id<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], RecordError> {
 /// Decodes only the subject and message ID, which are all that the state machine needs.
 #[inline]
 pub(super) fn decode_brief(content: &[u8]) -> Result<(&[u8], Option<&[u8]>), RecordError> {
-    let (flags, subject, mut rest) = begin(content)?;
+    let (flags, subject, mut rest) = decode_start(content)?;
     if flags & FLAG_MESSAGE_ID == 0 {
         return Ok((subject, None));
     }
@@ -179,7 +179,7 @@ pub(super) fn decode_brief(content: &[u8]) -> Result<(&[u8], Option<&[u8]>), Rec
 /// Decodes all fields. Validates lengths and the UTF-8 of header names, but leaves the subject and ID as bytes.
 #[inline]
 pub(super) fn decode(content: &[u8]) -> Result<Content<'_>, RecordError> {
-    let (flags, subject, mut rest) = begin(content)?;
+    let (flags, subject, mut rest) = decode_start(content)?;
     let key = match flags & FLAG_KEY {
         0 => None,
         _ => Some(take_key(&mut rest)?),

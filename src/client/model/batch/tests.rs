@@ -134,7 +134,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn every_bit_counts() {
+fn any_bit_flip_is_detected() {
     for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {
         let encoded = encode(&simple(5, 40), codec);
         assert!(BatchView::parse(encoded.clone()).is_ok());
@@ -178,7 +178,7 @@ fn reseal(encoded: &[u8]) -> Bytes {
 }
 
 #[test]
-fn refusals_are_precise() {
+fn invalid_batches_report_the_exact_cause() {
     let good = encode(&simple(3, 4), Codec::None);
     let change = |f: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = good.to_vec();
@@ -297,7 +297,7 @@ fn compressed_bodies_are_bounded() {
 }
 
 #[test]
-fn builder_refuses_and_stays_usable() {
+fn builder_is_usable_after_rejecting_a_record() {
     let mut builder = BatchBuilder::with_bytes_max(200);
     let good = &simple(1, 100)[0];
     let bad = |change: &dyn Fn(&mut Message)| {
@@ -332,7 +332,7 @@ fn builder_refuses_and_stays_usable() {
 }
 
 #[test]
-fn random_bytes_are_never_worth_compressing() {
+fn incompressible_bodies_are_stored_uncompressed() {
     let mut state = 1u64;
     let mut noise = simple(1, 5_000);
     for byte in &mut noise[0].payload {
@@ -346,7 +346,7 @@ fn random_bytes_are_never_worth_compressing() {
 }
 
 #[test]
-fn places_in_a_stored_batch() {
+fn positions_map_to_sequences_around_duplicates() {
     let stored = StoredBatch {
         base: Sequence::new(100),
         append_time: TimeUs::new(0),
@@ -447,7 +447,7 @@ proptest! {
 /// `cargo test --release --lib model::batch -- --ignored --nocapture`
 #[test]
 #[ignore = "microbenchmark"]
-fn how_fast() {
+fn bench_encode_and_parse() {
     for (bytes, count) in [(128, 1_000), (128, 10_000), (1_024, 1_000)] {
         for codec in [Codec::None, Codec::Lz4, Codec::Zstd] {
             let messages = simple(count, bytes);

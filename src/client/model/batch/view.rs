@@ -132,8 +132,8 @@ impl BatchView {
         Briefs { raws: self.raws() }
     }
 
-    fn raws(&self) -> Raws<'_> {
-        Raws {
+    fn raws(&self) -> RawRecords<'_> {
+        RawRecords {
             rest: &self.body,
             position: 0,
             count: self.header.count,
@@ -179,7 +179,7 @@ impl BatchView {
         for raw in self.raws() {
             let (position, raw) = raw?;
             match positions.next_if_eq(&position) {
-                Some(_) => rest.push_nothing(),
+                Some(_) => rest.push_placeholder(),
                 None => rest.push_raw(raw),
             }
             if rest.bytes() > bytes_max {
@@ -195,11 +195,11 @@ impl BatchView {
         for (record, payload) in self.records().zip(payloads) {
             let record = record?;
             match payload {
-                Some(payload) => changed.push_changed(record.raw, record.payload.len(), payload),
+                Some(payload) => changed.push_with_payload(record.raw, record.payload.len(), payload),
                 None => changed.push_raw(record.raw),
             }
         }
-        self.changed(changed)
+        self.finish_copy(changed)
     }
 
     /// Returns an uncompressed copy with replaced subjects, one per record. `None` keeps a record's subject.
@@ -208,15 +208,15 @@ impl BatchView {
         for (raw, subject) in self.raws().zip(subjects) {
             let (_, raw) = raw?;
             match subject {
-                Some(subject) => changed.push_renamed(raw, subject),
+                Some(subject) => changed.push_with_subject(raw, subject),
                 None => changed.push_raw(raw),
             }
         }
-        self.changed(changed)
+        self.finish_copy(changed)
     }
 
     /// Builds a modified copy, checking that it has as many records as this batch.
-    fn changed(&self, mut changed: BatchBuilder) -> Result<Bytes, BatchError> {
+    fn finish_copy(&self, mut changed: BatchBuilder) -> Result<Bytes, BatchError> {
         let (bytes, found, declared) = (changed.bytes(), changed.len(), self.len());
         if bytes > BATCH_BYTES_MAX {
             return Err(BatchError::TooLarge { bytes });
@@ -249,7 +249,7 @@ impl BatchView {
 pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) -> Result<Option<Bytes>, BatchError> {
     let header = BatchHeader::peek(encoded)?;
     let decompressed = decompress(encoded, &header)?;
-    let raws = Raws {
+    let raws = RawRecords {
         rest: decompressed.as_deref().unwrap_or(&encoded[HEADER_BYTES..]),
         position: 0,
         count: header.count,
@@ -271,13 +271,13 @@ pub fn select_few(encoded: &[u8], mut wanted: impl FnMut(u32, &[u8]) -> bool) ->
 
 /// Iterates over the encoded records (length, CRC and content). Checks only the lengths and the record count.
 #[derive(Debug, Clone)]
-struct Raws<'a> {
+struct RawRecords<'a> {
     rest: &'a [u8],
     position: u32,
     count: u32,
 }
 
-impl<'a> Raws<'a> {
+impl<'a> RawRecords<'a> {
     #[cold]
     fn stop(&mut self, error: BatchError) -> Option<Result<(u32, &'a [u8]), BatchError>> {
         self.rest = &[];
@@ -286,7 +286,7 @@ impl<'a> Raws<'a> {
     }
 }
 
-impl<'a> Iterator for Raws<'a> {
+impl<'a> Iterator for RawRecords<'a> {
     type Item = Result<(u32, &'a [u8]), BatchError>;
 
     #[inline]
@@ -332,7 +332,7 @@ impl<'a> Iterator for Raws<'a> {
 /// The records of a batch.
 #[derive(Debug, Clone)]
 pub struct Records<'a> {
-    raws: Raws<'a>,
+    raws: RawRecords<'a>,
 }
 
 impl<'a> Iterator for Records<'a> {
@@ -358,7 +358,7 @@ impl<'a> Iterator for Records<'a> {
 /// An iterator over the [`RecordBrief`]s of a batch.
 #[derive(Debug, Clone)]
 pub struct Briefs<'a> {
-    raws: Raws<'a>,
+    raws: RawRecords<'a>,
 }
 
 impl<'a> Iterator for Briefs<'a> {

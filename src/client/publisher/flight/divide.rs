@@ -3,15 +3,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Encoded, Entry, Landed, Lane, State};
+use super::{EncodedBatch, Entry, Completed, Lane, State};
 use crate::error::{ClientError, RetryClass, reason};
 use crate::model::BatchView;
 use crate::model::batch::BatchHeader;
 
 /// Errors that describe the current state, and so do not reveal whether an earlier attempt stored the batch.
-const IS_OF_NOW: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
+const CURRENT_STATE_ERRORS: [&str; 4] = ["PRODUCER_FENCED", "STREAM_REMOVED", "STREAM_NOT_FOUND", "DAMAGED"];
 /// Errors that individual messages in a batch can cause.
-const IS_OF_SOME: [&str; 9] = [
+const PER_MESSAGE_ERRORS: [&str; 9] = [
     "BAD_MESSAGE",
     "BATCH_LARGER_THAN_STREAM",
     "COUNTER_FULL",
@@ -24,7 +24,7 @@ const IS_OF_SOME: [&str; 9] = [
 ];
 
 impl Entry {
-    pub(super) fn new(sequence: u64, batch: Encoded) -> Self {
+    pub(super) fn new(sequence: u64, batch: EncodedBatch) -> Self {
         Entry {
             batch,
             sequence,
@@ -32,19 +32,19 @@ impl Entry {
             uncertain: false,
             sent_at: None,
             session: 0,
-            travelled: false,
-            unfit: Vec::new(),
-            is_probe: false,
-            is_whole: false,
+            spans_sessions: false,
+            rejected_positions: Vec::new(),
+            is_barrier: false,
+            is_indivisible: false,
         }
     }
 
     /// Adjusts a permanent batch error so that its retry class is correct for each message in the batch.
     pub(super) fn failure(&self, mut error: ClientError) -> ClientError {
         let reason = error.reason.as_str();
-        if self.uncertain && IS_OF_NOW.contains(&reason) {
+        if self.uncertain && CURRENT_STATE_ERRORS.contains(&reason) {
             error.retry = RetryClass::MayHaveHappened;
-        } else if self.is_whole && IS_OF_SOME.contains(&reason) {
+        } else if self.is_indivisible && PER_MESSAGE_ERRORS.contains(&reason) {
             error.retry = RetryClass::DidNotHappen;
             error.message = format!(
                 "the whole batch was rejected, possibly because of another message: {}",
@@ -55,23 +55,23 @@ impl Entry {
     }
 
     /// Returns whether no earlier attempt can still be stored under this sequence.
-    fn is_free(&self) -> bool {
-        !self.travelled && !self.uncertain
+    fn can_renumber(&self) -> bool {
+        !self.spans_sessions && !self.uncertain
     }
 
-    fn is_refused_for(&self, reason: &str) -> bool {
+    fn is_rejected_with(&self, reason: &str) -> bool {
         matches!(&self.state, State::Refused(why) if why.reason == reason)
     }
 
-    fn is_unwanted(&self) -> bool {
-        self.is_refused_for(reason::STREAM_FULL)
+    fn is_rejected_as_full(&self) -> bool {
+        self.is_rejected_with(reason::STREAM_FULL)
     }
 
     /// Returns the positions at which to split a batch with rejected messages.
-    fn cuts(&self) -> Vec<u32> {
-        let mut ends = around(&self.unfit);
+    fn split_points(&self) -> Vec<u32> {
+        let mut ends = isolating_split_points(&self.rejected_positions);
         // The server reports only the first message whose subject is full. Parts of doubling size locate the others.
-        if let Some(last) = ends.last().copied().filter(|_| self.is_refused_for("SUBJECT_FULL")) {
+        if let Some(last) = ends.last().copied().filter(|_| self.is_rejected_with("SUBJECT_FULL")) {
             ends.extend((0..u32::BITS).filter_map(|n| last.checked_add(1 << n)));
         }
         ends
@@ -81,11 +81,11 @@ impl Entry {
 impl Lane {
     /// Returns whether the lane's batches can be renumbered, which splitting requires.
     pub(super) fn is_divisible(&self) -> bool {
-        self.entries.iter().all(Entry::is_free)
+        self.entries.iter().all(Entry::can_renumber)
     }
 
     /// Records the positions of the messages that the server rejected in a batch.
-    pub(super) fn is_unfit(&mut self, sequence: u64, messages: &[u32]) {
+    pub(super) fn set_rejected_positions(&mut self, sequence: u64, messages: &[u32]) {
         if let Some(entry) = self.entries.iter_mut().find(|e| e.sequence == sequence) {
             entry.unfit = messages.to_vec();
         }
@@ -95,15 +95,15 @@ impl Lane {
     /// only when no batch is awaiting a response.
     ///
     /// Returns whether anything changed. If so, the remaining batches have new sequences and must be resent.
-    pub(super) fn divide(&mut self, landed: &mut Vec<Landed>) -> bool {
-        let is_open = |e: &Entry| e.is_free() && matches!(e.state, State::Refused(_) | State::Waiting);
+    pub(super) fn split_rejected(&mut self, landed: &mut Vec<Completed>) -> bool {
+        let is_open = |e: &Entry| e.can_renumber() && matches!(e.state, State::Refused(_) | State::Waiting);
         let Some(mut sequence) = self.entries.front().map(|e| e.sequence) else {
             return false;
         };
         if !self.entries.iter().all(is_open) {
             return false;
         }
-        let mut changed = self.give_up_unwanted(landed);
+        let mut changed = self.fail_rejected_as_full(landed);
         let entries = std::mem::take(&mut self.entries);
         let mut divided = VecDeque::with_capacity(entries.len());
         for (index, mut entry) in entries.into_iter().enumerate() {
@@ -118,11 +118,11 @@ impl Lane {
                 continue;
             }
             changed = true;
-            let unfit = std::mem::take(&mut entry.unfit);
+            let rejected = std::mem::take(&mut entry.unfit);
             divided.extend(entry.batch.divide(&ends).into_iter().map(|part| {
                 let first = part.begin - entry.batch.begin;
                 Entry {
-                    is_probe: self.strict && unfit.binary_search(&first).is_ok(),
+                    is_barrier: self.strict && rejected.binary_search(&first).is_ok(),
                     ..Entry::new(0, part)
                 }
             }));
@@ -142,18 +142,18 @@ impl Lane {
 
     /// Fails the messages that a full stream with the "discard new" policy rejected. If one message does not fit, the
     /// rest of its original batch fails too.
-    fn give_up_unwanted(&mut self, landed: &mut Vec<Landed>) -> bool {
+    fn fail_rejected_as_full(&mut self, landed: &mut Vec<Completed>) -> bool {
         let mut found = false;
         while let Some(front) = self.entries.front()
             && front.is_unwanted()
             && front.batch.messages == 1
         {
             let ticket = Arc::clone(&front.batch.ticket);
-            let State::Refused(why) = &front.state else { break };
+            let State::Rejected(why) = &front.state else { break };
             let why = why.clone();
             let of_batch = |e: &Entry| Arc::ptr_eq(&e.batch.ticket, &ticket);
             while self.entries.front().is_some_and(of_batch) {
-                landed.extend(self.entries.pop_front().map(|entry| Landed {
+                landed.extend(self.entries.pop_front().map(|entry| Completed {
                     batch: entry.batch,
                     outcome: Err(why.clone()),
                 }));
@@ -165,8 +165,8 @@ impl Lane {
 }
 
 /// Returns the split points that isolate each of these positions.
-fn around(unfit: &[u32]) -> Vec<u32> {
-    let mut ends: Vec<u32> = unfit
+fn isolating_split_points(positions: &[u32]) -> Vec<u32> {
+    let mut ends: Vec<u32> = positions
         .iter()
         .flat_map(|&at| [at, at + 1])
         .filter(|&end| end > 0)
@@ -175,16 +175,16 @@ fn around(unfit: &[u32]) -> Vec<u32> {
     ends
 }
 
-impl Encoded {
+impl EncodedBatch {
     /// Splits the batch before each of these positions. All parts report to the same ticket.
-    fn divide(&self, ends: &[u32]) -> Vec<Encoded> {
+    fn split(&self, ends: &[u32]) -> Vec<EncodedBatch> {
         let parts = BatchView::trusted(self.bytes.clone()).and_then(|view| view.divide(ends.iter().copied()));
         let mut ordinals = self.ordinals.iter().copied().collect::<VecDeque<_>>();
         let mut begin = self.begin;
         let mut divided = Vec::new();
         for bytes in parts.expect("a locally built batch is valid") {
             let header = BatchHeader::peek(&bytes).expect("a locally built batch has a header");
-            divided.push(Encoded {
+            divided.push(EncodedBatch {
                 shard: self.shard,
                 expect: None,
                 ticket: Arc::clone(&self.ticket),

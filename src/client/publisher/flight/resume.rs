@@ -1,11 +1,11 @@
 //! Resumption of producer sequences in a new session.
 
-use super::{Entry, Flight, Lane, State, forgotten};
+use super::{Entry, Flight, Lane, State, producer_expired};
 use crate::error::ClientError;
 
 impl Flight {
     /// Records that the next session goes to another cluster.
-    pub(in crate::publisher) fn moved(&mut self) {
+    pub(in crate::publisher) fn cluster_changed(&mut self) {
         for lane in &mut self.lanes {
             lane.has_moved = true;
         }
@@ -37,15 +37,15 @@ impl Flight {
         last_applied: impl Fn(u32) -> Option<u64>,
     ) -> Result<(), ClientError> {
         for (lane, shard) in self.lanes.iter_mut().zip(0..) {
-            let answered_up_to = lane.last_sequence - lane.entries.len() as u64;
+            let completed_up_to = lane.last_sequence - lane.entries.len() as u64;
             let Some(applied) = last_applied(shard) else { continue };
             let has_moved = std::mem::take(&mut lane.has_moved);
-            if applied < answered_up_to {
+            if applied < completed_up_to {
                 if has_moved {
-                    lane.former = answered_up_to..lane.last_sequence + 1;
+                    lane.former = completed_up_to..lane.last_sequence + 1;
                 }
                 lane.renumber_after(applied, has_moved && applied > 0)?;
-            } else if has_moved && applied > answered_up_to && lane.former.contains(&applied) {
+            } else if has_moved && applied > completed_up_to && lane.former.contains(&applied) {
                 lane.renumber_after(applied, false)?;
             }
             if applied > lane.last_sequence {
@@ -66,10 +66,10 @@ impl Flight {
 impl Lane {
     /// Renumbers the pending batches to follow `applied`, the server's last sequence. Fails if any of them may have
     /// been stored. `none_stored` asserts that the batches with unknown outcomes were not.
-    fn renumber_after(&mut self, applied: u64, has_none: bool) -> Result<(), ClientError> {
-        let is_open = |e: &Entry| (e.uncertain && !has_none) || matches!(e.state, State::Done(_));
+    fn renumber_after(&mut self, applied: u64, none_stored: bool) -> Result<(), ClientError> {
+        let is_open = |e: &Entry| (e.uncertain && !none_stored) || matches!(e.state, State::Done(_));
         if self.entries.iter().any(is_open) {
-            return Err(forgotten());
+            return Err(producer_expired());
         }
         self.last_sequence = applied;
         for entry in &mut self.entries {

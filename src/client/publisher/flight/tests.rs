@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::Message;
-use crate::testing::{Fault, Peer};
+use crate::testing::{Fault, MockServer};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn batch(payload: &'static [u8]) -> Encoded {
-    Encoded {
+fn batch(payload: &'static [u8]) -> EncodedBatch {
+    EncodedBatch {
         shard: 0,
         bytes: Bytes::from_static(payload),
         expect: None,
@@ -38,7 +38,7 @@ fn next(flight: &mut Flight, now: Moment) -> Result<Option<(u64, Bytes)>, Client
     Ok(sent.map(|sent| (sent.producer_sequence, sent.batch)))
 }
 
-fn refusal(sequence: u64, reason: &str, retry: v1::RetryClass) -> v1::BatchError {
+fn rejection(sequence: u64, reason: &str, retry: v1::RetryClass) -> v1::BatchError {
     v1::BatchError {
         producer_sequence: sequence,
         reason: reason.into(),
@@ -49,7 +49,7 @@ fn refusal(sequence: u64, reason: &str, retry: v1::RetryClass) -> v1::BatchError
 
 /// A server that has expired the producer treats sequence 1 as new, even if it has already stored that batch.
 #[test]
-fn a_first_batch_is_not_sent_again_after_an_hour() {
+fn first_batch_is_not_resent_after_an_hour() {
     let sent_at = Moment::now();
     let away = HOUR + Duration::from_secs(1);
     let lost = || {
@@ -72,7 +72,7 @@ fn a_first_batch_is_not_sent_again_after_an_hour() {
             (e.reason.as_str(), e.retry),
             ("PRODUCER_FORGOTTEN", RetryClass::MayHaveHappened)
         );
-        let landed = flight.give_up(&e);
+        let landed = flight.fail_all(&e);
         let failure = landed[0].outcome.as_ref().unwrap_err();
         assert_eq!(failure.retry, RetryClass::MayHaveHappened);
     }
@@ -80,11 +80,11 @@ fn a_first_batch_is_not_sent_again_after_an_hour() {
 
 /// The limit runs from the first attempt that may have been stored, not from the last attempt or a rejected one.
 #[test]
-fn attempts_that_came_to_nothing_do_not_age_a_batch() {
+fn rejected_attempts_do_not_start_retry_limit() {
     let mut flight = flight();
     let begun = Moment::now();
     let refused = |flight: &mut Flight, retry| {
-        flight.refused(&refusal(1, "NO_QUORUM", retry), Instant::now()).unwrap();
+        flight.rejected(&rejection(1, "NO_QUORUM", retry), Instant::now()).unwrap();
         flight.rewind_due(Instant::now() + HOUR);
     };
     flight.admit(batch(b"x"), Instant::now());
@@ -114,15 +114,15 @@ fn a_fenced_batch_that_was_sent_before_may_be_stored() {
             flight.resume(|_| Some(0)).unwrap();
         }
         next(&mut flight, Moment::now()).unwrap();
-        let fenced = refusal(1, "PRODUCER_FENCED", v1::RetryClass::CannotWork);
-        let (landed, _) = flight.refused(&fenced, Instant::now()).unwrap();
+        let fenced = rejection(1, "PRODUCER_FENCED", v1::RetryClass::CannotWork);
+        let (landed, _) = flight.rejected(&fenced, Instant::now()).unwrap();
         assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, retry);
     }
 }
 
 /// Each shard expires producers independently, and sequences resume from the value that it reports.
 #[test]
-fn numbers_go_on_where_the_server_says() {
+fn sequences_resume_from_server_state() {
     let mut flight = flight();
     let now = Moment::now();
     flight.start_after(|_| 7);
@@ -130,8 +130,8 @@ fn numbers_go_on_where_the_server_says() {
     flight.admit(batch(b"b"), Instant::now());
     assert_eq!(next(&mut flight, now).unwrap().unwrap().0, 8);
     flight
-        .refused(
-            &refusal(8, reason::UNKNOWN_PRODUCER, v1::RetryClass::MayHaveHappened),
+        .rejected(
+            &rejection(8, reason::UNKNOWN_PRODUCER, v1::RetryClass::MayHaveHappened),
             Instant::now(),
         )
         .unwrap();
@@ -149,14 +149,14 @@ fn numbers_go_on_where_the_server_says() {
 
 /// The promoted cluster has a prefix of the stream, so it cannot have stored the later batches.
 #[test]
-fn batches_get_new_numbers_in_another_cluster() {
+fn batches_are_renumbered_after_region_failover() {
     let mut flight = flight();
     let now = Moment::now();
     flight.start_after(|_| 7);
     flight.admit(batch(b"a"), Instant::now());
     assert_eq!(next(&mut flight, now).unwrap().unwrap().0, 8);
     flight.disconnected();
-    flight.moved();
+    flight.cluster_changed();
     flight.resume(|_| Some(5)).unwrap();
     assert_eq!(next(&mut flight, now).unwrap().unwrap().0, 6);
     // Without a failover, the cluster must still have the batches that it acknowledged.
@@ -167,10 +167,10 @@ fn batches_get_new_numbers_in_another_cluster() {
 /// A fenced publisher stops and never adopts its successor's epoch. This holds whether the server reports fencing at
 /// open or, like version 1, merely has no state for the old epoch.
 #[tokio::test]
-async fn a_successor_keeps_its_epoch_for_itself() {
-    for tells_at_open in [true, false] {
-        let peer = Peer::start(1).await;
-        peer.state.lock().fences_at_open = tells_at_open;
+async fn fenced_publisher_does_not_adopt_successor_epoch() {
+    for fences_at_open in [true, false] {
+        let peer = MockServer::start(1).await;
+        peer.state.lock().fences_at_open = fences_at_open;
         let first = peer.client().publisher("s").batch_messages(1).producer(7, 1);
         let first = first.open().await.unwrap();
         first.publish(&Message::new("s", "first")).await.unwrap().await.unwrap();
@@ -182,7 +182,7 @@ async fn a_successor_keeps_its_epoch_for_itself() {
             .await
             .unwrap();
         // When the session ends, it is certain that the batch was not stored.
-        let overloaded = Fault::RefuseAndBreak {
+        let overloaded = Fault::FailAndBreak {
             reason: "OVERLOADED",
             code: tonic::Code::ResourceExhausted,
             retry: v1::RetryClass::DidNotHappen,
@@ -209,7 +209,7 @@ async fn within<T>(f: impl Future<Output = T>) -> T {
 }
 
 /// Returns the numeric payloads of the stored messages, by shard.
-fn stored(peer: &Peer) -> Vec<Vec<usize>> {
+fn stored(peer: &MockServer) -> Vec<Vec<usize>> {
     let number = |payload: &Bytes| std::str::from_utf8(payload).unwrap().parse().unwrap();
     let shards = peer.stored().into_iter();
     shards
@@ -219,10 +219,10 @@ fn stored(peer: &Peer) -> Vec<Vec<usize>> {
 
 /// Only the rejected messages are missing, each with its reason. The others keep their order.
 #[tokio::test]
-async fn bad_messages_take_no_neighbours_with_them() {
+async fn rejected_messages_do_not_fail_their_batch() {
     const BAD: [usize; 6] = [0, 700, 1_500, 1_501, 2_000, 2_999];
     for shards in [1, 3] {
-        let peer = Peer::start(shards).await;
+        let peer = MockServer::start(shards).await;
         peer.state.lock().unfit = Some("bad");
         let publisher = peer.client().publisher("s").open().await.unwrap();
         let mut acks = Vec::new();
@@ -249,10 +249,10 @@ async fn bad_messages_take_no_neighbours_with_them() {
 
 /// The stream fills up to its last free slot, regardless of the batch size.
 #[tokio::test]
-async fn a_full_stream_has_taken_what_fits() {
-    for (room, batch) in [(1_000, 10_000), (1, 10_000), (0, 700), (999, 100)] {
-        let peer = Peer::start(1).await;
-        peer.state.lock().room = Some(room);
+async fn full_stream_stores_every_message_that_fits() {
+    for (capacity, batch) in [(1_000, 10_000), (1, 10_000), (0, 700), (999, 100)] {
+        let peer = MockServer::start(1).await;
+        peer.state.lock().room = Some(capacity);
         let publisher = peer.client().publisher("s").batch_messages(batch).open().await.unwrap();
         let mut acks = Vec::new();
         for n in 0..3_000 {
@@ -270,9 +270,9 @@ async fn a_full_stream_has_taken_what_fits() {
 
 /// The rejected message is the last one sent, whether the client predicts the rejection or only the server detects it.
 #[tokio::test]
-async fn nothing_is_stored_behind_a_failure_where_that_is_asked_for() {
+async fn stop_at_failure_stores_no_later_messages() {
     for (shards, is_known) in [(1, false), (1, true), (3, true)] {
-        let peer = Peer::start(shards).await;
+        let peer = MockServer::start(shards).await;
         peer.state.lock().unfit = Some("bad");
         if is_known {
             peer.state.lock().spec.subjects = vec!["s.*".to_owned()];
@@ -317,8 +317,8 @@ async fn nothing_is_stored_behind_a_failure_where_that_is_asked_for() {
 
 /// An outdated copy of the stream's rules does not reject messages.
 #[tokio::test]
-async fn what_the_stream_takes_by_now_is_stored() {
-    let peer = Peer::start(1).await;
+async fn outdated_rules_do_not_reject_messages() {
+    let peer = MockServer::start(1).await;
     peer.state.lock().spec.subjects = vec!["old".to_owned()];
     let publisher = peer.client().publisher("s").stop_at_failure(true).open().await.unwrap();
     for n in 0..100 {
@@ -331,9 +331,9 @@ async fn what_the_stream_takes_by_now_is_stored() {
 
 /// The publisher waits for message IDs to expire, and reports the reason for the stall.
 #[tokio::test]
-async fn a_publisher_waits_for_room_for_message_ids() {
-    let peer = Peer::start(1).await;
-    let full = Fault::Refuse {
+async fn publisher_waits_for_message_ids_to_expire() {
+    let peer = MockServer::start(1).await;
+    let full = Fault::Fail {
         reason: "MESSAGE_IDS_FULL",
         code: tonic::Code::ResourceExhausted,
         retry: v1::RetryClass::DidNotHappen,
@@ -360,8 +360,8 @@ async fn a_publisher_waits_for_room_for_message_ids() {
 
 /// A shared publisher can be finished by any of its owners, and by more than one.
 #[tokio::test]
-async fn a_shared_publisher_is_finished_by_whoever_has_it() {
-    let peer = Peer::start(1).await;
+async fn shared_publisher_can_be_finished_concurrently() {
+    let peer = MockServer::start(1).await;
     let publisher = peer.client().publisher("s").linger(HOUR).open().await.unwrap();
     let publisher = Arc::new(publisher);
     for n in 0..5_000 {
@@ -378,7 +378,7 @@ async fn a_shared_publisher_is_finished_by_whoever_has_it() {
 
 /// A rejected single-message batch consumes its sequence, so the server would store the next batch.
 #[test]
-fn a_publisher_that_stops_at_a_failure_sends_nothing_behind_a_single_message() {
+fn strict_mode_does_not_pipeline_single_messages() {
     let mut flight = Flight::new(true);
     flight.opened(1, self::flight().window);
     let now = Moment::now();
@@ -389,14 +389,14 @@ fn a_publisher_that_stops_at_a_failure_sends_nothing_behind_a_single_message() {
 }
 
 #[test]
-fn damage_says_nothing_about_an_earlier_attempt() {
+fn damaged_error_keeps_earlier_attempt_uncertain() {
     let mut flight = flight();
     flight.admit(batch(b"stored"), Instant::now());
     next(&mut flight, Moment::now()).unwrap();
     flight.disconnected();
     next(&mut flight, Moment::now()).unwrap();
-    let damaged = refusal(1, "DAMAGED", v1::RetryClass::CannotWork);
-    let (landed, _) = flight.refused(&damaged, Instant::now()).unwrap();
+    let damaged = rejection(1, "DAMAGED", v1::RetryClass::CannotWork);
+    let (landed, _) = flight.rejected(&damaged, Instant::now()).unwrap();
     assert_eq!(
         landed[0].outcome.as_ref().unwrap_err().retry,
         RetryClass::MayHaveHappened
@@ -404,7 +404,7 @@ fn damage_says_nothing_about_an_earlier_attempt() {
 }
 
 #[test]
-fn a_publisher_that_stops_at_a_failure_sends_increments_one_batch_at_a_time() {
+fn strict_mode_does_not_pipeline_counter_batches() {
     for (has_counters, behind) in [(false, Some(2)), (true, None)] {
         let mut flight = Flight::new(true);
         flight.has_counters = has_counters;
@@ -421,12 +421,12 @@ fn a_publisher_that_stops_at_a_failure_sends_increments_one_batch_at_a_time() {
 }
 
 #[test]
-fn a_forgotten_answer_is_not_asked_for_again() {
+fn batch_with_expired_response_is_not_resent() {
     let mut flight = flight();
     flight.admit(batch(b"unknown"), Instant::now());
     next(&mut flight, Moment::now()).unwrap();
-    let forgotten = refusal(1, "ANSWER_FORGOTTEN", v1::RetryClass::MayHaveHappened);
-    let (landed, _) = flight.refused(&forgotten, Instant::now()).unwrap();
+    let forgotten = rejection(1, "ANSWER_FORGOTTEN", v1::RetryClass::MayHaveHappened);
+    let (landed, _) = flight.rejected(&forgotten, Instant::now()).unwrap();
     assert_eq!(
         landed[0].outcome.as_ref().unwrap_err().retry,
         RetryClass::MayHaveHappened
@@ -435,7 +435,7 @@ fn a_forgotten_answer_is_not_asked_for_again() {
 }
 
 #[test]
-fn good_messages_do_not_fail_for_good_with_a_bad_one_after_a_reconnect() {
+fn indivisible_batch_failure_is_retryable_after_reconnect() {
     let mut flight = flight();
     let mut several = batch(b"three");
     several.messages = 3;
@@ -444,21 +444,21 @@ fn good_messages_do_not_fail_for_good_with_a_bad_one_after_a_reconnect() {
     flight.disconnected();
     assert!(!flight.next_to_send(1, Moment::now()).unwrap().unwrap().divisible);
     assert!(!flight.shard_is_open(0), "a new batch could not be split either");
-    let refused = refusal(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
-    let (landed, _) = flight.refused(&refused, Instant::now()).unwrap();
+    let refused = rejection(1, "MESSAGE_TOO_LARGE", v1::RetryClass::CannotWork);
+    let (landed, _) = flight.rejected(&refused, Instant::now()).unwrap();
     assert_eq!(landed[0].outcome.as_ref().unwrap_err().retry, RetryClass::DidNotHappen);
     assert!(flight.shard_is_open(0));
 }
 
 /// The second cluster never received the last batches, but the first cluster still has their sequences.
 #[test]
-fn numbers_go_on_in_a_cluster_that_gets_its_stream_back() {
+fn sequences_resume_after_failback() {
     let mut flight = flight();
     flight.start_after(|_| 8);
-    flight.moved();
+    flight.cluster_changed();
     flight.resume(|_| Some(6)).unwrap();
     flight.admit(batch(b"tick"), Instant::now());
-    flight.moved();
+    flight.cluster_changed();
     flight.resume(|_| Some(8)).unwrap();
     assert_eq!(next(&mut flight, Moment::now()).unwrap().unwrap().0, 9);
 }
