@@ -15,18 +15,18 @@ fn unreadable(error: impl std::fmt::Display) -> AdminError {
 
 impl Control {
     /// Returns the timestamp that is used to expire cached responses.
-    pub(super) fn answers_window_us(&self) -> u64 {
+    pub(super) fn request_cache_window_us(&self) -> u64 {
         self.clock.dedup_now_us(crate::model::limits::REQUEST_MEMORY_US)
     }
 
     /// Returns the cached response to an earlier update of this stream with the same request id.
-    pub(super) fn answered(
+    pub(super) fn cached_update_outcome(
         &self,
         request_id: &str,
         namespace: &str,
         name: &str,
     ) -> Result<Option<MetaOutcome>, AdminError> {
-        let Some(record) = self.record_of(request_id)? else {
+        let Some(record) = self.request_record(request_id)? else {
             return Ok(None);
         };
         let update = pb::UpdateStream {
@@ -35,18 +35,18 @@ impl Control {
             ..pb::UpdateStream::default()
         };
         let op = pb::meta_command::Op::UpdateStream(update);
-        remembered(&record, &op, self.answers_window_us()).map_err(unreadable)
+        remembered(&record, &op, self.request_cache_window_us()).map_err(unreadable)
     }
 
     /// Returns the cached response for this request id, regardless of the operation.
-    pub(super) fn earlier_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
-        match self.record_of(request_id)? {
-            Some(record) => remembered_outcome(&record, self.answers_window_us()).map_err(unreadable),
+    pub(super) fn cached_outcome(&self, request_id: &str) -> Result<Option<MetaOutcome>, AdminError> {
+        match self.request_record(request_id)? {
+            Some(record) => remembered_outcome(&record, self.request_cache_window_us()).map_err(unreadable),
             None => Ok(None),
         }
     }
 
-    fn record_of(&self, request_id: &str) -> Result<Option<impl std::ops::Deref<Target = [u8]>>, AdminError> {
+    fn request_record(&self, request_id: &str) -> Result<Option<impl std::ops::Deref<Target = [u8]>>, AdminError> {
         if request_id.is_empty() {
             return Ok(None);
         }

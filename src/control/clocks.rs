@@ -22,13 +22,13 @@ use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
 
 /// Interval between polling rounds.
-const EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between polling rounds while fewer than a majority of the nodes have responded.
-const SOON: Duration = Duration::from_millis(100);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a clock request. The error of a reading is at most half of this.
-const TIMEOUT: Duration = Duration::from_millis(1_000);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Time after startup at which a node without readings from a majority raises the alarm.
-const UNHEARD_MAX: Duration = Duration::from_secs(60);
+const NO_MAJORITY_ALARM_DELAY: Duration = Duration::from_secs(60);
 
 /// Compares this node's clock with those of its peers until cancelled.
 pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: CancellationToken) {
@@ -41,19 +41,19 @@ pub(super) async fn compare(control: Arc<Control>, peers: Peers, token: Cancella
     }
     let (begun, mut connected) = (Instant::now(), peers.connected());
     // Nodes of an older version, whose ping responses carry no clock reading.
-    let mut silent = BTreeSet::new();
+    let mut legacy_nodes = BTreeSet::new();
     loop {
         connected.borrow_and_update();
-        let round = control.compare_once(&peers, &mut silent, begun);
+        let round = control.compare_once(&peers, &mut legacy_nodes, begun);
         let pause = match token.run_until_cancelled(round).await {
             None => return,
-            Some(Agreement::Unknown) => SOON,
-            Some(Agreement::Agrees | Agreement::Off { .. } | Agreement::Split { .. }) => EVERY,
+            Some(Agreement::Unknown) => FAST_POLL_INTERVAL,
+            Some(Agreement::Agrees | Agreement::Off { .. } | Agreement::Split { .. }) => POLL_INTERVAL,
         };
         let wait = async {
             // Poll early when a node connects. The delay batches several connections into one round.
             let _ = tokio::time::timeout(pause, connected.changed()).await;
-            tokio::time::sleep(SOON).await;
+            tokio::time::sleep(FAST_POLL_INTERVAL).await;
         };
         if token.run_until_cancelled(wait).await.is_none() {
             return;
@@ -83,38 +83,38 @@ impl Control {
         .collect()
     }
 
-    fn hear_past(&self, from: NodeId, reports: Vec<pb::EarlyStamps>) {
-        for of in reports.into_iter().filter(|of| of.node_id != self.facts.node.get()) {
-            let shifts = of.stamps.iter().map(|stamp| Correction {
+    fn merge_early_stamps(&self, from: NodeId, reports: Vec<pb::EarlyStamps>) {
+        for report in reports.into_iter().filter(|of| of.node_id != self.facts.node.get()) {
+            let shifts = report.stamps.iter().map(|stamp| Correction {
                 from_us: stamp.from_us,
                 until_us: stamp.until_us,
                 by_us: stamp.by_us,
             });
-            self.clock.add_peer_corrections(from.get(), of.node_id, shifts.collect());
+            self.clock.add_peer_corrections(from.get(), report.node_id, shifts.collect());
         }
     }
 
-    async fn compare_once(&self, peers: &Peers, silent: &mut BTreeSet<NodeId>, begun: Instant) -> Agreement {
-        let others = self.others(peers);
+    async fn compare_once(&self, peers: &Peers, legacy_nodes: &mut BTreeSet<NodeId>, begun: Instant) -> Agreement {
+        let others = self.clock_peers(peers);
         let requests = others
             .iter()
-            .map(|node| self.ask_clock(peers, *node, silent.contains(node)));
+            .map(|node| self.request_clock(peers, *node, legacy_nodes.contains(node)));
         let standstills = self.clock.pause_count();
         let answers = join_all(requests).await;
         if self.clock.pause_count() != standstills {
             return Agreement::Unknown;
         }
-        let mut heard = BTreeMap::new();
+        let mut samples = BTreeMap::new();
         for (node, answer) in others.iter().zip(answers) {
             match answer {
-                ClockAnswer::Reading(reading) => drop(heard.insert(*node, reading)),
-                ClockAnswer::NotKnown => drop(silent.insert(*node)),
-                ClockAnswer::Nothing => drop(silent.remove(node)),
+                ClockResponse::Reading(reading) => drop(samples.insert(*node, reading)),
+                ClockResponse::Unsupported => drop(legacy_nodes.insert(*node)),
+                ClockResponse::Unavailable => drop(legacy_nodes.remove(node)),
             }
         }
-        let readings: Vec<PeerReading> = heard.values().copied().collect();
+        let readings: Vec<PeerReading> = samples.values().copied().collect();
         let standing = self.clock.compare_with_peers(others.len() + 1, &readings).agreement;
-        match self.complaint(standing, &heard, begun.elapsed()) {
+        match self.alarm_text(standing, &samples, begun.elapsed()) {
             // The skew changes constantly. Keep the alarm's original text.
             Some(_) if self.alarms.is_on(AlarmKind::ClockOff) => {}
             Some(reason) => self.alarms.raise(AlarmKind::ClockOff, reason),
@@ -125,7 +125,7 @@ impl Control {
 
     /// Returns all other nodes that have not been removed. Includes the peers in the hints file, because the view may
     /// be stale after a restart.
-    fn others(&self, peers: &Peers) -> BTreeSet<NodeId> {
+    fn clock_peers(&self, peers: &Peers) -> BTreeSet<NodeId> {
         let is_removed = |node: &NodeId| {
             let record = self.view.node(*node);
             record.is_some_and(|record| record.state() == pb::NodeState::Removed)
@@ -139,7 +139,7 @@ impl Control {
         others.filter(|node| !is_removed(node)).collect()
     }
 
-    async fn ask_clock(&self, peers: &Peers, node: NodeId, by_report: bool) -> ClockAnswer {
+    async fn request_clock(&self, peers: &Peers, node: NodeId, by_report: bool) -> ClockResponse {
         let asked_us = self.clock.monotonic_us();
         let (method, call) = match by_report {
             true => (
@@ -159,8 +159,8 @@ impl Control {
                 .encode_to_vec(),
             ),
         };
-        let Ok(answer) = peers.call(node, method, call.into(), TIMEOUT).await else {
-            return ClockAnswer::Nothing;
+        let Ok(answer) = peers.call(node, method, call.into(), REQUEST_TIMEOUT).await else {
+            return ClockResponse::Unavailable;
         };
         let answered_us = self.clock.monotonic_us();
         let clock = match by_report {
@@ -176,23 +176,23 @@ impl Control {
         };
         match clock {
             Ok(Some(clock)) => {
-                self.hear_past(node, clock.early);
+                self.merge_early_stamps(node, clock.early);
                 if clock.doubtful {
-                    return ClockAnswer::Nothing;
+                    return ClockResponse::Unavailable;
                 }
-                ClockAnswer::Reading(PeerReading {
+                ClockResponse::Reading(PeerReading {
                     time_us: clock.time_us,
                     at_us: asked_us + answered_us.saturating_sub(asked_us) / 2,
                     confirmed: clock.confirmed,
                 })
             }
-            Err(_) => ClockAnswer::Nothing,
-            Ok(None) => ClockAnswer::NotKnown,
+            Err(_) => ClockResponse::Unavailable,
+            Ok(None) => ClockResponse::Unsupported,
         }
     }
 
     /// Returns the text of the clock alarm, or `None` if no alarm is needed.
-    fn complaint(&self, standing: Agreement, heard: &BTreeMap<NodeId, PeerReading>, waited: Duration) -> Option<String> {
+    fn alarm_text(&self, standing: Agreement, samples: &BTreeMap<NodeId, PeerReading>, waited: Duration) -> Option<String> {
         let difference = |node: &NodeId, reading: &PeerReading| {
             let record = self.view.node(*node);
             let name = record.map_or_else(|| node.to_string(), |record| record.name);
@@ -206,7 +206,7 @@ impl Control {
             }
         };
         let others = || {
-            heard
+            samples
                 .iter()
                 .map(|(node, reading)| difference(node, reading))
                 .collect::<Vec<_>>()
@@ -230,7 +230,7 @@ impl Control {
                  suspended for the shards it leads; correct the clocks, and expiry resumes automatically",
                 others()
             )),
-            Agreement::Unknown => (waited >= UNHEARD_MAX).then(|| {
+            Agreement::Unknown => (waited >= NO_MAJORITY_ALARM_DELAY).then(|| {
                 format!(
                     "this node, {name}, has not compared its clock with a majority of the nodes since it started: \
                      expiry is suspended for the shards it leads; restart the offline nodes, or remove those that \
@@ -253,10 +253,10 @@ fn early_stamp(shift: &Correction) -> pb::EarlyStamp {
     }
 }
 
-enum ClockAnswer {
+enum ClockResponse {
     Reading(PeerReading),
     /// The node runs a version that does not report its clock in pings.
-    NotKnown,
+    Unsupported,
     /// The node is unreachable or does not trust its own clock.
-    Nothing,
+    Unavailable,
 }

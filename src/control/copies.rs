@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::view::StreamView;
-use super::{AdminError, Control, odd_answer, stream_of};
+use super::{AdminError, Control, unexpected_response, stream_of};
 use crate::machine::{MetaOutcome, MetaRefusal};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
@@ -12,14 +12,14 @@ use crate::wire::v1;
 use pb::meta_command::Op;
 
 /// Maximum number of attempts at a transition when the stream record changes concurrently.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 /// Rewrites the sources of a remote stream so that cluster names are relative to this cluster. `other` is the remote
 /// cluster and `own` is this one.
 ///
 /// The sources are consumed only after this cluster becomes the writer. Until then their messages arrive through the
 /// mirror.
-pub fn sources_here(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<v1::StreamSource> {
+pub fn localize_sources(theirs: &v1::StreamSpec, (other, own): (&str, &str)) -> Vec<v1::StreamSource> {
     let named = theirs.sources.iter().map(|source| {
         let cluster = match source.cluster.as_str() {
             "" => other,
@@ -61,7 +61,7 @@ impl Control {
         let outcome = self.propose_meta(request_id, Op::CreateStream(create)).await?;
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
-        Ok((self.changed(&namespace, &name, outcome, is_created).await?, existed))
+        Ok((self.wait_for_outcome(&namespace, &name, outcome, is_created).await?, existed))
     }
 
     /// Applies `decide` to the stream's latest copy state and commits the result, retrying on a revision conflict.
@@ -71,7 +71,7 @@ impl Control {
         stream: StreamId,
         decide: impl Fn(&pb::StreamCopy) -> Result<Option<pb::StreamCopy>, E>,
     ) -> Result<Result<Option<Arc<StreamView>>, E>, AdminError> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             self.barrier().await?;
             let Some(now) = self.view.stream_by_id(stream) else {
                 return Err(AdminError::NotReady("the stream no longer exists".into()));
@@ -92,7 +92,7 @@ impl Control {
             }
             let (namespace, name) = now.key();
             return self
-                .changed(&namespace, &name, outcome, |_| true)
+                .wait_for_outcome(&namespace, &name, outcome, |_| true)
                 .await
                 .map(|stream| Ok(Some(stream)));
         }
@@ -102,7 +102,7 @@ impl Control {
     }
 
     /// Quarantines a stream's data under a new name, and creates an empty mirror with the stream's name and id.
-    pub async fn set_aside(
+    pub async fn quarantine_stream(
         &self,
         stream: &StreamView,
         aside_name: String,
@@ -119,12 +119,12 @@ impl Control {
         let outcome = self.propose_meta(String::new(), Op::SetAside(set)).await?;
         let (namespace, name) = stream.key();
         let is_created = |stream: &StreamView| stream.state != v1::StreamState::Creating;
-        self.changed(&namespace, &name, outcome, is_created).await
+        self.wait_for_outcome(&namespace, &name, outcome, is_created).await
     }
 
     /// Updates a mirror to match the stream's settings in the writer cluster. The replica count and placement remain
     /// local settings.
-    pub async fn follow_spec(
+    pub async fn sync_mirror_spec(
         &self,
         stream: &StreamView,
         theirs: &v1::StreamSpec,
@@ -137,7 +137,7 @@ impl Control {
             replicas: stream.spec.replicas,
             placement: stream.spec.placement.clone(),
             dedicated: stream.spec.dedicated,
-            sources: sources_here(theirs, clusters),
+            sources: localize_sources(theirs, clusters),
             ..theirs.clone()
         };
         if spec == stream.spec {
@@ -154,7 +154,7 @@ impl Control {
         match stream_of(self.propose_meta(String::new(), Op::UpdateStream(update)).await?) {
             Ok(_) => Ok(()),
             Err(Some(refusal)) => Err(AdminError::Refused(refusal)),
-            Err(None) => Err(odd_answer()),
+            Err(None) => Err(unexpected_response()),
         }
     }
 }

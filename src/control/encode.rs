@@ -108,7 +108,7 @@ impl Field for String {
 }
 
 /// All `&'static str` values that can appear in a `MetaRefusal`. They are part of the wire format.
-const WORDS: &[&str] = &[
+const STATIC_STRINGS: &[&str] = &[
     "nodes",
     "nodes, removed ones counted,",
     "streams",
@@ -126,7 +126,7 @@ impl Field for &'static str {
 
     fn take(from: &mut Fields) -> Option<Self> {
         let text = from.texts.next()?;
-        WORDS.iter().copied().find(|word| *word == text)
+        STATIC_STRINGS.iter().copied().find(|word| *word == text)
     }
 }
 
@@ -230,13 +230,13 @@ refusals! {
 mod tests {
     use super::*;
 
-    fn there_and_back(outcome: MetaOutcome) {
+    fn assert_round_trip(outcome: MetaOutcome) {
         let back = outcome_from_pb(outcome_to_pb(&outcome));
         assert_eq!(back, Some(outcome));
     }
 
     #[test]
-    fn outcomes_and_refusals_come_back_as_they_were() {
+    fn outcomes_and_rejections_round_trip() {
         let stream = || {
             Arc::new(pb::StreamRecord {
                 stream_id: "ab".into(),
@@ -244,19 +244,19 @@ mod tests {
                 ..pb::StreamRecord::default()
             })
         };
-        there_and_back(MetaOutcome::StreamCreated(stream()));
-        there_and_back(MetaOutcome::StreamForgotten(stream()));
-        there_and_back(MetaOutcome::ShardMoved {
+        assert_round_trip(MetaOutcome::StreamCreated(stream()));
+        assert_round_trip(MetaOutcome::StreamForgotten(stream()));
+        assert_round_trip(MetaOutcome::ShardMoved {
             stream: stream(),
             from: GroupId::new(3),
             to: GroupId::new(4),
         });
         for existed in [true, false] {
-            there_and_back(MetaOutcome::ClusterInitialised {
+            assert_round_trip(MetaOutcome::ClusterInitialised {
                 cluster: Arc::default(),
                 existed,
             });
-            there_and_back(MetaOutcome::NodeRegistered {
+            assert_round_trip(MetaOutcome::NodeRegistered {
                 node: Arc::default(),
                 changed: existed,
             });
@@ -293,7 +293,7 @@ mod tests {
             },
         ];
         for refusal in refusals {
-            there_and_back(MetaOutcome::Refused(refusal));
+            assert_round_trip(MetaOutcome::Refused(refusal));
         }
         let newer = pb::MetaRefused {
             kind: "Unheard".into(),

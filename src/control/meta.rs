@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use prost::Message;
 
 use super::encode::{outcome_from_pb, outcome_to_pb};
-use super::{AdminError, Control, odd_answer};
+use super::{AdminError, Control, unexpected_response};
 use crate::base::RetryClass;
 use crate::machine::{GroupOutcome, MetaOutcome, MetaRefusal};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
@@ -18,21 +18,21 @@ use crate::raft::{Applied, BarrierError, ProposeError};
 use crate::wire::internal as pb;
 
 /// Maximum time a request waits for a leader to be elected.
-const LEADER: Duration = Duration::from_millis(1_500);
+const LEADER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between attempts to reach the leader.
-const AGAIN: Duration = Duration::from_millis(30);
+const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// A leader that has not been acknowledged by a quorum within this time rejects proposals.
-pub(super) const QUORUM_AGE: Duration = Duration::from_millis(1_000);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for a proposal sent to another node.
-const PROPOSE: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time spent retrying a proposal with an unknown outcome. Only proposals with a request id are retried,
 /// because the catalog deduplicates them.
-const REPEAT: Duration = Duration::from_secs(8);
+const IDEMPOTENT_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum time to wait for the local catalog replica to apply an index returned by the leader.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of times a node removal is revalidated after a concurrent membership change.
-const LOOKS_MAX: u32 = 4;
+const MAX_REMOVAL_RETRIES: u32 = 4;
 
 /// The node that a catalog request is sent to.
 enum Leader {
@@ -56,9 +56,9 @@ impl Control {
             op: Some(op),
         };
         if self.peers.is_none() {
-            return Ok(self.propose_here(command).await?.1);
+            return Ok(self.propose_as_leader(command).await?.1);
         }
-        let repeats = make_repeatable(&mut command);
+        let repeats = ensure_request_id(&mut command);
         let (begun, mut may_have_happened) = (Instant::now(), false);
         loop {
             if self.clock.paused_since(begun) {
@@ -73,30 +73,30 @@ impl Control {
                 RetryClass::CannotWork => return Err(error),
                 RetryClass::MayHaveHappened => {
                     may_have_happened = true;
-                    if repeats { REPEAT } else { Duration::ZERO }
+                    if repeats { IDEMPOTENT_RETRY_TIMEOUT } else { Duration::ZERO }
                 }
-                RetryClass::DidNotHappen => LEADER,
+                RetryClass::DidNotHappen => LEADER_TIMEOUT,
             };
             if begun.elapsed() >= timeout {
                 return Err(match may_have_happened {
                     true => AdminError::Propose(ProposeError::Unknown { group: GroupId::META }),
-                    false => self.without_quorum(error),
+                    false => self.no_quorum_error(error),
                 });
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     async fn propose_once(&self, command: &pb::MetaCommand) -> Result<MetaOutcome, AdminError> {
         match self.meta_leader()? {
-            Leader::Here => Ok(self.propose_here(command.clone()).await?.1),
+            Leader::Here => Ok(self.propose_as_leader(command.clone()).await?.1),
             Leader::Unknown => Err(AdminError::NoQuorum("no leader is elected".into())),
             Leader::At(node) => {
                 let proposal = pb::MetaProposal {
                     command: Some(command.clone()),
                 };
                 let answer = self
-                    .call(node, PeerMethod::MetaPropose, proposal.encode_to_vec(), PROPOSE)
+                    .call(node, PeerMethod::MetaPropose, proposal.encode_to_vec(), PROPOSE_TIMEOUT)
                     .await?;
                 let unreadable = || AdminError::Peer {
                     message: format!("node {node} returned a response to a proposal that this version cannot decode"),
@@ -107,7 +107,7 @@ impl Control {
                 let index = LogIndex::new(answer.index);
                 // The command is committed, so succeed even if the local replica is stopped or lagging.
                 if let Ok(meta) = self.meta()
-                    && !meta.wait_applied(index, CATCH_UP).await
+                    && !meta.wait_applied(index, CATCH_UP_TIMEOUT).await
                 {
                     tracing::warn!(%index, "this node's copy of the catalog is behind");
                 }
@@ -155,7 +155,7 @@ impl Control {
     /// Returns true if this node leads the catalog with a live quorum. Always true on a standalone node.
     pub fn leads_meta(&self) -> bool {
         let meta = self.groups.get(GroupId::META);
-        self.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_AGE))
+        self.peers.is_none() || meta.is_some_and(|meta| meta.leads_quorum(QUORUM_TIMEOUT))
     }
 
     /// Returns true if the local catalog replica knows a leader and has applied its whole log.
@@ -165,7 +165,7 @@ impl Control {
     }
 
     /// Builds the error for a request that found no leader in time.
-    fn without_quorum(&self, error: AdminError) -> AdminError {
+    fn no_quorum_error(&self, error: AdminError) -> AdminError {
         let (Some(peers), Some(meta)) = (&self.peers, self.groups.get(GroupId::META)) else {
             return error;
         };
@@ -191,21 +191,21 @@ impl Control {
     }
 
     /// Proposes on this node, which must be the catalog leader.
-    async fn propose_here(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
+    async fn propose_as_leader(&self, command: pb::MetaCommand) -> Result<(LogIndex, MetaOutcome), AdminError> {
         let removes = matches!(command.op, Some(pb::meta_command::Op::RemoveNode(_)));
         let mut again = 0;
         loop {
-            let answer = self.propose_with_what_is_known(command.clone()).await?;
+            let answer = self.enrich_and_propose(command.clone()).await?;
             // The membership changed between validation and commit. Validate again.
             let is_late = removes && matches!(answer.1, MetaOutcome::Refused(MetaRefusal::StaleEpoch { .. }));
-            if !is_late || again == LOOKS_MAX {
+            if !is_late || again == MAX_REMOVAL_RETRIES {
                 return Ok(answer);
             }
             again += 1;
         }
     }
 
-    async fn propose_with_what_is_known(
+    async fn enrich_and_propose(
         &self,
         mut command: pb::MetaCommand,
     ) -> Result<(LogIndex, MetaOutcome), AdminError> {
@@ -214,17 +214,17 @@ impl Control {
             self.clock.settled().await;
         }
         let (group, feature_level) = (self.meta()?, self.view.feature_level());
-        let _members_stay = match &mut command.op {
-            Some(op) if self.peers.is_some() => self.before_removal(&group, feature_level, op).await?,
+        let _membership_guard = match &mut command.op {
+            Some(op) if self.peers.is_some() => self.prepare_removal(&group, feature_level, op).await?,
             Some(_) | None => None,
         };
         command.time_us = self.clock.now_us();
         if feature_level >= 2 {
-            command.window_us = self.answers_window_us();
+            command.window_us = self.request_cache_window_us();
         }
         if self.peers.is_some() {
-            self.stamp(&mut command);
-            if group.status().is_leader && !group.leads_quorum(QUORUM_AGE) {
+            self.add_liveness(&mut command);
+            if group.status().is_leader && !group.leads_quorum(QUORUM_TIMEOUT) {
                 return Err(AdminError::NoQuorum(
                     "a majority of its voters is not responding".into(),
                 ));
@@ -234,13 +234,13 @@ impl Control {
             .submit(feature_level, pb::group_command::Op::Meta(command))
             .await?;
         let (index, _, applied) = if self.peers.is_some() {
-            let mut looks = tokio::time::interval(Duration::from_millis(100));
+            let mut quorum_checks = tokio::time::interval(Duration::from_millis(100));
             loop {
                 tokio::select! {
                     answer = pending.wait() => break answer?,
-                    _ = looks.tick() => {
+                    _ = quorum_checks.tick() => {
                         // The outcome is unknown: the entry stays in the log, and the next leader may commit it.
-                        if group.status().is_leader && !group.leads_quorum(LEADER) {
+                        if group.status().is_leader && !group.leads_quorum(LEADER_TIMEOUT) {
                             return Err(AdminError::Propose(ProposeError::Unknown { group: GroupId::META }));
                         }
                     }
@@ -251,23 +251,23 @@ impl Control {
         };
         match applied {
             Applied::Command(GroupOutcome::Meta(outcome)) => Ok((index, outcome)),
-            Applied::Command(_) | Applied::Done => Err(odd_answer()),
+            Applied::Command(_) | Applied::Done => Err(unexpected_response()),
         }
     }
 
     /// Adds the leader's observations, which the state machine cannot make itself: unreachable nodes and failed
     /// replicas.
-    fn stamp(&self, command: &mut pb::MetaCommand) {
+    fn add_liveness(&self, command: &mut pb::MetaCommand) {
         use pb::meta_command::Op;
         match &mut command.op {
             Some(Op::CreateStream(create)) => {
                 create.unreachable_nodes = self.unreachable_nodes();
-                create.ended_replicas = self.ended_replicas();
+                create.ended_replicas = self.failed_replica_ids();
             }
             Some(Op::UpdateStream(update)) => update.unreachable_nodes = self.unreachable_nodes(),
             Some(Op::SetAside(set)) => {
                 set.unreachable_nodes = self.unreachable_nodes();
-                set.ended_replicas = self.ended_replicas();
+                set.ended_replicas = self.failed_replica_ids();
             }
             Some(_) | None => {}
         }
@@ -286,25 +286,25 @@ impl Control {
                 Err(error) => error,
             };
             // A barrier has no side effects, so it is safe to retry after any error.
-            if begun.elapsed() >= LEADER {
-                return Err(self.without_quorum(error));
+            if begun.elapsed() >= LEADER_TIMEOUT {
+                return Err(self.no_quorum_error(error));
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
     async fn barrier_once(&self) -> Result<(), AdminError> {
         let index = match self.meta_leader()? {
-            Leader::Here => return self.barrier_here().await.map(drop),
+            Leader::Here => return self.barrier_as_leader().await.map(drop),
             Leader::Unknown => return Err(AdminError::NoQuorum("no leader is elected".into())),
             Leader::At(node) => {
                 let call = pb::MetaBarrier {}.encode_to_vec();
-                let answer = self.call(node, PeerMethod::MetaBarrier, call, LEADER).await?;
-                let done = pb::MetaBarrierDone::decode(answer).map_err(|_| odd_answer())?;
+                let answer = self.call(node, PeerMethod::MetaBarrier, call, LEADER_TIMEOUT).await?;
+                let done = pb::MetaBarrierDone::decode(answer).map_err(|_| unexpected_response())?;
                 LogIndex::new(done.index)
             }
         };
-        match self.meta()?.wait_applied(index, CATCH_UP).await {
+        match self.meta()?.wait_applied(index, CATCH_UP_TIMEOUT).await {
             true => Ok(()),
             false => Err(AdminError::NotReady(
                 "its copy of the catalog is behind the leader's".into(),
@@ -313,9 +313,9 @@ impl Control {
     }
 
     /// Runs a read barrier on the leader and returns the index that the caller must apply.
-    pub(super) async fn barrier_here(&self) -> Result<LogIndex, AdminError> {
+    pub(super) async fn barrier_as_leader(&self) -> Result<LogIndex, AdminError> {
         let group = self.meta()?;
-        let barrier = tokio::time::timeout(LEADER, group.read_barrier()).await;
+        let barrier = tokio::time::timeout(LEADER_TIMEOUT, group.read_barrier()).await;
         match barrier {
             Err(_) => Err(AdminError::NoQuorum(
                 "a majority of its voters is not responding".into(),
@@ -331,9 +331,9 @@ impl Control {
 
 /// Assigns a request id to a non-idempotent command so that the catalog can deduplicate retries. Returns false if the
 /// command has no request id, in which case it must not be retried here.
-fn make_repeatable(command: &mut pb::MetaCommand) -> bool {
+fn ensure_request_id(command: &mut pb::MetaCommand) -> bool {
     use pb::meta_command::Op;
-    let by_people = matches!(
+    let needs_request_id = matches!(
         command.op,
         Some(
             Op::CreateStream(_)
@@ -348,7 +348,7 @@ fn make_repeatable(command: &mut pb::MetaCommand) -> bool {
                 | Op::SetAside(_)
         )
     );
-    if command.request_id.is_empty() && by_people {
+    if command.request_id.is_empty() && needs_request_id {
         command.request_id = uuid::Uuid::now_v7().simple().to_string();
     }
     !command.request_id.is_empty()
@@ -357,12 +357,12 @@ fn make_repeatable(command: &mut pb::MetaCommand) -> bool {
 /// Registers the handlers for proposals, barriers and pings from peers.
 pub(super) fn serve(control: &Arc<Control>, peers: &Peers) {
     let methods = [PeerMethod::MetaPropose, PeerMethod::MetaBarrier, PeerMethod::NodePing];
-    peers.serve_calls(methods, Arc::new(Service(Arc::downgrade(control))));
+    peers.serve_calls(methods, Arc::new(CatalogService(Arc::downgrade(control))));
 }
 
-struct Service(Weak<Control>);
+struct CatalogService(Weak<Control>);
 
-impl PeerService for Service {
+impl PeerService for CatalogService {
     fn call(
         &self,
         _from: NodeId,
@@ -392,7 +392,7 @@ impl Control {
         let answer = match method {
             PeerMethod::MetaPropose => {
                 let proposal = pb::MetaProposal::decode(payload).map_err(unreadable)?;
-                let command = proposal.command.ok_or_else(odd_answer)?;
+                let command = proposal.command.ok_or_else(unexpected_response)?;
                 // The operation is from a newer version and cannot be decoded here. Committing it would stop every
                 // catalog replica.
                 if command.op.is_none() {
@@ -401,7 +401,7 @@ impl Control {
                     ));
                 }
                 // Never forward a second time. The caller is responsible for finding the leader.
-                let (index, outcome) = self.propose_here(command).await?;
+                let (index, outcome) = self.propose_as_leader(command).await?;
                 let answer = pb::MetaAnswer {
                     index: index.get(),
                     result: Some(outcome_to_pb(&outcome)),
@@ -409,12 +409,12 @@ impl Control {
                 answer.encode_to_vec()
             }
             PeerMethod::MetaBarrier => {
-                let index = self.barrier_here().await?.get();
+                let index = self.barrier_as_leader().await?.get();
                 pb::MetaBarrierDone { index }.encode_to_vec()
             }
             PeerMethod::NodePing => {
                 let ping = pb::NodePing::decode(payload).map_err(unreadable)?;
-                self.pong(&ping).await.encode_to_vec()
+                self.handle_ping(&ping).await.encode_to_vec()
             }
             PeerMethod::Unspecified
             | PeerMethod::NodeReport

@@ -37,25 +37,25 @@ use crate::raft::{Applied, Group, Groups, ProposeError};
 use crate::wire::{internal as pb, spec, v1};
 
 pub use error::AdminError;
-use executor::{Comparisons, Gone, Liveness, Orders};
+use executor::{Comparisons, AbsentShards, Liveness, GroupTaskState};
 pub use peers::HintsKeeper;
-pub use start::{MetaStart, NodeFacts};
+pub use start::{MetaStart, NodeIdentity};
 use view::{StreamView, View};
 
 /// Timeout for proposing a command to a shard's Raft group.
-const PROPOSE_MAX: Duration = Duration::from_secs(2);
+const SHARD_PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a committed admin change to take effect in this node's view.
-const SETTLE: Duration = Duration::from_secs(10);
+const TAKE_EFFECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time an update waits for another stream to release subjects.
-const FREED: Duration = Duration::from_secs(5);
+const SUBJECT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for shards to apply a stream's removal, or an update that removes subjects.
-const SHARDS_APPLY: Duration = Duration::from_secs(2);
+const SHARD_APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of shards listed in an error message.
-const SHARDS_NAMED: usize = 5;
+const MAX_LISTED_SHARDS: usize = 5;
 /// Delay between attempts of an update that is waiting for subjects to be released.
-const FREED_AGAIN: Duration = Duration::from_millis(50);
+const SUBJECT_RELEASE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of concurrent leadership transfers during shutdown.
-const HAND_OVERS: usize = 32;
+const MAX_CONCURRENT_TRANSFERS: usize = 32;
 /// Default grace period, during which a removed stream can be restored.
 pub const GRACE_DEFAULT_US: u64 = 3_600_000_000;
 
@@ -71,7 +71,7 @@ pub enum PurgeUpto {
 
 impl PurgeUpto {
     /// Builds the first purge command for a shard. Messages at or after `tail` are never deleted.
-    pub fn of_shard(self, shard: ShardId, filter: &str, tail: Sequence) -> Result<pb::Purge, AdminError> {
+    pub fn for_shard(self, shard: ShardId, filter: &str, tail: Sequence) -> Result<pb::Purge, AdminError> {
         if !filter.is_empty() {
             crate::model::subject::Filter::parse(filter).map_err(|e| AdminError::Invalid(e.to_string()))?;
         }
@@ -100,7 +100,7 @@ impl PurgeUpto {
 }
 
 /// Builds the error for a committed change that some shards did not apply in time.
-fn not_settled(shards: &[u32], consequence: &str) -> AdminError {
+fn shard_apply_timeout(shards: &[u32], consequence: &str) -> AdminError {
     AdminError::Timeout(format!(
         "the change is committed, but shards {} have not applied it within {} s: {consequence}",
         some_of(shards.iter().map(u32::to_string), SHARDS_NAMED),
@@ -108,7 +108,7 @@ fn not_settled(shards: &[u32], consequence: &str) -> AdminError {
     ))
 }
 
-fn odd_answer() -> AdminError {
+fn unexpected_response() -> AdminError {
     AdminError::NotReady("the catalog returned an unexpected response to a command".into())
 }
 
@@ -140,13 +140,13 @@ pub struct Control {
     groups: Arc<Groups>,
     clock: Clock,
     alarms: Alarms,
-    facts: NodeFacts,
+    facts: NodeIdentity,
     /// `None` on a standalone node.
     peers: Option<Peers>,
     liveness: Liveness,
-    orders: Orders,
+    orders: GroupTaskState,
     comparisons: Comparisons,
-    gone: Gone,
+    gone: AbsentShards,
     stopping: AtomicBool,
 }
 
@@ -164,7 +164,7 @@ impl Control {
     /// leadership.
     ///
     /// Returns the number of groups that this node still leads after `timeout`. Groups with a single voter are ignored.
-    pub async fn hand_over(&self, timeout: Duration) -> usize {
+    pub async fn transfer_all_leadership(&self, timeout: Duration) -> usize {
         self.stopping.store(true, Ordering::Release);
         let begun = tokio::time::Instant::now();
         let led = || -> Vec<Group> {
@@ -185,7 +185,7 @@ impl Control {
                         tracing::debug!(group = %group.id, %error, "leadership transfer failed");
                     }
                 });
-                let all = futures_util::StreamExt::buffer_unordered(futures_util::stream::iter(steps), HAND_OVERS);
+                let all = futures_util::StreamExt::buffer_unordered(futures_util::stream::iter(steps), MAX_CONCURRENT_TRANSFERS);
                 futures_util::StreamExt::for_each(all, |()| std::future::ready(())).await;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -203,14 +203,14 @@ impl Control {
         if self.peers.is_none() {
             return Ok(proposed.await?.1);
         }
-        match tokio::time::timeout(PROPOSE_MAX, proposed).await {
+        match tokio::time::timeout(SHARD_PROPOSE_TIMEOUT, proposed).await {
             Ok(done) => Ok(done?.1),
             // Without a quorum the proposal would wait indefinitely and block the reconciler's other work.
             Err(_) => Err(ProposeError::Unknown { group: group.id }),
         }
     }
 
-    fn refused(namespace: &str, name: &str, refusal: MetaRefusal) -> AdminError {
+    fn rejection_error(namespace: &str, name: &str, refusal: MetaRefusal) -> AdminError {
         if matches!(refusal, MetaRefusal::NotFound { .. }) {
             return AdminError::NotFound {
                 namespace: namespace.to_owned(),
@@ -228,7 +228,7 @@ impl Control {
     ) -> Result<(Arc<StreamView>, bool), AdminError> {
         let spec = spec::normalise(&requested).and_then(|spec| spec::for_level(spec, self.view.feature_level()));
         let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
-        self.supports(&spec)?;
+        self.check_feature_level(&spec)?;
         if spec.sealed {
             let why = "sealed: a stream cannot be created sealed; create it, publish its messages, then seal it with \
                 an update";
@@ -247,13 +247,13 @@ impl Control {
             .await?;
         let existed = matches!(outcome, MetaOutcome::StreamExisted(_));
         let stream = self
-            .changed(&namespace, &name, outcome, |s| s.state != v1::StreamState::Creating)
+            .wait_for_outcome(&namespace, &name, outcome, |s| s.state != v1::StreamState::Creating)
             .await?;
         Ok((stream, existed))
     }
 
     /// Rejects settings that require a higher feature level than the cluster's.
-    fn supports(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
+    fn check_feature_level(&self, spec: &v1::StreamSpec) -> Result<(), AdminError> {
         let newer = spec::newer_settings(spec);
         if newer.is_empty() || self.view.feature_level() >= 2 {
             return Ok(());
@@ -267,7 +267,7 @@ impl Control {
 
     /// Waits until the view contains `record` and the stream satisfies `done`. Returns the stream as of that change,
     /// even if later changes have been applied.
-    async fn settled(
+    async fn wait_for_change(
         &self,
         record: &pb::StreamRecord,
         done: impl Fn(&StreamView) -> bool,
@@ -299,7 +299,7 @@ impl Control {
                 }
             }
         };
-        let now = tokio::time::timeout(SETTLE, wait).await.map_err(|_| {
+        let now = tokio::time::timeout(TAKE_EFFECT_TIMEOUT, wait).await.map_err(|_| {
             let wait = self.view.activation_waits_for(id);
             AdminError::Timeout(format!(
                 "the change is committed, but it did not take effect within {} s; `mainstem stream info` shows its state{}",
@@ -356,9 +356,9 @@ impl Control {
             Ok(update) => self.propose_update(&request_id, update).await?,
             // Validation may have failed because an earlier attempt of this request already took effect. The catalog
             // stores a change and its response atomically, so in that case the response is available.
-            Err(refused) => self.answered(&request_id, &namespace, &name)?.ok_or(refused)?,
+            Err(refused) => self.cached_update_outcome(&request_id, &namespace, &name)?.ok_or(refused)?,
         };
-        let stream = self.changed(&namespace, &name, outcome, |_| true).await?;
+        let stream = self.wait_for_outcome(&namespace, &name, outcome, |_| true).await?;
         self.wait_for_shards(stream.id).await;
         let mut behind = self.view.shards_behind(stream.id);
         behind.extend(self.view.shards_still_open(stream.id));
@@ -366,7 +366,7 @@ impl Control {
         behind.dedup();
         match behind.is_empty() {
             true => Ok(stream),
-            false => Err(not_settled(&behind, "until they do, they use the previous settings")),
+            false => Err(shard_apply_timeout(&behind, "until they do, they use the previous settings")),
         }
     }
 
@@ -381,7 +381,7 @@ impl Control {
             let is_behind = || self.view.is_updating(stream) || !self.view.shards_behind(stream).is_empty();
             while is_behind() && changes.changed().await.is_ok() {}
         };
-        if tokio::time::timeout(SHARDS_APPLY, wait).await.is_err() {
+        if tokio::time::timeout(SHARD_APPLY_TIMEOUT, wait).await.is_err() {
             tracing::warn!(%stream, "some shards have not yet applied the removal of the stream or of its subjects");
         }
     }
@@ -394,10 +394,10 @@ impl Control {
             let op = pb::meta_command::Op::UpdateStream(update.clone());
             let outcome = self.propose_meta(request_id.to_owned(), op).await?;
             let must_wait = matches!(outcome, MetaOutcome::Refused(MetaRefusal::InFlight { .. }));
-            if !must_wait || begun.elapsed() >= FREED {
+            if !must_wait || begun.elapsed() >= SUBJECT_RELEASE_TIMEOUT {
                 return Ok(outcome);
             }
-            tokio::time::sleep(FREED_AGAIN).await;
+            tokio::time::sleep(SUBJECT_RELEASE_RETRY_DELAY).await;
         }
     }
 
@@ -432,7 +432,7 @@ impl Control {
         let spec = spec::apply_mask(&current.spec, requested, paths);
         let spec = spec.and_then(|spec| spec::for_level(spec, self.view.feature_level()));
         let spec = spec.map_err(|e| AdminError::Invalid(e.to_string()))?;
-        self.supports(&spec)?;
+        self.check_feature_level(&spec)?;
         Ok(pb::UpdateStream {
             namespace: namespace.to_owned(),
             name: requested.name.clone(),
@@ -443,7 +443,7 @@ impl Control {
         })
     }
 
-    async fn changed(
+    async fn wait_for_outcome(
         &self,
         namespace: &str,
         name: &str,
@@ -451,10 +451,10 @@ impl Control {
         done: impl Fn(&StreamView) -> bool,
     ) -> Result<Arc<StreamView>, AdminError> {
         let record = stream_of(outcome).map_err(|refusal| match refusal {
-            Some(refusal) => Self::refused(namespace, name, refusal),
-            None => odd_answer(),
+            Some(refusal) => Self::rejection_error(namespace, name, refusal),
+            None => unexpected_response(),
         })?;
-        self.settled(&record, done).await
+        self.wait_for_change(&record, done).await
     }
 
     /// Removes a stream. Its data is kept for the grace period.
@@ -479,8 +479,8 @@ impl Control {
             )
             .await?;
         let record = stream_of(outcome).map_err(|refusal| match refusal {
-            Some(refusal) => Self::refused(namespace, name, refusal),
-            None => odd_answer(),
+            Some(refusal) => Self::rejection_error(namespace, name, refusal),
+            None => unexpected_response(),
         })?;
         // Build the result from the outcome, because the reconciler may delete the stream before the view is read.
         let stream = StreamView::compile(&record).map_err(AdminError::NotReady)?;
@@ -493,9 +493,9 @@ impl Control {
         };
         let mut changes = self.view.watch();
         let shown = async { while !is_shown() && changes.changed().await.is_ok() {} };
-        if tokio::time::timeout(SHARDS_APPLY, shown).await.is_err() {
+        if tokio::time::timeout(SHARD_APPLY_TIMEOUT, shown).await.is_err() {
             let all: Vec<u32> = stream.shards.iter().map(|place| place.index).collect();
-            return Err(not_settled(
+            return Err(shard_apply_timeout(
                 &all,
                 "this node's copy of the catalog is behind; check the stream again",
             ));
@@ -504,7 +504,7 @@ impl Control {
         let open = self.view.shards_still_open(stream.id);
         match open.is_empty() {
             true => Ok(Arc::new(stream)),
-            false => Err(not_settled(
+            false => Err(shard_apply_timeout(
                 &open,
                 "if their nodes are only partitioned, they may still accept messages, which will be deleted with the \
                  stream; if the nodes are down, no action is needed",
@@ -530,7 +530,7 @@ impl Control {
                 }),
             )
             .await?;
-        self.changed(namespace, name, outcome, |s| s.state != v1::StreamState::Creating)
+        self.wait_for_outcome(namespace, name, outcome, |s| s.state != v1::StreamState::Creating)
             .await
     }
 }

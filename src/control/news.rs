@@ -13,33 +13,33 @@ use crate::model::{GroupId, ReplicaId};
 use crate::raft::{GroupEvent, Groups};
 
 /// Leader changes within this interval are logged together.
-const GATHER: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of groups listed in one line.
-const NAMED_MAX: usize = 8;
+const MAX_LISTED_GROUPS: usize = 8;
 
 /// Logs the leader changes of local replicas until cancelled.
 pub(super) async fn log_leaders(groups: Arc<Groups>, view: Arc<View>, token: CancellationToken) {
     let mut events = groups.events();
-    let mut news = BTreeMap::new();
+    let mut changes = BTreeMap::new();
     loop {
         let Some(first) = token.run_until_cancelled(events.recv()).await else {
             return;
         };
-        if !take(&mut news, first) {
+        if !record_event(&mut changes, first) {
             return;
         }
-        let gathered = tokio::time::timeout(GATHER, async { while take(&mut news, events.recv().await) {} });
+        let gathered = tokio::time::timeout(BATCH_INTERVAL, async { while record_event(&mut changes, events.recv().await) {} });
         if token.run_until_cancelled(gathered).await.is_none() {
             return;
         }
-        log_changes(&std::mem::take(&mut news), &view);
+        log_changes(&std::mem::take(&mut changes), &view);
     }
 }
 
 /// Records an event. Returns false if the channel is closed.
-fn take(news: &mut BTreeMap<GroupId, Option<ReplicaId>>, event: Result<GroupEvent, RecvError>) -> bool {
+fn record_event(changes: &mut BTreeMap<GroupId, Option<ReplicaId>>, event: Result<GroupEvent, RecvError>) -> bool {
     match event {
-        Ok(GroupEvent::Leader { group, leader, .. }) => drop(news.insert(group, leader)),
+        Ok(GroupEvent::Leader { group, leader, .. }) => drop(changes.insert(group, leader)),
         // Logged by the `raft` module.
         Ok(GroupEvent::Removed { .. } | GroupEvent::Stopped { .. }) => {}
         // Missed events are acceptable, because only the latest leader of each group is logged.
@@ -49,7 +49,7 @@ fn take(news: &mut BTreeMap<GroupId, Option<ReplicaId>>, event: Result<GroupEven
     true
 }
 
-fn log_changes(news: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
+fn log_changes(changes: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
     let name = |group: GroupId, replica: ReplicaId| {
         let place = view.group(group);
         let found = place.iter().flat_map(|p| &p.replicas).find(|(r, _)| *r == replica);
@@ -61,19 +61,19 @@ fn log_changes(news: &BTreeMap<GroupId, Option<ReplicaId>>, view: &View) {
         GroupId::META => "the catalog".to_owned(),
         group => group.to_string(),
     };
-    let led: Vec<_> = news
+    let led: Vec<_> = changes
         .iter()
         .filter_map(|(group, leader)| Some(format!("{} on {}", called(*group), name(*group, (*leader)?))))
         .collect();
-    let unled: Vec<_> = news
+    let unled: Vec<_> = changes
         .iter()
         .filter(|(_, l)| l.is_none())
         .map(|(g, _)| called(*g))
         .collect();
     if !led.is_empty() {
-        tracing::info!("new leaders: {}", abbreviate_list(led.iter(), NAMED_MAX));
+        tracing::info!("new leaders: {}", abbreviate_list(led.iter(), MAX_LISTED_GROUPS));
     }
     if !unled.is_empty() {
-        tracing::warn!("no leader known: {}", abbreviate_list(unled.iter(), NAMED_MAX));
+        tracing::warn!("no leader known: {}", abbreviate_list(unled.iter(), MAX_LISTED_GROUPS));
     }
 }

@@ -20,7 +20,7 @@ use crate::storage::{ClusterHints, PeerHint, SeenStore};
 use crate::wire::internal as pb;
 
 /// Delay before retrying a failed write of the hints file.
-const AGAIN: Duration = Duration::from_secs(5);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Maintains the hints file of a data directory.
 pub struct HintsKeeper {
@@ -40,7 +40,7 @@ impl HintsKeeper {
     }
 
     /// Seeds the transport with the last known addresses.
-    pub fn tell(&self, map: &PeerMap) {
+    pub fn seed(&self, map: &PeerMap) {
         for peer in &self.hints.lock().peers {
             if !peer.address.is_empty() {
                 map.set_node(peer.node, peer.address.clone());
@@ -90,12 +90,12 @@ impl HintsKeeper {
                 () = token.cancelled() => return,
                 _ = changes.changed() => {}
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(AGAIN), if failed => {}
+                () = tokio::time::sleep(WRITE_RETRY_DELAY), if failed => {}
             }
         }
     }
 
-    fn learn(&self, view: &View) {
+    fn update_from_view(&self, view: &View) {
         let mut hints = self.hints.lock();
         // This node's catalog replica may have been replaced. Identify this node by the old replica id, so that the new
         // id can be recorded.

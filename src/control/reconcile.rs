@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
-use self::create::{Terms, create};
+use self::create::{ViewFreshness, create};
 use super::Control;
-use super::meta::QUORUM_AGE;
+use super::meta::QUORUM_TIMEOUT;
 use super::view::{ShardPlace, StreamView};
 use crate::machine::meta::{epoch_mark, takes_messages};
 use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
@@ -25,67 +25,67 @@ use crate::wire::spec::shard_config;
 use crate::wire::{internal as pb, v1};
 
 /// Maximum interval between rounds. Expired grace periods and failed steps do not trigger a catalog change.
-const AT_LEAST_EVERY: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while work is pending, such as a new local leader that is waiting for its quorum.
-const SOON: Duration = Duration::from_millis(5);
+const BUSY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum number of replicas deleted in one round. Each deletion takes several fsyncs and delays stream creation.
 const CLEARED_PER_ROUND_MAX: usize = 16;
 
 /// Full scans use at most 1/N of the time. With 10,000 streams that allows about one scan per second.
-const FULL_LOOK_SHARE: u32 = 100;
+const FULL_SCAN_TIME_DIVISOR: u32 = 100;
 
 /// The streams that the reconciler still has to check.
-struct Open {
+struct WorkQueue {
     streams: BTreeSet<StreamId>,
     /// Time of the next full scan.
-    all_at: Instant,
-    terms: Terms,
+    next_full_scan: Instant,
+    terms: ViewFreshness,
 }
 
-impl Open {
+impl WorkQueue {
     /// Adds the changed streams to the queue, or all streams if a full scan is due. Returns true for a full scan.
-    fn gather(&mut self, control: &Control) -> bool {
+    fn refill(&mut self, control: &Control) -> bool {
         self.streams.append(&mut control.view.take_touched());
-        let all = Instant::now() >= self.all_at;
+        let all = Instant::now() >= self.next_full_scan;
         if all {
             self.streams = control.view.all_streams().iter().map(|stream| stream.id).collect();
         }
         all
     }
 
-    fn looked_at_all(&mut self, took: Duration) {
-        self.all_at = Instant::now() + (took * FULL_LOOK_SHARE).max(AT_LEAST_EVERY);
+    fn schedule_full_scan(&mut self, took: Duration) {
+        self.next_full_scan = Instant::now() + (took * FULL_SCAN_TIME_DIVISOR).max(IDLE_INTERVAL);
     }
 }
 
 /// Indicates whether the reconciler should run again immediately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Done {
+enum Progress {
     /// Any remaining work belongs to other nodes or can wait for the regular interval.
-    Enough,
+    Idle,
     /// More work can be done shortly.
-    NotYet,
+    Pending,
 }
 
 pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.view.watch();
     let mut events = control.groups.events();
-    let mut open = Open {
+    let mut queue = WorkQueue {
         streams: BTreeSet::new(),
-        all_at: Instant::now(),
-        terms: Terms::default(),
+        next_full_scan: Instant::now(),
+        terms: ViewFreshness::default(),
     };
     loop {
         changes.borrow_and_update();
         // All steps are idempotent, so shutdown can cancel a round at any point.
-        let pause = match token.run_until_cancelled(round(&control, &mut open)).await {
+        let pause = match token.run_until_cancelled(round(&control, &mut queue)).await {
             None => return,
-            Some(Ok(Done::Enough)) => AT_LEAST_EVERY,
-            Some(Ok(Done::NotYet)) => SOON,
+            Some(Ok(Progress::Idle)) => IDLE_INTERVAL,
+            Some(Ok(Progress::Pending)) => BUSY_INTERVAL,
             Some(Err(e)) => {
                 tracing::warn!(error = %e, "reconciliation failed; retrying");
-                AT_LEAST_EVERY
+                IDLE_INTERVAL
             }
         };
         tokio::select! {
@@ -98,56 +98,56 @@ pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     }
 }
 
-async fn round(control: &Control, open: &mut Open) -> Result<Done, ProposeError> {
+async fn round(control: &Control, queue: &mut WorkQueue) -> Result<Progress, ProposeError> {
     let begun = Instant::now();
-    let all = open.gather(control);
-    open.terms.begin_round(control, all);
-    control.keep_meta().await;
-    let mut done = clear_out(control).await;
+    let all = queue.refill(control);
+    queue.terms.begin_round(control, all);
+    control.ensure_catalog_replica().await;
+    let mut done = delete_removed_replicas(control).await;
     if control.peers.is_some() {
-        drop_left(control, (!all).then_some(&open.streams)).await;
+        resolve_sealed_shards(control, (!all).then_some(&queue.streams)).await;
     }
     control.start_groups(false).await?;
-    drop_forgotten(control).await;
+    delete_orphaned_shards(control).await;
     if control.peers.is_some() {
         purge_to_floors(control).await;
     }
-    for id in open.streams.clone() {
+    for id in queue.streams.clone() {
         let Some(stream) = control.view.stream_by_id(id) else {
-            open.streams.remove(&id);
+            queue.streams.remove(&id);
             continue;
         };
-        let looked = match stream.state {
-            v1::StreamState::Creating => create(control, &stream, &mut open.terms).await.map(|created| {
-                if created == Done::NotYet {
+        let result = match stream.state {
+            v1::StreamState::Creating => create(control, &stream, &mut queue.terms).await.map(|created| {
+                if created == Progress::Pending {
                     done = created;
                 }
             }),
             v1::StreamState::Active => update(control, &stream).await,
-            v1::StreamState::Removed => forget(control, &stream).await,
+            v1::StreamState::Removed => delete_removed_stream(control, &stream).await,
             v1::StreamState::Unspecified => Ok(()),
         };
-        let looked = looked.and(tell_updated(control, &stream).await);
-        if let Err(error) = looked {
+        let result = result.and(report_updated_shards(control, &stream).await);
+        if let Err(error) = result {
             // If leadership changed, the next leader repeats the step. A failed group must block only its own streams.
             tracing::debug!(stream = %stream.spec.name, %error, "cannot reconcile the stream; retrying");
         }
-        if is_settled(control, &stream) {
-            open.streams.remove(&id);
+        if is_reconciled(control, &stream) {
+            queue.streams.remove(&id);
         }
     }
     if all {
-        quarantine(control);
-        open.looked_at_all(begun.elapsed());
+        report_unknown_shards(control);
+        queue.schedule_full_scan(begun.elapsed());
     }
     Ok(done)
 }
 
 /// Returns true if this node has no pending step for the stream. That holds until the record changes or a replica with
 /// older settings moves to this node. The next full scan detects the second case.
-fn is_settled(control: &Control, stream: &StreamView) -> bool {
+fn is_reconciled(control: &Control, stream: &StreamView) -> bool {
     let is_up_to_date =
-        |place: &ShardPlace| revision_here(control, place.shard).is_none_or(|here| here >= stream.revision);
+        |place: &ShardPlace| local_revision(control, place.shard).is_none_or(|here| here >= stream.revision);
     stream.state == v1::StreamState::Active
         && stream.shards.iter().all(is_up_to_date)
         && !stream.shards.iter().any(|place| is_awaited(stream, place))
@@ -169,7 +169,7 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
     }
 }
 
-fn revision_here(control: &Control, shard: ShardId) -> Option<Revision> {
+fn local_revision(control: &Control, shard: ShardId) -> Option<Revision> {
     control.groups.directory().get(shard).map(|s| s.positions().revision)
 }
 
@@ -179,16 +179,16 @@ async fn update(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
 
 /// Reports to the catalog which shards have applied the revision that other streams are waiting for. Each group leader
 /// reports its own shards.
-async fn tell_updated(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
+async fn report_updated_shards(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.shards.iter().any(|place| is_awaited(stream, place)) {
         return Ok(());
     }
     let updated = update_shards(control, stream, |place| is_awaited(stream, place)).await;
     let is_reported = |place: &&ShardPlace| {
         // Applied state is committed, so any replica could report it. Only the leader does, to avoid duplicates.
-        let applied = revision_here(control, place.shard).is_some_and(|here| here >= stream.awaited);
+        let applied = local_revision(control, place.shard).is_some_and(|here| here >= stream.awaited);
         let group = control.groups.get(place.group);
-        applied && is_awaited(stream, place) && group.is_some_and(|group| is_ours(control, &group))
+        applied && is_awaited(stream, place) && group.is_some_and(|group| is_leader(control, &group))
     };
     let shard_ids: Vec<u64> = stream
         .shards
@@ -216,13 +216,13 @@ async fn update_shards(
     which: impl Fn(&ShardPlace) -> bool,
 ) -> Result<(), ProposeError> {
     for place in &stream.shards {
-        let Some(here) = revision_here(control, place.shard) else {
+        let Some(here) = local_revision(control, place.shard) else {
             continue;
         };
         if here >= stream.revision || !which(place) {
             continue;
         }
-        let Some(group) = control.groups.get(place.group).filter(|group| is_ours(control, group)) else {
+        let Some(group) = control.groups.get(place.group).filter(|group| is_leader(control, group)) else {
             continue;
         };
         control
@@ -240,7 +240,7 @@ async fn update_shards(
     Ok(())
 }
 
-async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
+async fn delete_removed_stream(control: &Control, stream: &StreamView) -> Result<(), ProposeError> {
     if !stream.doomed {
         // A wrong or jumping clock must not end a grace period early.
         let Some(expiry) = control.clock.expiry() else {
@@ -261,14 +261,14 @@ async fn forget(control: &Control, stream: &StreamView) -> Result<(), ProposeErr
             continue;
         }
         // Keep the shard until it has reported that it is closed. It could not do so after deletion.
-        if is_awaited(stream, place) && revision_here(control, place.shard).is_some() {
+        if is_awaited(stream, place) && local_revision(control, place.shard).is_some() {
             all_dropped = false;
             continue;
         }
-        if revision_here(control, place.shard).is_none() {
+        if local_revision(control, place.shard).is_none() {
             continue;
         }
-        let Some(group) = control.groups.get(place.group).filter(|group| is_ours(control, group)) else {
+        let Some(group) = control.groups.get(place.group).filter(|group| is_leader(control, group)) else {
             // The group's leader deletes the shard.
             all_dropped = false;
             continue;
@@ -305,11 +305,11 @@ async fn propose_forget(control: &Control, stream: &StreamView, dropped: bool, l
 }
 
 /// Deletes shards whose stream was deleted from the catalog while their group was unavailable.
-async fn drop_forgotten(control: &Control) {
-    for group in control.groups.all().into_iter().filter(|group| is_ours(control, group)) {
+async fn delete_orphaned_shards(control: &Control) {
+    for group in control.groups.all().into_iter().filter(|group| is_leader(control, group)) {
         let record = control.view.group_record(group.id);
         let forgotten = record.iter().flat_map(|record| &record.forgotten_shards);
-        let forgotten = forgotten.filter(|shard| revision_here(control, ShardId::new(**shard)).is_some());
+        let forgotten = forgotten.filter(|shard| local_revision(control, ShardId::new(**shard)).is_some());
         for shard_id in forgotten.copied() {
             let remove = pb::group_command::Op::RemoveShard(pb::RemoveShard { shard_id });
             if let Err(error) = control.propose_shard(&group, remove).await {
@@ -320,8 +320,8 @@ async fn drop_forgotten(control: &Control) {
 }
 
 /// Returns true if this node leads the group with a live quorum. Always true on a standalone node.
-fn is_ours(control: &Control, group: &Group) -> bool {
-    control.peers.is_none() || group.leads_quorum(QUORUM_AGE)
+fn is_leader(control: &Control, group: &Group) -> bool {
+    control.peers.is_none() || group.leads_quorum(QUORUM_TIMEOUT)
 }
 
 /// Stops replicas that were removed from their groups, deletes their data, and reports the deletion to the catalog. The
@@ -329,24 +329,24 @@ fn is_ours(control: &Control, group: &Group) -> bool {
 ///
 /// Data is deleted only if the catalog shows that the replica was removed. Replicas that are merely unknown to the
 /// catalog are kept.
-async fn clear_out(control: &Control) -> Done {
-    let (mut cleared, mut done) = (0, Done::Enough);
+async fn delete_removed_replicas(control: &Control) -> Progress {
+    let (mut cleared, mut done) = (0, Progress::Idle);
     for (group, owner) in control.groups.left_here() {
         if cleared == CLEARED_PER_ROUND_MAX {
-            done = Done::NotYet;
+            done = Progress::Pending;
             break;
         }
         if group == GroupId::META || !is_removed(control, group, owner) {
             continue;
         }
         // The membership change may have been aborted since, in which case the replica stays.
-        let is_yet_to_go = owner.is_some_and(|owner| is_member(control, group, owner));
-        if is_yet_to_go && (control.barrier().await.is_err() || !is_removed(control, group, owner)) {
+        let is_still_member = owner.is_some_and(|owner| is_member(control, group, owner));
+        if is_still_member && (control.barrier().await.is_err() || !is_removed(control, group, owner)) {
             continue;
         }
         // The replica may have run again since the change was planned, and may hold entries that the others are
         // missing.
-        if let Some(owner) = owner.filter(|owner| is_yet_to_go || control.is_forgotten_replica(group, *owner))
+        if let Some(owner) = owner.filter(|owner| is_still_member || control.is_forgotten_replica(group, *owner))
             && !control.has_majority_without(group, owner).await
         {
             tracing::debug!(%group, %owner, "keeping a removed replica until a majority of the others has caught up");
@@ -364,7 +364,7 @@ async fn clear_out(control: &Control) -> Done {
     let left = control.groups.left_here();
     for record in control.view.group_records() {
         let group = GroupId::new(record.group_id);
-        for gone in record.removed.iter().filter(|replica| is_here(control, replica)) {
+        for gone in record.removed.iter().filter(|replica| is_local(control, replica)) {
             let of_it = |owner: &Option<ReplicaId>| owner.is_none_or(|owner| owner.get() == gone.replica_id);
             if !left.iter().any(|(id, owner)| *id == group && of_it(owner)) {
                 let op = pb::meta_command::Op::ReplicaGone(pb::ReplicaGone {
@@ -382,9 +382,9 @@ async fn clear_out(control: &Control) -> Done {
 /// was aborted. A group cannot send a snapshot while it has an unresolved sealed shard.
 ///
 /// If `among` is set, only those streams are checked.
-async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
+async fn resolve_sealed_shards(control: &Control, among: Option<&BTreeSet<StreamId>>) {
     let directory = control.groups.directory();
-    let left = |handle: &ShardHandle| handle.target().is_some() && is_left(control, handle.shard, handle.group());
+    let left = |handle: &ShardHandle| handle.target().is_some() && is_moved_or_deleted(control, handle.shard, handle.group());
     let handles = match among {
         None => directory.all(),
         Some(streams) => {
@@ -435,7 +435,7 @@ async fn drop_left(control: &Control, among: Option<&BTreeSet<StreamId>>) {
 
 /// Returns true if a locally sealed shard was adopted on other nodes or permanently deleted. Relies on ids being
 /// assigned in ascending order and never reused.
-fn is_left(control: &Control, shard: ShardId, group: GroupId) -> bool {
+fn is_moved_or_deleted(control: &Control, shard: ShardId, group: GroupId) -> bool {
     let view = &control.view;
     let given = |cluster: pb::ClusterRecord| {
         shard.get() < cluster.next_shard_id && !cluster.is_skipped(shard.get(), |ids| ids.shard_id)
@@ -443,7 +443,7 @@ fn is_left(control: &Control, shard: ShardId, group: GroupId) -> bool {
     match view.owner_of(shard) {
         None => view.cluster().is_some_and(given),
         Some(owner) => {
-            let here = |record: Arc<pb::GroupRecord>| record.replicas.iter().any(|replica| is_here(control, replica));
+            let here = |record: Arc<pb::GroupRecord>| record.replicas.iter().any(|replica| is_local(control, replica));
             owner != group
                 && !view.moves_of(group).iter().any(|on| on.shard == shard)
                 && !view.group_record(owner).is_some_and(here)
@@ -452,7 +452,7 @@ fn is_left(control: &Control, shard: ShardId, group: GroupId) -> bool {
     }
 }
 
-fn is_here(control: &Control, replica: &pb::ReplicaRecord) -> bool {
+fn is_local(control: &Control, replica: &pb::ReplicaRecord) -> bool {
     replica.node_id == control.facts.node.get()
 }
 
@@ -469,14 +469,14 @@ fn is_removed(control: &Control, group: GroupId, owner: Option<ReplicaId>) -> bo
     };
     match owner {
         // The replica has failed permanently and is being replaced on this node.
-        Some(owner) if is_succeeded(control, &record, owner) => true,
+        Some(owner) if is_being_replaced_locally(control, &record, owner) => true,
         Some(owner) if owner.get() >= cluster.next_replica_id || is_member(control, group, owner) => false,
         // After a rescue, the replica may belong to a group with the same id that the catalog has lost.
         Some(owner) => {
             record
                 .removed
                 .iter()
-                .any(|gone| gone.replica_id == owner.get() && is_here(control, gone))
+                .any(|gone| gone.replica_id == owner.get() && is_local(control, gone))
                 || !control.holds_forgotten(group)
         }
         // Older versions quarantined replicas without recording the owner, but only did so for removed replicas.
@@ -490,7 +490,7 @@ pub(super) fn is_member(control: &Control, group: GroupId, replica: ReplicaId) -
 }
 
 /// Returns true if a permanently failed local replica is being replaced by a new replica on this node.
-fn is_succeeded(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -> bool {
+fn is_being_replaced_locally(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -> bool {
     let faulty = control.groups.never_runs(GroupId::new(record.group_id), owner);
     let Some(change) = record
         .change
@@ -503,7 +503,7 @@ fn is_succeeded(control: &Control, record: &pb::GroupRecord, owner: ReplicaId) -
         record
             .replicas
             .iter()
-            .any(|r| r.replica_id == *id && is_here(control, r))
+            .any(|r| r.replica_id == *id && is_local(control, r))
     };
     faulty && change.add.iter().any(here)
 }
@@ -519,7 +519,7 @@ async fn purge_to_floors(control: &Control) {
 }
 
 /// Raises the quarantine alarm for shards that belong to no stream. Such shards are never deleted automatically.
-fn quarantine(control: &Control) {
+fn report_unknown_shards(control: &Control) {
     // With a stale view, new shards would appear to be unknown.
     if control.peers.is_some() && !control.leads_meta() && !control.follows_meta() {
         return;

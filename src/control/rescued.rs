@@ -5,7 +5,7 @@
 
 use super::Control;
 use super::reconcile::is_member;
-use super::view::ShardOnItsWay;
+use super::view::MovingShard;
 use crate::machine::ShardMachine;
 use crate::model::{GroupId, ReplicaId, ShardId};
 use crate::raft::Group;
@@ -24,7 +24,7 @@ impl Control {
 
     /// Returns true if a planned shard move may already have been executed, in which case it must be completed rather
     /// than aborted. A shard is adopted only after all its replicas have applied the seal.
-    pub(super) fn is_in_doubt(&self, on: &ShardOnItsWay) -> bool {
+    pub(super) fn is_in_doubt(&self, on: &MovingShard) -> bool {
         let handle = self.groups.directory().get(on.shard);
         let is_open = handle.is_some_and(|at| at.group().get() == on.moving.from_group && at.target().is_none());
         let cluster = self.view.cluster();
@@ -41,7 +41,7 @@ impl Control {
 
     /// Returns whether the shard is stored on this node under the move's target group, which may not be running yet.
     /// Returns `None` if the state cannot be read.
-    pub(super) fn is_adopted(&self, on: &ShardOnItsWay) -> Option<bool> {
+    pub(super) fn is_adopted(&self, on: &MovingShard) -> Option<bool> {
         let mut all = self.groups.state().shards().ok()?.into_iter();
         Some(all.any(|(shard, group, _)| shard == on.shard && group.get() == on.moving.to_group))
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::clocks;
-use super::executor::{self, Comparisons, Gone, Liveness, Orders};
+use super::executor::{self, Comparisons, AbsentShards, Liveness, GroupTaskState};
 use super::view::View;
 use super::{AdminError, Control, meta, reconcile, removed, version};
 use crate::base::alarms::Alarms;
@@ -22,23 +22,23 @@ use crate::raft::{Group, Groups, Origin, ProposeError};
 use crate::wire::internal as pb;
 
 /// Timeout for a group to become ready at startup.
-pub(super) const START: Duration = Duration::from_secs(30);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time a starting cluster member waits to learn its groups' leaders. After that it serves requests anyway and
 /// discovers the leaders on demand.
-const LEADERS: Duration = Duration::from_secs(3);
+const LEADER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts to register this node with the cluster.
-const REGISTER_EVERY: Duration = Duration::from_millis(250);
+const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Interval at which a node without a catalog checks whether it has been assigned a catalog replica.
-const LOOK: Duration = Duration::from_millis(500);
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// If a replaced catalog replica has had no contact with a leader for this long, the node stops waiting for the group
 /// to notify it of its removal.
-const UNHEARD: Duration = Duration::from_secs(5);
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying a registration that the cluster rejected.
-const REFUSED_EVERY: Duration = Duration::from_secs(15);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The identity and configuration that a node registers with its cluster.
 #[derive(Debug, Clone)]
-pub struct NodeFacts {
+pub struct NodeIdentity {
     pub node: NodeId,
     pub name: String,
     pub incarnation: u64,
@@ -57,7 +57,7 @@ pub struct NodeFacts {
     pub replace_after: Duration,
 }
 
-impl NodeFacts {
+impl NodeIdentity {
     /// Builds the command that registers this node.
     pub fn join_node(&self) -> pb::JoinNode {
         pb::JoinNode {
@@ -107,7 +107,7 @@ impl Control {
         groups: Arc<Groups>,
         clock: Clock,
         alarms: Alarms,
-        facts: NodeFacts,
+        facts: NodeIdentity,
         peers: Option<Peers>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -118,9 +118,9 @@ impl Control {
             facts,
             peers,
             liveness: Liveness::default(),
-            orders: Orders::default(),
+            orders: GroupTaskState::default(),
             comparisons: Comparisons::default(),
-            gone: Gone::default(),
+            gone: AbsentShards::default(),
             stopping: Default::default(),
         })
     }
@@ -139,17 +139,17 @@ impl Control {
         Ok(())
     }
 
-    async fn start_alone(&self) -> Result<(), AdminError> {
+    async fn start_standalone(&self) -> Result<(), AdminError> {
         // The founder's catalog replica is always replica 1.
         let meta = self.groups.start(GroupId::META, ReplicaId::new(1)).await?;
-        meta.wait_ready(START).await?;
+        meta.wait_ready(START_TIMEOUT).await?;
         self.found_cluster(uuid::Uuid::now_v7().simple().to_string(), None)
             .await?;
-        self.register_here().await?;
+        self.register_as_leader().await?;
         version::raise(self).await;
         self.start_groups(true).await?;
         for group in self.groups.all() {
-            group.wait_ready(START).await?;
+            group.wait_ready(START_TIMEOUT).await?;
         }
         Ok(())
     }
@@ -175,7 +175,7 @@ impl Control {
         let damage = self.groups.damage_found();
         let started = self.groups.start_as(GroupId::META, replica, origin).await;
         if founds && self.view.cluster().is_none() {
-            started?.wait_ready(START).await?;
+            started?.wait_ready(START_TIMEOUT).await?;
             let settings = pb::ClusterSettings {
                 replace_after_us: u64::try_from(self.facts.replace_after.as_micros()).unwrap_or(u64::MAX),
                 ..pb::ClusterSettings::default()
@@ -194,10 +194,10 @@ impl Control {
         tasks.spawn("registration", register(self.clone(), tasks.token()));
         let (mut changes, begun) = (self.view.watch(), tokio::time::Instant::now());
         // Check the deadline only between iterations, so that starting a replica is never cancelled halfway.
-        while self.view.cluster().is_none() && begun.elapsed() < START {
+        while self.view.cluster().is_none() && begun.elapsed() < START_TIMEOUT {
             self.keep_meta().await;
             // Poll again after a change or after the interval.
-            let _ = tokio::time::timeout(LOOK, changes.changed()).await;
+            let _ = tokio::time::timeout(CATALOG_POLL_INTERVAL, changes.changed()).await;
         }
         if self.view.cluster().is_none() {
             tracing::warn!(
@@ -206,18 +206,18 @@ impl Control {
         }
         self.start_groups(true).await?;
         let all = self.groups.all();
-        let heard = futures_util::future::join_all(all.iter().map(|group| async move {
+        let leaders_known = futures_util::future::join_all(all.iter().map(|group| async move {
             let mut leader = group.watch_leader();
             // An error means that the replica has stopped, which is reported elsewhere.
             let _ = leader.wait_for(|view| view.leader.is_some()).await;
         }));
-        if tokio::time::timeout(LEADERS, heard).await.is_err() {
+        if tokio::time::timeout(LEADER_DISCOVERY_TIMEOUT, leaders_known).await.is_err() {
             tracing::warn!("some Raft groups on this node have no leader yet");
         }
-        tasks.spawn_vital("cluster version", version::keep_newest(self.clone(), tasks.token()));
-        tasks.spawn_vital("executor", executor::lead(self.clone(), tasks.token()));
-        tasks.spawn_vital("group duties", executor::serve_groups(self.clone(), tasks.token()));
-        let cut_off = executor::hand_over_when_cut_off(self.clone(), tasks.token());
+        tasks.spawn_vital("cluster version", version::run(self.clone(), tasks.token()));
+        tasks.spawn_vital("executor", executor::run_planner(self.clone(), tasks.token()));
+        tasks.spawn_vital("group duties", executor::run_group_tasks(self.clone(), tasks.token()));
+        let cut_off = executor::watch_for_partition(self.clone(), tasks.token());
         tasks.spawn_vital("cut off", cut_off);
         Ok(())
     }
@@ -240,7 +240,7 @@ impl Control {
     }
 
     /// Registers this node in the catalog. This node must be the catalog leader.
-    async fn register_here(&self) -> Result<(), AdminError> {
+    async fn register_as_leader(&self) -> Result<(), AdminError> {
         let op = pb::meta_command::Op::JoinNode(self.facts.join_node());
         if let MetaOutcome::Refused(refusal) = self.propose_meta(String::new(), op).await? {
             return Err(AdminError::Refused(refusal));
@@ -253,7 +253,7 @@ impl Control {
     /// A demoted voter briefly leaves the group and stops, and is restarted here as a learner. A failed replica is also
     /// restarted. If it keeps failing, the catalog leader assigns the node a new replica, and the old replica's data is
     /// deleted.
-    pub(super) async fn keep_meta(&self) {
+    pub(super) async fn ensure_catalog_replica(&self) {
         let id = GroupId::META;
         let known = self.view.node(self.facts.node).map(|node| node.meta_replica_id);
         let wanted = self.liveness.own_meta().max(ReplicaId::new(known.unwrap_or(0)));
@@ -264,7 +264,7 @@ impl Control {
         if let Some(former) = former.filter(|former| *former < wanted) {
             // A replica that is still in contact with the group is notified of its removal and stops on its own.
             let running = self.groups.get(id).filter(|meta| meta.fault().is_none());
-            if running.is_some_and(|meta| !is_unheard(&meta)) {
+            if running.is_some_and(|meta| !has_lost_leader_contact(&meta)) {
                 return;
             }
             // The others may have no leader because they need this replica's vote. Wait until a leader confirms that it
@@ -337,10 +337,10 @@ impl Control {
 }
 
 /// Returns true if the replica has had no contact with a leader for `LEADER_CONTACT_TIMEOUT`.
-fn is_unheard(replica: &Group) -> bool {
+fn has_lost_leader_contact(replica: &Group) -> bool {
     let ran = replica.watch_leader().borrow().at.elapsed();
     let heard = replica.freshness().heard;
-    ran >= UNHEARD && heard.is_none_or(|ago| ago >= UNHEARD)
+    ran >= LEADER_CONTACT_TIMEOUT && heard.is_none_or(|ago| ago >= LEADER_CONTACT_TIMEOUT)
 }
 
 /// Registers this node's current addresses and incarnation with the cluster, retrying until it succeeds.
@@ -358,16 +358,16 @@ async fn register(control: Arc<Control>, token: CancellationToken) {
             Some(Ok(MetaOutcome::NodeRegistered { .. })) => return,
             Some(Ok(MetaOutcome::Refused(refusal))) => {
                 tracing::error!(%refusal, "the cluster rejected this node's registration");
-                REFUSED_EVERY
+                REJECTED_RETRY_DELAY
             }
-            Some(Ok(_)) => REFUSED_EVERY,
+            Some(Ok(_)) => REJECTED_RETRY_DELAY,
             Some(Err(error)) => {
                 let text = error.to_string();
                 if text != last {
                     tracing::warn!(error = text, "cannot register with the cluster yet; retrying");
                     last = text;
                 }
-                REGISTER_EVERY
+                REGISTER_RETRY_DELAY
             }
         };
         if token.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {

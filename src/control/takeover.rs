@@ -12,10 +12,10 @@ use crate::machine::meta::takes_messages;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
 /// Maximum number of aborted failovers whose tokens are remembered.
-const GIVEN_UP_MAX: usize = 16;
+const MAX_ABORTED_FAILOVERS: usize = 16;
 
 /// The first epoch of every stream.
-const FIRST: WriterEpoch = WriterEpoch {
+const FIRST_EPOCH: WriterEpoch = WriterEpoch {
     number: 1,
     granted: false,
     mark: 0,
@@ -23,7 +23,7 @@ const FIRST: WriterEpoch = WriterEpoch {
 
 /// Returns the epoch of a copy. `None` represents the first epoch.
 pub fn epoch_of(epoch: Option<WriterEpoch>) -> WriterEpoch {
-    epoch.unwrap_or(FIRST)
+    epoch.unwrap_or(FIRST_EPOCH)
 }
 
 fn order(epoch: Option<WriterEpoch>) -> (u64, bool, u64) {
@@ -38,19 +38,19 @@ pub fn is_later(one: Option<WriterEpoch>, other: Option<WriterEpoch>) -> bool {
 
 /// Returns the new local state after `cluster` announces its state as `theirs`, or `None` if nothing changes. A mirror
 /// switches to a different cluster only if `may_follow` allows it.
-pub fn hear(
+pub fn on_remote_state(
     own: &StreamCopy,
     cluster: &str,
     theirs: &CopyState,
     may_follow: impl Fn(&str) -> bool,
 ) -> Option<StreamCopy> {
     // The mirror already knows this epoch, but could not switch to its writer at the time.
-    let was_left = own.role() == CopyRole::Mirror
+    let missed_switch = own.role() == CopyRole::Mirror
         && theirs.role() == CopyRole::Writer
         && own.cluster != cluster
         && epoch_of(own.epoch).mark != 0
         && order(own.epoch) == order(theirs.epoch);
-    if own.detached || !theirs.exists || !(was_left || is_later(theirs.epoch, own.epoch)) {
+    if own.detached || !theirs.exists || !(missed_switch || is_later(theirs.epoch, own.epoch)) {
         return None;
     }
     let writer = match theirs.role() {
@@ -65,7 +65,7 @@ pub fn hear(
             ..own.clone()
         };
         match own.hand_over != 0 && cluster != own.cluster {
-            true => stop_asking(
+            true => cancel_promotion(
                 &next,
                 format!("cluster {cluster:?} is now the writer: promote the stream again"),
             ),
@@ -99,7 +99,7 @@ pub fn hear(
 }
 
 /// Fails if this mirror has a pending promotion. Changing its state could leave a granted stream without a writer.
-fn check_idle(own: &StreamCopy) -> Result<(), String> {
+fn check_no_pending_promotion(own: &StreamCopy) -> Result<(), String> {
     match own.role() == CopyRole::Mirror && own.hand_over != 0 {
         true => Err(format!("a promotion request to cluster {:?} is pending", own.cluster)),
         false => Ok(()),
@@ -114,12 +114,12 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Str
     match own.role() {
         CopyRole::Mirror if own.cluster == cluster => Ok(None),
         CopyRole::Mirror => {
-            check_idle(own)?;
+            check_no_pending_promotion(own)?;
             Ok(Some(StreamCopy {
                 cluster: cluster.to_owned(),
                 epoch: Some(WriterEpoch {
                     number: epoch_of(own.epoch).number,
-                    ..FIRST
+                    ..FIRST_EPOCH
                 }),
                 ..own.clone()
             }))
@@ -131,7 +131,7 @@ pub fn follow(own: &StreamCopy, cluster: &str) -> Result<Option<StreamCopy>, Str
 }
 
 /// Makes this cluster the writer without the consent of the current writer.
-pub fn force(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
+pub fn force_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     match own.role() {
         CopyRole::Mirror | CopyRole::Fenced => Ok(StreamCopy {
             role: CopyRole::Writer.into(),
@@ -154,7 +154,7 @@ pub fn force(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
 }
 
 /// Starts a planned promotion by recording a request to the current writer.
-pub fn ask(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
+pub fn request_promotion(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
     match own.role() {
         // A repeated call keeps the token of the pending request.
         CopyRole::Mirror => Ok(StreamCopy {
@@ -166,12 +166,12 @@ pub fn ask(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
             "it is fenced and does not follow the writer, cluster {:?}: rejoin it first",
             own.cluster
         )),
-        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => force(own, mark),
+        CopyRole::Writer | CopyRole::HandingOver | CopyRole::Aside => force_promotion(own, mark),
     }
 }
 
 /// Cancels a pending promotion and records the reason.
-pub fn stop_asking(own: &StreamCopy, refused: String) -> StreamCopy {
+pub fn cancel_promotion(own: &StreamCopy, refused: String) -> StreamCopy {
     StreamCopy {
         hand_over: 0,
         refused,
@@ -181,7 +181,7 @@ pub fn stop_asking(own: &StreamCopy, refused: String) -> StreamCopy {
 
 /// Accepts an epoch granted by the previous writer. Returns `None` if the grant is for another request or has been
 /// superseded.
-pub fn accept(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
+pub fn accept_grant(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
     let is_meant = own.role() == CopyRole::Mirror
         && own.hand_over != 0
         && own.hand_over == granted.mark
@@ -197,51 +197,51 @@ pub fn accept(own: &StreamCopy, granted: WriterEpoch) -> Option<StreamCopy> {
 
 /// The writer's decision on a promotion request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum HandOver {
+pub enum PromotionDecision {
     /// The writer must first commit this state, which stops writes.
     Seal(Box<StreamCopy>),
     /// Writes have stopped. The request can be granted once the requester has reached the tail of every shard.
     Sealed,
     /// The requester is in a different epoch. It will learn the current one shortly, unless the request is stale.
-    NotYet,
+    EpochMismatch,
     /// The request was already granted.
     Granted(WriterEpoch),
-    Refused(String),
+    Rejected(String),
 }
 
 /// Decides on a promotion request from `cluster` with token `mark`, made in `epoch`.
 ///
 /// Only the epoch that directly follows `epoch` is granted. A delayed or duplicate request is therefore never granted
 /// twice, and a forced promotion always outranks the grant.
-pub fn asked(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpoch>) -> HandOver {
+pub fn on_promotion_request(own: &StreamCopy, cluster: &str, mark: u64, epoch: Option<WriterEpoch>) -> PromotionDecision {
     if let Some(granted) = own.granted.filter(|granted| granted.mark == mark) {
         return match is_later(own.epoch, Some(granted)) {
-            true => HandOver::Refused(
+            true => PromotionDecision::Rejected(
                 "the promotion was granted but not completed in time, and another cluster has \
                     become the writer since"
                     .into(),
             ),
-            false => HandOver::Granted(granted),
+            false => PromotionDecision::Granted(granted),
         };
     }
     if own.given_up.contains(&mark) {
-        return HandOver::Refused("the failover timed out, and the previous writer has resumed writing".into());
+        return PromotionDecision::Rejected("the failover timed out, and the previous writer has resumed writing".into());
     }
     let is_other_epoch = order(epoch) != order(own.epoch);
     match own.role() {
-        CopyRole::Writer if own.detached => HandOver::Refused("the stream was detached in that cluster".into()),
-        CopyRole::Writer if is_other_epoch => HandOver::NotYet,
-        CopyRole::HandingOver if own.hand_over == mark && is_other_epoch => HandOver::NotYet,
-        CopyRole::Writer => HandOver::Seal(Box::new(StreamCopy {
+        CopyRole::Writer if own.detached => PromotionDecision::Rejected("the stream was detached in that cluster".into()),
+        CopyRole::Writer if is_other_epoch => PromotionDecision::EpochMismatch,
+        CopyRole::HandingOver if own.hand_over == mark && is_other_epoch => PromotionDecision::EpochMismatch,
+        CopyRole::Writer => PromotionDecision::Seal(Box::new(StreamCopy {
             role: CopyRole::HandingOver.into(),
             cluster: cluster.to_owned(),
             hand_over: mark,
             ..own.clone()
         })),
-        CopyRole::HandingOver if own.hand_over == mark => HandOver::Sealed,
-        CopyRole::HandingOver => HandOver::Refused(format!("a failover to cluster {:?} is in progress", own.cluster)),
-        CopyRole::Mirror | CopyRole::Fenced => HandOver::Refused(format!("cluster {:?} is the writer", own.cluster)),
-        CopyRole::Aside => HandOver::Refused("it is a read-only stream of quarantined messages".into()),
+        CopyRole::HandingOver if own.hand_over == mark => PromotionDecision::Sealed,
+        CopyRole::HandingOver => PromotionDecision::Rejected(format!("a failover to cluster {:?} is in progress", own.cluster)),
+        CopyRole::Mirror | CopyRole::Fenced => PromotionDecision::Rejected(format!("cluster {:?} is the writer", own.cluster)),
+        CopyRole::Aside => PromotionDecision::Rejected("it is a read-only stream of quarantined messages".into()),
     }
 }
 
@@ -264,11 +264,11 @@ pub fn grant(own: &StreamCopy) -> (StreamCopy, WriterEpoch) {
 }
 
 /// Aborts a failover that was not completed and resumes writing. The aborted request is never granted afterwards.
-pub fn reopen(own: &StreamCopy) -> Option<StreamCopy> {
+pub fn abort_failover(own: &StreamCopy) -> Option<StreamCopy> {
     (own.role() == CopyRole::HandingOver).then(|| {
         let mut given_up = own.given_up.clone();
         given_up.push(own.hand_over);
-        let excess = given_up.len().saturating_sub(GIVEN_UP_MAX);
+        let excess = given_up.len().saturating_sub(MAX_ABORTED_FAILOVERS);
         given_up.drain(..excess);
         StreamCopy {
             role: CopyRole::Writer.into(),
@@ -283,7 +283,7 @@ pub fn reopen(own: &StreamCopy) -> Option<StreamCopy> {
 /// Turns a fenced copy into a mirror of the new writer. Also accepts a mirror, which may hold divergent messages that
 /// must be quarantined.
 pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
-    check_idle(own)?;
+    check_no_pending_promotion(own)?;
     match own.role() {
         CopyRole::Fenced | CopyRole::Mirror => Ok(StreamCopy {
             role: CopyRole::Mirror.into(),
@@ -298,10 +298,10 @@ pub fn rejoin(own: &StreamCopy) -> Result<StreamCopy, String> {
 
 /// Turns a mirror into an independent stream.
 pub fn detach(own: &StreamCopy, mark: u64) -> Result<StreamCopy, String> {
-    check_idle(own)?;
+    check_no_pending_promotion(own)?;
     match own.role() {
         CopyRole::Mirror | CopyRole::Fenced => {
-            let forced = force(own, mark)?;
+            let forced = force_promotion(own, mark)?;
             Ok(StreamCopy {
                 detached: true,
                 ..forced

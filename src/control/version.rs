@@ -13,7 +13,7 @@ use crate::model::GroupId;
 use crate::wire::internal as pb;
 
 /// Maximum interval between checks, which also retries failed proposals.
-const AGAIN: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the highest version that a node supports. Nodes that predate cluster versions report 0 and support version
 /// 1.
@@ -22,7 +22,7 @@ pub(super) fn supported_by(node: &pb::NodeRecord) -> u32 {
 }
 
 /// Returns the highest version supported by all nodes, and the highest supported by any node.
-pub(super) fn known(nodes: &[pb::NodeRecord]) -> (u32, u32) {
+pub(super) fn supported_versions(nodes: &[pb::NodeRecord]) -> (u32, u32) {
     let present = || nodes.iter().filter(|node| node.state() != pb::NodeState::Removed);
     let all = present().map(supported_by).min().unwrap_or(1);
     let any = present().map(supported_by).max().unwrap_or(1);
@@ -32,7 +32,7 @@ pub(super) fn known(nodes: &[pb::NodeRecord]) -> (u32, u32) {
 /// Activates the highest version that all nodes support, if it is above the current one.
 pub(super) async fn raise(control: &Control) {
     let now = control.view.cluster().map(|cluster| cluster.cluster_version.max(1));
-    let (all, _) = known(&control.view.nodes());
+    let (all, _) = supported_versions(&control.view.nodes());
     if now.is_none_or(|now| all <= now) {
         return;
     }
@@ -46,7 +46,7 @@ pub(super) async fn raise(control: &Control) {
 }
 
 /// Raises the version whenever possible while this node leads the catalog. Runs until cancelled.
-pub(super) async fn keep_newest(control: Arc<Control>, token: CancellationToken) {
+pub(super) async fn run(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.view.watch();
     loop {
         changes.borrow_and_update();
@@ -54,7 +54,7 @@ pub(super) async fn keep_newest(control: Arc<Control>, token: CancellationToken)
             raise(&control).await;
         }
         // Node changes wake this task through the catalog. A leader change does not, hence the timeout.
-        let wait = tokio::time::timeout(AGAIN, changes.changed());
+        let wait = tokio::time::timeout(CHECK_INTERVAL, changes.changed());
         if token.run_until_cancelled(wait).await.is_none() {
             return;
         }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_node_counts() {
+    fn oldest_node_limits_the_version() {
         let node = |version, removed| pb::NodeRecord {
             cluster_version_max: version,
             state: match removed {

@@ -22,7 +22,7 @@ pub use stream::{ShardPlace, StreamView};
 
 /// A shard that is moving between Raft groups, as recorded in the catalog.
 #[derive(Debug, Clone, PartialEq)]
-pub struct ShardOnItsWay {
+pub struct MovingShard {
     pub stream: String,
     pub shard: ShardId,
     pub moving: pb::ShardMove,
@@ -43,7 +43,7 @@ struct Inner {
     group_records: BTreeMap<GroupId, Arc<pb::GroupRecord>>,
     streams: HashMap<StreamId, Arc<StreamView>>,
     /// Streams that are being created or have been removed.
-    unsettled: BTreeSet<StreamId>,
+    transitional: BTreeSet<StreamId>,
     /// Streams with shards that have not yet applied a change that other streams may be waiting for.
     updating: BTreeSet<StreamId>,
     /// Streams that take part in mirroring or have sources.
@@ -52,7 +52,7 @@ struct Inner {
     stream_records: HashMap<StreamId, Arc<pb::StreamRecord>>,
     /// The stream and the owning group of each shard.
     owners: HashMap<ShardId, (StreamId, GroupId)>,
-    moves: BTreeMap<ShardId, ShardOnItsWay>,
+    moves: BTreeMap<ShardId, MovingShard>,
     /// Stream ids by namespace and name, ordered for listing. Excludes removed streams.
     names: BTreeMap<(String, String), StreamId>,
     /// Subject indexes by namespace. Excludes removed streams.
@@ -83,7 +83,7 @@ impl Inner {
             match place.moving {
                 Some(moving) => {
                     let stream = record.stream_id.clone();
-                    self.moves.insert(shard, ShardOnItsWay { stream, shard, moving });
+                    self.moves.insert(shard, MovingShard { stream, shard, moving });
                 }
                 None => drop(self.moves.remove(&shard)),
             }
@@ -114,7 +114,7 @@ impl Inner {
 
     fn forget(&mut self, id: StreamId) {
         self.stream_records.remove(&id);
-        self.unsettled.remove(&id);
+        self.transitional.remove(&id);
         self.updating.remove(&id);
         self.copies.remove(&id);
         if let Some(old) = self.streams.remove(&id) {
@@ -145,7 +145,7 @@ pub struct View {
     /// Incremented when a node joins, is removed, or changes its client address.
     addresses: watch::Sender<u64>,
     /// The highest active feature level reported by another node.
-    level_elsewhere: std::sync::atomic::AtomicU32,
+    peer_feature_level: std::sync::atomic::AtomicU32,
 }
 
 impl Default for View {
@@ -155,7 +155,7 @@ impl Default for View {
             touched: Mutex::default(),
             revision: watch::Sender::new(Revision::new(0)),
             addresses: watch::Sender::new(0),
-            level_elsewhere: 0.into(),
+            peer_feature_level: 0.into(),
         }
     }
 }
@@ -241,13 +241,13 @@ impl View {
     }
 
     /// Returns the shards that are moving into or out of a group, ordered by shard id.
-    pub fn moves_of(&self, group: GroupId) -> Vec<ShardOnItsWay> {
-        let touches = |on: &&ShardOnItsWay| [on.moving.from_group, on.moving.to_group].contains(&group.get());
+    pub fn moves_of(&self, group: GroupId) -> Vec<MovingShard> {
+        let touches = |on: &&MovingShard| [on.moving.from_group, on.moving.to_group].contains(&group.get());
         self.inner.read().moves.values().filter(touches).cloned().collect()
     }
 
     /// Returns all moving shards, ordered by shard id.
-    pub fn moves(&self) -> Vec<ShardOnItsWay> {
+    pub fn moves(&self) -> Vec<MovingShard> {
         self.inner.read().moves.values().cloned().collect()
     }
 
@@ -328,9 +328,9 @@ impl View {
     }
 
     /// Returns the streams that are being created or have been removed.
-    pub fn unsettled(&self) -> Vec<Arc<StreamView>> {
+    pub fn transitional_streams(&self) -> Vec<Arc<StreamView>> {
         let inner = self.inner.read();
-        let ids = inner.unsettled.iter();
+        let ids = inner.transitional.iter();
         ids.filter_map(|id| inner.streams.get(id).cloned()).collect()
     }
 
@@ -376,7 +376,7 @@ impl View {
     }
 
     /// Returns the given shards that belong to no stream.
-    pub fn unknown_of(&self, shards: impl IntoIterator<Item = ShardId>) -> Vec<ShardId> {
+    pub fn unknown_shards(&self, shards: impl IntoIterator<Item = ShardId>) -> Vec<ShardId> {
         let inner = self.inner.read();
         let unknown = |shard: &ShardId| !inner.owners.contains_key(shard);
         shards.into_iter().filter(unknown).collect()
@@ -447,9 +447,9 @@ impl MetaObserver for View {
                             }
                             let stream = Arc::new(stream);
                             match stream.state {
-                                v1::StreamState::Active => inner.unsettled.remove(&stream.id),
+                                v1::StreamState::Active => inner.transitional.remove(&stream.id),
                                 v1::StreamState::Creating | v1::StreamState::Removed | v1::StreamState::Unspecified => {
-                                    inner.unsettled.insert(stream.id)
+                                    inner.transitional.insert(stream.id)
                                 }
                             };
                             match is_updating(record) {

@@ -233,7 +233,7 @@ impl Links for Gateway {
         self.mirrored_here()
     }
 
-    fn gathered(&self) -> Vec<v1::GatheredSource> {
+    fn sources(&self) -> Vec<v1::GatheredSource> {
         self.gathered_here()
     }
 

@@ -67,7 +67,7 @@ impl Gateway {
     fn stopped_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
-        let next = takeover::hear(&own, cluster, theirs, |_| false).filter(|_| writes)?;
+        let next = takeover::on_remote_state(&own, cluster, theirs, |_| false).filter(|_| writes)?;
         self.allows(cluster, RemoteRight::TakeOver).then_some(next.cluster)
     }
 

@@ -13,7 +13,7 @@ use super::Gateway;
 use super::under_way::UnderWay;
 use crate::base::reason;
 use crate::control::AdminError;
-use crate::control::takeover::{self, HandOver};
+use crate::control::takeover::{self, PromotionDecision};
 use crate::control::view::StreamView;
 use crate::machine::MetaRefusal;
 use crate::model::{Sequence, StreamId};
@@ -154,7 +154,7 @@ impl Gateway {
         let own = stream.copy.clone().unwrap_or_default();
         let is_mirror = own.role() == pb::CopyRole::Mirror;
         let allowed = |writer: &str| self.allows(writer, RemoteRight::TakeOver);
-        let next = takeover::hear(&own, cluster, theirs, allowed);
+        let next = takeover::on_remote_state(&own, cluster, theirs, allowed);
         // Switch a mirror to another cluster only if that cluster allows mirroring.
         let moves = next.as_ref().filter(|next| is_mirror && next.cluster != own.cluster);
         let can_move = match moves {
@@ -165,7 +165,7 @@ impl Gateway {
             None => true,
         };
         let may_follow = |writer: &str| can_move && allowed(writer);
-        if let Some(next) = takeover::hear(&own, cluster, theirs, may_follow) {
+        if let Some(next) = takeover::on_remote_state(&own, cluster, theirs, may_follow) {
             let stops = !is_mirror;
             // Check the reporting cluster even if it names a third one as the writer, because it may have granted the
             // stream to that cluster.
@@ -178,7 +178,7 @@ impl Gateway {
                 );
                 return;
             }
-            let hear = |own: &pb::StreamCopy| Ok::<_, String>(takeover::hear(own, cluster, theirs, may_follow));
+            let hear = |own: &pb::StreamCopy| Ok::<_, String>(takeover::on_remote_state(own, cluster, theirs, may_follow));
             match self.control.change_copy(stream.id, hear).await {
                 Ok(_) if stops => {
                     tracing::warn!(stream = %stream.spec.name, cluster = next.cluster, "the stream has failed over to another cluster");
@@ -294,13 +294,13 @@ impl Gateway {
         };
         let decided = match result {
             Some(HandOverResult::Granted(epoch)) => {
-                let accept = |own: &pb::StreamCopy| Ok::<_, String>(takeover::accept(own, epoch));
+                let accept = |own: &pb::StreamCopy| Ok::<_, String>(takeover::accept_grant(own, epoch));
                 self.control.change_copy(stream.id, accept).await
             }
             Some(HandOverResult::Refused(why)) => {
                 let stop = |own: &pb::StreamCopy| {
                     let is_same = own.hand_over == copy.hand_over;
-                    Ok::<_, String>(is_same.then(|| takeover::stop_asking(own, why.clone())))
+                    Ok::<_, String>(is_same.then(|| takeover::cancel_promotion(own, why.clone())))
                 };
                 self.control.change_copy(stream.id, stop).await
             }
@@ -417,9 +417,9 @@ impl Gateway {
         let mut stream = self.stream_here(&request.stream_id).await?;
         let asked = |stream: &StreamView| {
             let own = stream.copy.clone().unwrap_or_default();
-            takeover::asked(&own, caller, request.mark, request.epoch)
+            takeover::on_promotion_request(&own, caller, request.mark, request.epoch)
         };
-        if let HandOver::Seal(_) = asked(&stream) {
+        if let PromotionDecision::Seal(_) = asked(&stream) {
             if stream.rescued_revision != 0 {
                 return refused(format!(
                     "the rescue of cluster {} may have rolled back the stream's settings: check its limits there and \
@@ -434,10 +434,10 @@ impl Gateway {
                     self.cluster_name
                 ));
             }
-            let seal = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
-                HandOver::Seal(copy) => Ok(Some(*copy)),
-                HandOver::Sealed | HandOver::NotYet | HandOver::Granted(_) => Ok(None),
-                HandOver::Refused(why) => Err(why),
+            let seal = |own: &pb::StreamCopy| match takeover::on_promotion_request(own, caller, request.mark, request.epoch) {
+                PromotionDecision::Seal(copy) => Ok(Some(*copy)),
+                PromotionDecision::Sealed | PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => Ok(None),
+                PromotionDecision::Rejected(why) => Err(why),
             };
             if let Err(why) = self.control.change_copy(stream.id, seal).await? {
                 return refused(why);
@@ -445,24 +445,24 @@ impl Gateway {
             stream = self.stream_here(&request.stream_id).await?;
         }
         match asked(&stream) {
-            HandOver::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
-            HandOver::Refused(why) => refused(why),
-            HandOver::Seal(_) | HandOver::NotYet => answer(HandOverResult::Preparing(pb::Preparing {})),
-            HandOver::Sealed if !self.settles(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
-            HandOver::Sealed => {
+            PromotionDecision::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
+            PromotionDecision::Rejected(why) => refused(why),
+            PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => answer(HandOverResult::Preparing(pb::Preparing {})),
+            PromotionDecision::Sealed if !self.settles(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
+            PromotionDecision::Sealed => {
                 let unread = |why: String| Refusal::new(reason::NOT_READY, why);
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
                 if request.ends != ends || request.spec.as_ref() != Some(&stream.spec) {
                     let spec = Some(stream.spec.clone());
                     return answer(HandOverResult::Sealed(pb::SealedEnds { ends, spec }));
                 }
-                let grant = |own: &pb::StreamCopy| match takeover::asked(own, caller, request.mark, request.epoch) {
+                let grant = |own: &pb::StreamCopy| match takeover::on_promotion_request(own, caller, request.mark, request.epoch) {
                     // Nothing was written since the tails were read, because writing requires another change of the
                     // copy state.
-                    HandOver::Sealed => Ok(Some(takeover::grant(own).0)),
-                    HandOver::NotYet | HandOver::Granted(_) => Ok(None),
-                    HandOver::Seal(_) => Err("the previous writer has resumed writing".to_owned()),
-                    HandOver::Refused(why) => Err(why),
+                    PromotionDecision::Sealed => Ok(Some(takeover::grant(own).0)),
+                    PromotionDecision::EpochMismatch | PromotionDecision::Granted(_) => Ok(None),
+                    PromotionDecision::Seal(_) => Err("the previous writer has resumed writing".to_owned()),
+                    PromotionDecision::Rejected(why) => Err(why),
                 };
                 if let Err(why) = self.control.change_copy(stream.id, grant).await? {
                     return refused(why);
@@ -494,7 +494,7 @@ impl Gateway {
             }
             let mark = copy.hand_over;
             let reopen =
-                |own: &pb::StreamCopy| Ok::<_, String>(takeover::reopen(own).filter(|_| own.hand_over == mark));
+                |own: &pb::StreamCopy| Ok::<_, String>(takeover::abort_failover(own).filter(|_| own.hand_over == mark));
             match self.control.change_copy(stream.id, reopen).await {
                 Ok(_) => {
                     tracing::warn!(stream = %stream.spec.name, "the failover timed out; this cluster has resumed writing the stream")

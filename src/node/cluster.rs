@@ -15,8 +15,8 @@ use super::config::rules::is_private;
 use super::tls::{Acceptor, Callers, Certificates};
 use crate::base::Tasks;
 use crate::base::net::BoundedListener;
-use crate::control::membership::{JoinFacts, JoinServer, Joined, Joining, NoPeer, Seeker};
-use crate::control::{HintsKeeper, NodeFacts};
+use crate::control::membership::{JoinIdentity, JoinServer, Joined, Joining, NoPeer, UnjoinedNode};
+use crate::control::{HintsKeeper, NodeIdentity};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::transport::{Dial, PeerConfig, PeerIdentity, PeerMap, PeerServer, Peers};
 use crate::storage::{ClusterHints, FIRST_NODE, PeerHint, Rebuild, Store};
@@ -89,7 +89,7 @@ impl ClusterNode {
         certificates: Option<&Arc<Certificates>>,
         store: &Arc<Store>,
         listener: &PeerListener,
-        facts: &mut NodeFacts,
+        facts: &mut NodeIdentity,
         stop: &CancellationToken,
     ) -> Result<Self, String> {
         let token = token(config)?;
@@ -112,7 +112,7 @@ impl ClusterNode {
             addresses,
             token: token.clone(),
             dial: dial.clone(),
-            facts: JoinFacts {
+            facts: JoinIdentity {
                 cluster_name: config.cluster.name.clone(),
                 cluster_id,
                 store_id: identity.store_id,
@@ -149,8 +149,8 @@ impl ClusterNode {
                     // back.
                     Some(_) => joining.run(stop).await.map(Some),
                     None => {
-                        let seeker = Seeker::new(&facts.peer_address);
-                        let room = JoinServer::outside(&seeker, config.cluster.name.clone(), token.clone());
+                        let seeker = UnjoinedNode::new(&facts.peer_address);
+                        let room = JoinServer::unjoined(&seeker, config.cluster.name.clone(), token.clone());
                         let look = async {
                             match config.cluster.bootstrap {
                                 true => joining.run_or_found(&seeker, stop).await,
@@ -289,7 +289,7 @@ async fn search(joining: Joining, peers: Peers, token: CancellationToken) {
             continue;
         }
         for address in &joining.addresses {
-            let Some(found) = token.run_until_cancelled(joining.who(address)).await else {
+            let Some(found) = token.run_until_cancelled(joining.identify(address)).await else {
                 return;
             };
             let moved = found.filter(|node| lost().any(|lost| lost == *node));
@@ -332,7 +332,7 @@ pub async fn give_up(
         addresses,
         token: token(config)?,
         dial: dial(certificates),
-        facts: JoinFacts {
+        facts: JoinIdentity {
             cluster_name: config.cluster.name.clone(),
             cluster_id: Some(rebuild.cluster_id.clone()),
             store_id: rebuild.store_id,

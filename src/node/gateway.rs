@@ -208,7 +208,7 @@ pub fn copies(gateway: &Gateway, view: &View, now_us: u64) -> Vec<CopyReport> {
         *at = at.max(shard.behind_us.map_or(heard, seconds));
     }
     let mut missing: BTreeMap<String, u64> = BTreeMap::new();
-    for source in gateway.gathered() {
+    for source in gateway.sources() {
         if !source.problem.is_empty() {
             behind.insert(source.name.clone(), f64::INFINITY);
         }

@@ -80,7 +80,7 @@ pub(super) async fn given_up(context: &Context, store: &Store, control: &Control
     let stand_back = async {
         let mut pause = STAND_BACK_MIN;
         loop {
-            control.hand_over(HAND_OVER_MAX).await;
+            control.transfer_all_leadership(HAND_OVER_MAX).await;
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(STAND_BACK_MAX);
         }

@@ -19,7 +19,7 @@ use crate::base::{AlarmKind, Alarms, Clock, Tasks};
 use crate::broker::Broker;
 use crate::control::operations::Operations;
 use crate::control::view::View;
-use crate::control::{Control, MetaStart, NodeFacts};
+use crate::control::{Control, MetaStart, NodeIdentity};
 use crate::gateway::{Dial, Gateway};
 use crate::monitor::status::{DataStatus, SpaceStatus};
 use crate::monitor::{CopyReport, LinkReport, StatusSource};
@@ -377,11 +377,11 @@ fn advertised_or(advertised: &Option<Addresses>, used: SocketAddr) -> String {
 }
 
 /// Collects the facts that this node reports to its cluster.
-pub(super) fn facts(context: &Context, identity: &Identity) -> NodeFacts {
+pub(super) fn facts(context: &Context, identity: &Identity) -> NodeIdentity {
     let config = &context.config;
     let listen = &config.listen;
     let peer_address = context.peer_listener.as_ref().map(|(_, address)| *address);
-    NodeFacts {
+    NodeIdentity {
         node: identity.node_id,
         name: config.node.name.clone(),
         incarnation: identity.incarnation,

@@ -10,7 +10,7 @@ use super::streams::known_as;
 use super::{Placed, Refusal, Service, SessionKind, drained};
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::control::operations::{ReportQuery, TIMEOUT, TIMEOUT_MAX, Target};
+use crate::control::operations::{ReportQuery, DEFAULT_TIMEOUT, TIMEOUT_MAX, Target};
 use crate::control::reports::Watcher;
 use crate::model::GroupId;
 use crate::model::limits::PAGE_SIZE_MAX;
@@ -33,7 +33,7 @@ fn bad(message: impl Into<String>) -> Refusal {
 
 fn timeout(requested: Option<u64>) -> Result<Duration, Refusal> {
     match requested.map(Duration::from_micros) {
-        None => Ok(TIMEOUT),
+        None => Ok(DEFAULT_TIMEOUT),
         Some(requested) if requested <= TIMEOUT_MAX => Ok(requested),
         Some(requested) => Err(bad(format!(
             "patience_us must be at most {} s, not {} s",
@@ -62,7 +62,7 @@ async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<R
     let mut local = service.operations.groups().events();
     let mut watcher = Watcher::default();
     let looked = async {
-        service.operations.events(&mut watcher, interval.min(TIMEOUT)).await;
+        service.operations.events(&mut watcher, interval.min(DEFAULT_TIMEOUT)).await;
         let first = v1::ClusterEvent {
             time_us: service.broker.clock().now_us(),
             text: "watching".to_owned(),
@@ -92,7 +92,7 @@ async fn watch(service: Arc<Service>, interval: Duration, output: mpsc::Sender<R
             }
             changes.borrow_and_update();
             local = local.resubscribe();
-            for event in service.operations.events(&mut watcher, interval.min(TIMEOUT)).await {
+            for event in service.operations.events(&mut watcher, interval.min(DEFAULT_TIMEOUT)).await {
                 if output.send(Ok(event)).await.is_err() {
                     return;
                 }

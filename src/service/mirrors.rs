@@ -8,7 +8,7 @@ use super::streams::known_as;
 use super::{Refusal, Service};
 use crate::base::reason;
 use crate::broker::namespace_or_default;
-use crate::control::copies::sources_here;
+use crate::control::copies::localize_sources;
 use crate::control::takeover;
 use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
@@ -63,7 +63,7 @@ impl Service {
                 some => some,
             },
             placement: request.placement,
-            sources: sources_here(&wanted, (&request.cluster, &own)),
+            sources: localize_sources(&wanted, (&request.cluster, &own)),
             ..wanted
         };
         let wanted = spec::normalise(&wanted).map_err(|e| Refusal::new(reason::BAD_SPEC, e.to_string()))?;
@@ -174,7 +174,7 @@ impl Service {
         if !request.force
             && let Some(copy) = stream.copy.as_ref().filter(|_| stream.written_elsewhere().is_some())
         {
-            takeover::ask(copy, mark).map_err(cannot)?;
+            takeover::request_promotion(copy, mark).map_err(cannot)?;
             self.is_up_to_date(&stream).await?;
             let origin = &copy.cluster;
             let conflict = self.operations.retention_conflict(&stream, origin).await;
@@ -201,11 +201,11 @@ impl Service {
             EPOCHS_SKIPPED
         };
         let decide = |own: &pb::StreamCopy| match request.force {
-            true => takeover::force(own, mark).map(|mut copy| {
+            true => takeover::force_promotion(own, mark).map(|mut copy| {
                 copy.epoch.iter_mut().for_each(|epoch| epoch.number += skipped);
                 Some(copy)
             }),
-            false => takeover::ask(own, mark).map(Some),
+            false => takeover::request_promotion(own, mark).map(Some),
         };
         let decided = self
             .control

@@ -5,7 +5,7 @@ use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::broker::error::{PublishError, ReadError, StreamError};
 use crate::control::AdminError;
-use crate::control::operations::OrderError;
+use crate::control::operations::OperationError;
 use crate::wire::v1;
 
 /// An error from a [`Service`](super::Service) operation.
@@ -165,9 +165,9 @@ impl From<AdminError> for Refusal {
     }
 }
 
-impl From<OrderError> for Refusal {
-    fn from(e: OrderError) -> Self {
-        if let OrderError::Admin(admin) = e {
+impl From<OperationError> for Refusal {
+    fn from(e: OperationError) -> Self {
+        if let OperationError::Admin(admin) = e {
             return admin.into();
         }
         Self {

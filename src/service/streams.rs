@@ -13,7 +13,7 @@ use crate::broker::error::PublishError;
 use crate::broker::lookup::Consistency;
 use crate::broker::{ShardAccess, namespace_or_default};
 use crate::control::PurgeUpto;
-use crate::control::reports::Picture;
+use crate::control::reports::ClusterState;
 use crate::control::view::StreamView;
 use crate::model::limits::{PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX, REQUEST_ID_BYTES_MAX};
 use crate::model::{GroupId, Sequence, StreamId};
@@ -92,7 +92,7 @@ impl Service {
         let places: Vec<_> = streams.iter().flat_map(|s| s.shards.iter().copied()).collect();
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let gathered = operations.gather_shards(&places).await;
-        let picture = Picture::of(&gathered);
+        let picture = ClusterState::new(&gathered);
         let reports: HashMap<GroupId, v1::GroupReport> = groups
             .iter()
             .filter_map(|group| Some((*group, operations.group_report(&picture, *group)?)))
@@ -133,7 +133,7 @@ fn fitting<M: Message>(messages: &[M], bytes_max: usize) -> usize {
     messages.iter().take_while(fits).count().max(1)
 }
 
-fn stream_of(stream: &StreamView, picture: &Picture<'_>, groups: &HashMap<GroupId, v1::GroupReport>) -> v1::Stream {
+fn stream_of(stream: &StreamView, picture: &ClusterState<'_>, groups: &HashMap<GroupId, v1::GroupReport>) -> v1::Stream {
     let shards = stream.shards.iter().map(|place| {
         let mut shard = v1::Shard {
             index: place.index,
@@ -353,7 +353,7 @@ impl Service {
         let mut purged = 0;
         for (done, (access, tail)) in shards.iter().enumerate() {
             let shard = access.place.shard;
-            let purge = upto.of_shard(shard, &request.filter, *tail).map_err(Refusal::from)?;
+            let purge = upto.for_shard(shard, &request.filter, *tail).map_err(Refusal::from)?;
             let purging = self.broker.purge_at_leader(access, purge);
             let result = purging.await.map_err(|error| self.purge_refusal(access, error));
             purged += result.map_err(|refusal| match done {

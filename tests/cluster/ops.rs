@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mainstem::client::proto::{NodeState, Placement, ReplicaState, StreamSpec};
 use mainstem::client::{Client, ClientConfig, Message};
-use mainstem::control::membership::{JoinFacts, Joining};
+use mainstem::control::membership::{JoinIdentity, Joining};
 use mainstem::machine::CLUSTER_VERSION;
 use mainstem::wire::internal as pb;
 
@@ -480,7 +480,7 @@ async fn a_node_that_knows_more_waits_for_the_others() {
         addresses: vec![cluster[0].peer_addr()],
         token: Vec::new(),
         dial: None,
-        facts: JoinFacts {
+        facts: JoinIdentity {
             cluster_name: "mainstem".into(),
             cluster_id: None,
             store_id: 77,

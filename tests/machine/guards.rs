@@ -70,7 +70,7 @@ fn the_removal_of_one_message_removes_no_other_at_any_level() {
         let mut replica = Replica::new(pb::ShardConfig::default());
         replica.publish(5, 10);
         let one = mainstem::control::PurgeUpto::Only(Sequence::new(3));
-        replica.apply_at(level, Op::Purge(one.of_shard(SHARD, "", Sequence::new(6)).unwrap()));
+        replica.apply_at(level, Op::Purge(one.for_shard(SHARD, "", Sequence::new(6)).unwrap()));
         assert_eq!(replica.shard().messages(), left, "level {level}");
     }
 }

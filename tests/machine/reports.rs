@@ -1,13 +1,13 @@
 //! Indexing the status reports of a large cluster takes a single pass.
 
-use mainstem::control::reports::{Gathered, Picture};
+use mainstem::control::reports::{NodeReports, ClusterState};
 use mainstem::model::{GroupId, NodeId};
 use mainstem::wire::internal::v1 as pb;
 
 use crate::support::cpu_time;
 
 /// Returns the records and reports of three nodes with `groups` groups of three replicas and `shards` shards.
-fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
+fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, NodeReports) {
     let replica = |group: u64, node: u64| group * 3 + node;
     let records = (0..groups).map(|id| pb::GroupRecord {
         group_id: id,
@@ -45,9 +45,9 @@ fn gathered(groups: u64, shards: u64) -> (Vec<pb::GroupRecord>, Gathered) {
         ..pb::NodeReport::default()
     };
     let reports = (0..3).map(|node| (NodeId::new(node), report(node)));
-    let gathered = Gathered {
+    let gathered = NodeReports {
         reports: reports.collect(),
-        ..Gathered::default()
+        ..NodeReports::default()
     };
     (records.collect(), gathered)
 }
@@ -59,7 +59,7 @@ fn a_hundred_thousand_shards_are_looked_through_once() {
     for groups in [16, 20_000] {
         let (records, gathered) = gathered(groups, 100_000);
         let begun = cpu_time();
-        let picture = Picture::of(&gathered);
+        let picture = ClusterState::new(&gathered);
         for shard in 0..100_000 {
             let group = shard % groups;
             let reported = picture.shard(GroupId::new(group), shard).unwrap();

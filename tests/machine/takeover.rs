@@ -1,6 +1,6 @@
 //! How a cluster's copy of a stream changes role in response to other clusters' states and to operator commands.
 
-use mainstem::control::takeover::{HandOver, accept, asked, copy_state, detach, follow, force, hear, rejoin};
+use mainstem::control::takeover::{PromotionDecision, accept_grant, on_promotion_request, copy_state, detach, follow, force_promotion, on_remote_state, rejoin};
 use mainstem::wire::internal::v1::{CopyRole, StreamCopy, WriterEpoch};
 
 fn granted(number: u64, mark: u64) -> Option<WriterEpoch> {
@@ -30,7 +30,7 @@ fn writer(epoch: Option<WriterEpoch>) -> StreamCopy {
 
 /// Returns the cluster that `own` follows after it receives the state `theirs` from `cluster`.
 fn after(own: &StreamCopy, cluster: &str, theirs: &StreamCopy) -> Option<String> {
-    Some(hear(own, cluster, &copy_state("", Some(theirs)), |writer| writer != "nobody")?.cluster)
+    Some(on_remote_state(own, cluster, &copy_state("", Some(theirs)), |writer| writer != "nobody")?.cluster)
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
         None
     );
     assert_eq!(after(&asking, "ap", &writer(granted(2, 9))).as_deref(), Some("ap"));
-    let forced = force(&mirror("eu", None), 9).unwrap();
+    let forced = force_promotion(&mirror("eu", None), 9).unwrap();
     assert_eq!(
         after(&asking, "ap", &forced).as_deref(),
         Some("ap"),
@@ -112,7 +112,7 @@ fn who_asks_for_a_stream_waits_only_as_long_as_it_may_get_it() {
 
 #[test]
 fn the_number_that_a_mirror_has_kept_fences_nobody() {
-    let drilled = force(&mirror("eu", None), 8).unwrap();
+    let drilled = force_promotion(&mirror("eu", None), 8).unwrap();
     let back = follow(&mirror("us", drilled.epoch), "eu").unwrap().unwrap();
     let writer = StreamCopy::default();
     assert_eq!(hear(&writer, "ap", &copy_state("s", Some(&back)), |_| true), None);
@@ -126,6 +126,6 @@ fn a_grant_that_was_not_taken_ends_when_the_stream_is_written_again() {
         ..mirror("us", granted(2, 7))
     };
     assert_eq!(asked(&given, "us", 7, None), HandOver::Granted(granted(2, 7).unwrap()));
-    let forced = force(&given, 8).unwrap();
+    let forced = force_promotion(&given, 8).unwrap();
     assert!(matches!(asked(&forced, "us", 7, None), HandOver::Refused(_)));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mainstem::base::{Alarms, Clock, Tasks};
-use mainstem::control::{Control, HintsKeeper, MetaStart, NodeFacts};
+use mainstem::control::{Control, HintsKeeper, MetaStart, NodeIdentity};
 use mainstem::machine::meta::FIRST_META_REPLICA;
 use mainstem::machine::{GroupOutcome, MetaOutcome};
 use mainstem::model::{GroupId, ReplicaId};
@@ -28,9 +28,9 @@ fn change(op: Op) -> Bytes {
     }))
 }
 
-fn facts(node: &Node) -> NodeFacts {
+fn facts(node: &Node) -> NodeIdentity {
     let identity = node.store.identity();
-    NodeFacts {
+    NodeIdentity {
         node: node.id,
         name: format!("node-{}", node.id.get()),
         incarnation: identity.incarnation,

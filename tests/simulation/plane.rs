@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mainstem::base::{Alarms, Clock, Tasks};
 use mainstem::control::view::View;
-use mainstem::control::{Control, HintsKeeper, MetaStart, NodeFacts};
+use mainstem::control::{Control, HintsKeeper, MetaStart, NodeIdentity};
 use mainstem::machine::meta::FIRST_META_REPLICA;
 use mainstem::model::ReplicaId;
 use mainstem::raft::transport::{PeerMap, Peers};
@@ -115,10 +115,10 @@ pub struct Plane {
 }
 
 /// Returns the facts that the store's node registers in the catalog.
-pub fn facts(store: &Store) -> NodeFacts {
+pub fn facts(store: &Store) -> NodeIdentity {
     let identity = store.identity();
     let no = identity.node_id.get() as NodeNo;
-    NodeFacts {
+    NodeIdentity {
         node: identity.node_id,
         name: format!("node-{no}"),
         incarnation: identity.incarnation,

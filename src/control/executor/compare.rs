@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use prost::Message;
 
-use super::TRANSFER;
+use super::TRANSFER_TIMEOUT;
 use crate::base::alarms::AlarmKind;
 use crate::base::abbreviate_list;
 use crate::control::Control;
@@ -27,19 +27,19 @@ use pb::group_command::Op as GroupOp;
 use pb::{CompareStep, MoveStep};
 
 /// First feature level at which apply is fully deterministic and replicas report digests.
-const LEVEL: u32 = 2;
+const MIN_FEATURE_LEVEL: u32 = 2;
 /// Maximum number of shards checked by one log entry. Replicas compute the digests during apply, which takes about a
 /// millisecond per 200,000 message ids.
 const SHARDS_MAX: usize = 16;
 /// Delay before a comparison starts after a leader or membership change, and before an incomplete comparison is
 /// retried.
-const CALM: Duration = Duration::from_secs(10);
+const START_DELAY: Duration = Duration::from_secs(10);
 /// Timeout for a replica to return its digests.
-const ANSWER: Duration = Duration::from_secs(2);
-const PURGE: Duration = Duration::from_secs(5);
-const PURGE_LOOK: Duration = Duration::from_millis(50);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
+const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of shards listed in a message.
-const NAMED_MAX: usize = 5;
+const MAX_LISTED_SHARDS: usize = 5;
 
 /// The digests that each replica returned, one for each compared shard.
 type Digests = BTreeMap<ReplicaId, Vec<u64>>;
@@ -52,14 +52,14 @@ pub struct Comparisons(Mutex<HashMap<GroupId, Comparison>>);
 struct Comparison {
     epoch: u64,
     /// Earliest time at which the comparison starts.
-    from: Instant,
+    start_at: Instant,
     /// A shard move is waiting for this comparison, so it takes priority over moves.
     urgent: bool,
     /// The shards that remain to be compared, or `None` before the comparison starts.
-    left: Option<Vec<ShardId>>,
+    remaining: Option<Vec<ShardId>>,
     compared: Vec<ShardId>,
-    answers: Digests,
-    over: bool,
+    digests_by_replica: Digests,
+    finished: bool,
     /// The comparison finished without a majority in agreement.
     undecided: bool,
 }
@@ -68,32 +68,32 @@ impl Comparison {
     fn new(epoch: u64) -> Self {
         Self {
             epoch,
-            from: Instant::now() + CALM,
+            start_at: Instant::now() + START_DELAY,
             urgent: false,
-            left: None,
+            remaining: None,
             compared: Vec::new(),
-            answers: Digests::new(),
-            over: false,
+            digests_by_replica: Digests::new(),
+            finished: false,
             undecided: false,
         }
     }
 
     /// Returns the next batch of shards. The batch stays the same until [`record`](Self::record) is called.
     fn next(&mut self, all: impl FnOnce() -> Vec<ShardId>) -> Vec<ShardId> {
-        let left = self.left.get_or_insert_with(all);
+        let left = self.remaining.get_or_insert_with(all);
         left[left.len().saturating_sub(SHARDS_MAX)..].to_vec()
     }
 
     /// Records the digests of a batch. Returns true if it was the last batch.
-    fn note(&mut self, shards: Vec<ShardId>, answers: Digests) -> bool {
-        if let Some(left) = &mut self.left {
+    fn record(&mut self, shards: Vec<ShardId>, answers: Digests) -> bool {
+        if let Some(left) = &mut self.remaining {
             left.truncate(left.len() - shards.len());
         }
         self.compared.extend(shards);
         for (replica, digests) in answers {
-            self.answers.entry(replica).or_default().extend(digests);
+            self.digests_by_replica.entry(replica).or_default().extend(digests);
         }
-        self.left.as_ref().is_some_and(Vec::is_empty)
+        self.remaining.as_ref().is_some_and(Vec::is_empty)
     }
 }
 
@@ -102,12 +102,12 @@ impl Comparison {
 enum Verdict {
     Equal,
     /// These replicas differ from the majority of the voters.
-    Odd(BTreeSet<ReplicaId>),
+    Diverged(BTreeSet<ReplicaId>),
     /// No majority agrees on all shards.
     Undecided,
 }
 
-fn judge(voters: &BTreeSet<ReplicaId>, answers: &Digests) -> Verdict {
+fn evaluate_digests(voters: &BTreeSet<ReplicaId>, answers: &Digests) -> Verdict {
     let mut alike: BTreeMap<&Vec<u64>, usize> = BTreeMap::new();
     for (replica, digests) in answers {
         *alike.entry(digests).or_default() += usize::from(voters.contains(replica));
@@ -119,27 +119,27 @@ fn judge(voters: &BTreeSet<ReplicaId>, answers: &Digests) -> Verdict {
         None => Verdict::Undecided,
         Some((right, _)) => {
             let odd = answers.iter().filter(|(_, digests)| digests != right);
-            Verdict::Odd(odd.map(|(replica, _)| *replica).collect())
+            Verdict::Diverged(odd.map(|(replica, _)| *replica).collect())
         }
     }
 }
 
 /// Lists the shards on which the replicas differ, for messages.
-fn unequal(compared: &[ShardId], answers: &Digests) -> String {
+fn describe_divergent_shards(compared: &[ShardId], answers: &Digests) -> String {
     let differs = |at: &usize| {
         let digests: BTreeSet<_> = answers.values().map(|digests| digests.get(*at)).collect();
         digests.len() > 1
     };
     let found: Vec<ShardId> = (0..compared.len()).filter(differs).map(|at| compared[at]).collect();
-    abbreviate_list(found.iter(), NAMED_MAX)
+    abbreviate_list(found.iter(), MAX_LISTED_SHARDS)
 }
 
 impl Control {
     /// Returns `Some` if the group is due for a comparison and all its replicas are available. The value is true if a
     /// shard move is waiting for the comparison.
-    pub(super) fn is_to_compare(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
+    pub(super) fn comparison_due(&self, group: &Group, current: &BTreeSet<ReplicaId>) -> Option<bool> {
         let record = self.view.group_record(group.id)?;
-        if self.peers.is_none() || record.replicas.len() < 2 || self.view.feature_level() < LEVEL {
+        if self.peers.is_none() || record.replicas.len() < 2 || self.view.feature_level() < MIN_FEATURE_LEVEL {
             return None;
         }
         let urgent = {
@@ -148,7 +148,7 @@ impl Control {
             if known.epoch != record.epoch {
                 *known = Comparison::new(record.epoch);
             }
-            if known.over || (!known.urgent && Instant::now() < known.from) {
+            if known.finished || (!known.urgent && Instant::now() < known.start_at) {
                 return None;
             }
             known.urgent
@@ -172,7 +172,7 @@ impl Control {
     }
 
     /// Discards the comparisons of groups that no longer run on this node.
-    pub(super) fn stop_comparing_gone(&self) {
+    pub(super) fn prune_comparisons(&self) {
         let is_gone = |group: &&GroupId| self.groups.get(**group).is_none();
         let gone: Vec<GroupId> = self.comparisons.0.lock().keys().filter(is_gone).copied().collect();
         gone.into_iter().for_each(|group| self.stop_comparing(group));
@@ -195,13 +195,13 @@ impl Control {
         let Some(shards) = self.with_comparison(group.id, |known| known.next(all)) else {
             return Ok(());
         };
-        let over = |known: &mut Comparison| (known.over, known.urgent) = (true, false);
+        let over = |known: &mut Comparison| (known.finished, known.urgent) = (true, false);
         if shards.is_empty() {
             self.with_comparison(group.id, over);
             return Ok(());
         }
         let again = |known: &mut Comparison| *known = Comparison::new(known.epoch);
-        let (index, answers) = self.ask_digests(group, &record, &shards).await?;
+        let (index, answers) = self.collect_digests(group, &record, &shards).await?;
         let Some(answers) = answers else {
             self.with_comparison(group.id, again);
             return Ok(());
@@ -216,14 +216,14 @@ impl Control {
         // Ignore replicas with incomplete digests. Their node was removed during the comparison.
         answers.retain(|_, digests| digests.len() == compared.len());
         let subject = group.id.to_string();
-        match judge(&group.members().voters, &answers) {
+        match evaluate_digests(&group.members().voters, &answers) {
             Verdict::Equal => {
                 self.alarms.clear_for(AlarmKind::ReplicasDiffer, &subject);
                 self.with_comparison(group.id, over);
             }
             Verdict::Undecided => {
                 self.purge_logs(group, &record.replicas, index).await;
-                let what = unequal(&compared, &answers);
+                let what = describe_divergent_shards(&compared, &answers);
                 let reason = format!(
                     "the replicas of {} differ in {what}, and no majority agrees: no replica was rebuilt, and these \
                      shards cannot be moved; see docs/operate/recovery.md",
@@ -233,12 +233,12 @@ impl Control {
                 self.with_comparison(group.id, over);
                 self.with_comparison(group.id, |known| known.undecided = true);
             }
-            Verdict::Odd(odd) => {
-                let (what, named) = (unequal(&compared, &answers), odd.iter().map(ReplicaId::to_string));
+            Verdict::Diverged(odd) => {
+                let (what, named) = (describe_divergent_shards(&compared, &answers), odd.iter().map(ReplicaId::to_string));
                 let named = named.collect::<Vec<_>>().join(", ");
                 tracing::error!(group = %group.id, shards = what, replicas = named, "replicas have diverged from the majority");
                 self.with_comparison(group.id, again);
-                self.replace_odd(group, &record, &odd, index).await;
+                self.rebuild_diverged(group, &record, &odd, index).await;
             }
         }
         Ok(())
@@ -246,10 +246,10 @@ impl Control {
 
     /// Rebuilds one diverged replica. Later comparisons handle any others. A diverged leader transfers leadership
     /// instead.
-    async fn replace_odd(&self, group: &Group, record: &pb::GroupRecord, odd: &BTreeSet<ReplicaId>, index: LogIndex) {
-        let is_odd = |replica: &&pb::ReplicaRecord| odd.contains(&ReplicaId::new(replica.replica_id));
+    async fn rebuild_diverged(&self, group: &Group, record: &pb::GroupRecord, diverged: &BTreeSet<ReplicaId>, index: LogIndex) {
+        let is_odd = |replica: &&pb::ReplicaRecord| diverged.contains(&ReplicaId::new(replica.replica_id));
         let (bad, good): (Vec<_>, Vec<_>) = record.replicas.iter().partition(is_odd);
-        if odd.contains(&group.replica) {
+        if diverged.contains(&group.replica) {
             let voters = group.members().voters;
             let candidate = good
                 .iter()
@@ -257,7 +257,7 @@ impl Control {
             // Prevent the planner from transferring leadership back.
             group.record_order();
             if let Some(candidate) = candidate.filter(|candidate| voters.contains(candidate)).min()
-                && let Err(error) = group.transfer_leader(candidate, TRANSFER).await
+                && let Err(error) = group.transfer_leader(candidate, TRANSFER_TIMEOUT).await
             {
                 tracing::warn!(group = %group.id, %error, "cannot transfer leadership away from the diverged replica");
             }
@@ -273,7 +273,7 @@ impl Control {
             return;
         }
         if let Some(replica) = bad.first() {
-            let gone = self.ask_compared(group.id, replica, index, CompareStep::GiveUp, ANSWER);
+            let gone = self.request_compare_step(group.id, replica, index, CompareStep::GiveUp, DIGEST_TIMEOUT);
             let done = gone.await.is_some();
             tracing::warn!(group = %group.id, replica = replica.replica_id, done, "requested the rebuild of a diverged replica");
         }
@@ -289,13 +289,13 @@ impl Control {
     ) -> bool {
         let asked = replicas
             .into_iter()
-            .map(|replica| self.ask_compared(group.id, replica, index, CompareStep::Purge, PURGE));
+            .map(|replica| self.request_compare_step(group.id, replica, index, CompareStep::Purge, PURGE_TIMEOUT));
         join_all(asked).await.iter().all(Option::is_some)
     }
 
     /// Checks that all replicas agree on a shard before it is moved. The inner error is the reason why the move must
     /// wait.
-    pub(super) async fn must_be_equal(
+    pub(super) async fn check_shard_consistent(
         &self,
         group: &Group,
         shard: ShardId,
@@ -303,18 +303,18 @@ impl Control {
         let Some(record) = self
             .view
             .group_record(group.id)
-            .filter(|_| self.view.feature_level() >= LEVEL)
+            .filter(|_| self.view.feature_level() >= MIN_FEATURE_LEVEL)
         else {
             return Ok(Ok(()));
         };
-        let (_, answers) = self.ask_digests(group, &record, &[shard]).await?;
+        let (_, answers) = self.collect_digests(group, &record, &[shard]).await?;
         let Some(answers) = answers else {
             return Ok(Err(format!(
                 "not every replica of {} has returned its digest",
                 group.id
             )));
         };
-        if judge(&group.members().voters, &answers) == Verdict::Equal {
+        if evaluate_digests(&group.members().voters, &answers) == Verdict::Equal {
             return Ok(Ok(()));
         }
         self.with_comparison(group.id, |known| {
@@ -328,7 +328,7 @@ impl Control {
 
     /// Returns each replica's digests of `shards` at the same log index, or `None` if a replica does not respond. Skips
     /// replicas on removed nodes, which never run again.
-    async fn ask_digests(
+    async fn collect_digests(
         &self,
         group: &Group,
         record: &pb::GroupRecord,
@@ -348,14 +348,14 @@ impl Control {
             node.is_none_or(|node| node.state() != pb::NodeState::Removed)
         };
         let answers = record.replicas.iter().filter(comes_back).map(|replica| async move {
-            let answer = self.ask_compared(group.id, replica, index, CompareStep::Tell, ANSWER);
+            let answer = self.request_compare_step(group.id, replica, index, CompareStep::Tell, DIGEST_TIMEOUT);
             let digests = answer.await?.digests;
             (digests.len() == shards.len()).then(|| (ReplicaId::new(replica.replica_id), digests))
         });
         Ok((index, join_all(answers).await.into_iter().collect()))
     }
 
-    async fn ask_compared(
+    async fn request_compare_step(
         &self,
         group: GroupId,
         replica: &pb::ReplicaRecord,
@@ -371,7 +371,7 @@ impl Control {
         };
         let node = NodeId::new(replica.node_id);
         let Some(peers) = self.peers.as_ref().filter(|_| node != self.facts.node) else {
-            return tokio::time::timeout(timeout, self.compared(&call)).await.ok().flatten();
+            return tokio::time::timeout(timeout, self.handle_compare_step(&call)).await.ok().flatten();
         };
         let ping = pb::NodePing {
             compare: Some(call),
@@ -383,7 +383,7 @@ impl Control {
 
     /// Executes a comparison step on the local replica for the group's leader. Returns `None` if the replica is missing
     /// or has failed.
-    pub(super) async fn compared(&self, call: &pb::CompareReplica) -> Option<pb::Compared> {
+    pub(super) async fn handle_compare_step(&self, call: &pb::CompareReplica) -> Option<pb::Compared> {
         let (id, index) = (GroupId::new(call.group_id), LogIndex::new(call.index));
         let group = self.groups.get(id)?;
         if group.replica.get() != call.replica_id || group.fault().is_some() {
@@ -391,7 +391,7 @@ impl Control {
         }
         match call.step() {
             CompareStep::Tell => {
-                if !group.wait_applied(index, ANSWER).await {
+                if !group.wait_applied(index, DIGEST_TIMEOUT).await {
                     return None;
                 }
                 let digests = group.checked(index)?;
@@ -401,7 +401,7 @@ impl Control {
                 group.set_floor(index);
                 while group.is_below_floor() {
                     self.groups.purge_to_floors().await;
-                    tokio::time::sleep(PURGE_LOOK).await;
+                    tokio::time::sleep(PURGE_POLL_INTERVAL).await;
                 }
                 Some(pb::Compared::default())
             }
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_differs_from_the_majority_in_any_shard_is_odd() {
+    fn replica_that_differs_in_any_shard_is_diverged() {
         let voters = ids(&[1, 2, 3]);
         assert_eq!(judge(&voters, &digests(&[&[7, 8], &[7, 8], &[7, 8]])), Verdict::Equal);
         assert_eq!(
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shard_is_compared_once_before_anything_is_decided() {
+    fn every_shard_is_compared_exactly_once() {
         let all: Vec<ShardId> = (1..=40).map(ShardId::new).collect();
         let mut comparison = Comparison::new(1);
         let mut rounds = 0;
@@ -462,12 +462,12 @@ mod tests {
             assert!(shards.len() <= SHARDS_MAX);
             rounds += 1;
             let digests = shards.iter().map(|shard| shard.get()).collect();
-            if comparison.note(shards, Digests::from([(ReplicaId::new(1), digests)])) {
+            if comparison.record(shards, Digests::from([(ReplicaId::new(1), digests)])) {
                 break;
             }
         }
         assert_eq!(rounds, 3);
-        let seen: BTreeSet<u64> = comparison.answers[&ReplicaId::new(1)].iter().copied().collect();
+        let seen: BTreeSet<u64> = comparison.digests_by_replica[&ReplicaId::new(1)].iter().copied().collect();
         assert_eq!(seen.len(), 40);
     }
 }

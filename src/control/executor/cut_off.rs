@@ -12,23 +12,23 @@ use futures_util::future::join_all;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use super::PING;
+use super::PING_TIMEOUT;
 use crate::control::Control;
-use crate::control::meta::QUORUM_AGE;
+use crate::control::meta::QUORUM_TIMEOUT;
 use crate::model::{GroupId, NodeId};
 use crate::raft::transport::{PeerMethod, Peers};
 use crate::wire::internal as pb;
 
 /// Interval between partition checks.
-const LOOK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A node with no contact with the catalog leader for this long is considered partitioned.
-const SILENCE: Duration = Duration::from_secs(10);
+const PARTITION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node may receive leadership only if it has had contact with the catalog leader within this time.
-const HEARS: Duration = Duration::from_secs(3);
+const RECENT_CONTACT_LIMIT: Duration = Duration::from_secs(3);
 
 /// Checks for a partition periodically and transfers leadership if there is one. Runs until cancelled.
-pub async fn hand_over_when_cut_off(control: Arc<Control>, token: CancellationToken) {
-    while token.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+pub async fn watch_for_partition(control: Arc<Control>, token: CancellationToken) {
+    while token.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         if let Some(peers) = control.peers.as_ref().filter(|_| control.is_cut_off()) {
             token.run_until_cancelled(control.hand_over_to_hearing(peers)).await;
         }
@@ -37,26 +37,26 @@ pub async fn hand_over_when_cut_off(control: Arc<Control>, token: CancellationTo
 
 impl Control {
     /// Returns true if this node has had no contact with the catalog leader for `PARTITION_TIMEOUT`.
-    pub fn is_cut_off(&self) -> bool {
-        self.hears_catalog(SILENCE) == Some(false)
+    pub fn is_partitioned(&self) -> bool {
+        self.has_catalog_contact(PARTITION_TIMEOUT) == Some(false)
     }
 
     /// Returns whether the local catalog replica leads with a quorum or has had contact with the leader in the last
     /// `within`. Returns `None` if the replica is not running or has just started.
-    pub(super) fn hears_catalog(&self, within: Duration) -> Option<bool> {
+    pub(super) fn has_catalog_contact(&self, within: Duration) -> Option<bool> {
         let meta = self.groups.get(GroupId::META)?;
         if meta.leads() {
-            return Some(meta.leads_quorum(QUORUM_AGE));
+            return Some(meta.leads_quorum(QUORUM_TIMEOUT));
         }
         Some(meta.freshness().heard? <= within)
     }
 
-    async fn hand_over_to_hearing(&self, peers: &Peers) {
+    async fn transfer_to_connected_nodes(&self, peers: &Peers) {
         let led: Vec<_> = self
             .groups
             .all()
             .into_iter()
-            .filter(|group| group.leads_quorum(QUORUM_AGE))
+            .filter(|group| group.leads_quorum(QUORUM_TIMEOUT))
             .collect();
         let place = |id| self.view.group(id).into_iter().flat_map(|place| place.replicas);
         let own = self.facts.node;
@@ -75,20 +75,20 @@ impl Control {
         let asked = nodes.into_iter().filter(|node| *node != own).map(|node| {
             let ping = ping.clone();
             async move {
-                let answer = peers.call(node, PeerMethod::NodePing, ping, PING).await.ok()?;
+                let answer = peers.call(node, PeerMethod::NodePing, ping, PING_TIMEOUT).await.ok()?;
                 pb::NodePong::decode(answer).ok()?.hears_catalog.then_some(node)
             }
         });
         // If no node has contact, the catalog has no leader and a transfer would not help.
-        let hearing: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect();
+        let connected: BTreeSet<NodeId> = join_all(asked).await.into_iter().flatten().collect();
         for group in led {
             let (voters, current) = (group.members().voters, group.current());
             let fits = |(replica, node): &(_, NodeId)| {
-                hearing.contains(node) && voters.contains(replica) && current.contains(replica)
+                connected.contains(node) && voters.contains(replica) && current.contains(replica)
             };
             if let Some((replica, node)) = place(group.id).find(fits) {
                 tracing::warn!(group = %group.id, %node, "this node is partitioned from the catalog leader; transferring leadership of the group");
-                self.orders.transfer(group.id, replica);
+                self.orders.queue_transfer(group.id, replica);
             }
         }
     }
@@ -96,7 +96,7 @@ impl Control {
     /// Responds to a node that asks whether this node has contact with the catalog leader.
     pub(super) fn catalog_pong(&self) -> pb::NodePong {
         pb::NodePong {
-            hears_catalog: self.hears_catalog(HEARS) == Some(true),
+            hears_catalog: self.has_catalog_contact(RECENT_CONTACT_LIMIT) == Some(true),
             ..pb::NodePong::default()
         }
     }

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::TRANSFER;
+use super::TRANSFER_TIMEOUT;
 use crate::control::Control;
-use crate::control::meta::QUORUM_AGE;
-use crate::control::view::ShardOnItsWay;
+use crate::control::meta::QUORUM_TIMEOUT;
+use crate::control::view::MovingShard;
 use crate::machine::placement::voters_of;
 use crate::model::{GroupId, ReplicaId};
 use crate::raft::{ChangeError, Group, Members, ProposeError};
@@ -26,33 +26,33 @@ use crate::wire::internal as pb;
 use pb::meta_command::Op;
 
 /// Interval between checks for tasks when no event arrives. Also the delay before a failed task is retried.
-pub(super) const LOOK: Duration = Duration::from_millis(300);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Timeout for one task. A task that times out is derived again.
-const CHANGE: Duration = Duration::from_secs(20);
+const TASK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a blocked voter change or shard move is aborted.
-pub(super) const GIVE_UP: Duration = Duration::from_secs(10);
+pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of queued leadership transfers.
-const ORDERS_MAX: usize = 256;
+const MAX_QUEUED_TRANSFERS: usize = 256;
 
 /// State shared by the tasks of locally led groups.
 #[derive(Default)]
-pub struct Orders {
+pub struct GroupTaskState {
     /// Blocked voter changes (keyed by epoch) and shard moves (keyed by move id), with the times at which each was
     /// first and last found to be blocked. A group never has both at the same time.
-    impossible: Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>,
-    waiting: Mutex<VecDeque<(GroupId, ReplicaId)>>,
-    more: Notify,
+    blocked: Mutex<HashMap<(GroupId, u64), (Instant, Instant)>>,
+    transfers: Mutex<VecDeque<(GroupId, ReplicaId)>>,
+    transfer_queued: Notify,
     /// Serialises catalog voter changes with node removals, because each is validated against state that the other
     /// modifies.
     pub(in crate::control) meta_members: tokio::sync::Mutex<()>,
 }
 
-impl Orders {
+impl GroupTaskState {
     /// Records that an operation is blocked. Returns true if it has been blocked for at least `after`.
-    pub(super) fn is_hopeless(&self, key: (GroupId, u64), after: Duration) -> bool {
-        let mut impossible = self.impossible.lock();
+    pub(super) fn record_blocked(&self, key: (GroupId, u64), after: Duration) -> bool {
+        let mut impossible = self.blocked.lock();
         // Drop the entries of operations that have ended and are no longer checked.
-        impossible.retain(|_, (_, found)| found.elapsed() < GIVE_UP);
+        impossible.retain(|_, (_, found)| found.elapsed() < ABORT_TIMEOUT);
         let now = Instant::now();
         let (since, found) = impossible.entry(key).or_insert((now, now));
         *found = now;
@@ -60,17 +60,17 @@ impl Orders {
     }
 
     /// Clears the blocked state of an operation that has proceeded or was aborted.
-    pub(super) fn possible(&self, key: (GroupId, u64)) {
-        self.impossible.lock().remove(&key);
+    pub(super) fn clear_blocked(&self, key: (GroupId, u64)) {
+        self.blocked.lock().remove(&key);
     }
 
     /// Queues a leadership transfer. If the queue is full, the request is dropped, and the planner repeats it in the
     /// next round.
-    pub(super) fn transfer(&self, group: GroupId, to: ReplicaId) {
-        let mut waiting = self.waiting.lock();
-        if waiting.len() < ORDERS_MAX && !waiting.iter().any(|(id, _)| *id == group) {
+    pub(super) fn queue_transfer(&self, group: GroupId, to: ReplicaId) {
+        let mut waiting = self.transfers.lock();
+        if waiting.len() < MAX_QUEUED_TRANSFERS && !waiting.iter().any(|(id, _)| *id == group) {
             waiting.push_back((group, to));
-            self.more.notify_one();
+            self.transfer_queued.notify_one();
         }
     }
 }
@@ -79,21 +79,21 @@ impl Orders {
 // The size is irrelevant: each group has at most one task at a time.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Duty {
+pub(super) enum GroupTask {
     Report(&'static str, Op),
     AddLearner(ReplicaId),
     RemoveLearner(ReplicaId),
     Change(BTreeSet<ReplicaId>),
-    HandOver(ReplicaId),
-    Seal(ShardOnItsWay),
-    GiveUpMove(ShardOnItsWay, String),
-    Unseal(ShardOnItsWay),
-    Adopt(ShardOnItsWay),
+    TransferLeadership(ReplicaId),
+    Seal(MovingShard),
+    AbortMove(MovingShard, String),
+    Unseal(MovingShard),
+    Adopt(MovingShard),
     Compare,
 }
 
 /// Runs the tasks of locally led groups until cancelled. Groups run concurrently, with one task per group at a time.
-pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
+pub async fn run_group_tasks(control: Arc<Control>, token: CancellationToken) {
     let mut busy: HashSet<GroupId> = HashSet::new();
     let mut work: FuturesUnordered<BoxFuture<'static, GroupId>> = FuturesUnordered::new();
     let mut changes = control.view.watch();
@@ -106,14 +106,14 @@ pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
             if busy.contains(&group.id) {
                 continue;
             }
-            if !group.leads_quorum(QUORUM_AGE) {
+            if !group.leads_quorum(QUORUM_TIMEOUT) {
                 control.stop_comparing(group.id);
                 continue;
             }
             let ordered = orders
                 .iter()
                 .find(|(id, to)| *id == group.id && group.members().voters.contains(to));
-            let duty = ordered.map(|(_, to)| Duty::HandOver(*to));
+            let duty = ordered.map(|(_, to)| GroupTask::TransferLeadership(*to));
             if let Some(duty) = duty.or_else(|| control.duty_of(&group)) {
                 busy.insert(group.id);
                 let control = control.clone();
@@ -127,7 +127,7 @@ pub async fn serve_groups(control: Arc<Control>, token: CancellationToken) {
             // The periodic check covers missed events.
             _ = events.recv() => {}
             () = control.orders.more.notified() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
@@ -159,7 +159,7 @@ fn wanted_voters(record: &pb::GroupRecord, voters: &BTreeSet<ReplicaId>) -> BTre
 ///
 /// An abort is recorded by removing the change's learners. If the change has no learners, it is recorded by a
 /// membership entry that repeats the current members.
-fn is_given_up(
+fn is_aborted(
     record: &pb::GroupRecord,
     change: &pb::ReplicaChange,
     voters: &BTreeSet<ReplicaId>,
@@ -176,26 +176,26 @@ fn is_given_up(
 ///
 /// If the group is still in joint consensus, the leader or call that started the change has ended, and this leader must
 /// complete it.
-fn data_duty(
+fn next_data_task(
     record: &pb::GroupRecord,
     own: ReplicaId,
     members: &Members,
     current: &BTreeSet<ReplicaId>,
-) -> Option<Duty> {
+) -> Option<GroupTask> {
     if !members.committed {
         return None;
     }
     let voters = voters_of(record).map(|replica| ReplicaId::new(replica.replica_id));
     let voters: BTreeSet<ReplicaId> = voters.collect();
     if members.joint {
-        return Some(Duty::Change(wanted_voters(record, &voters)));
+        return Some(GroupTask::Change(wanted_voters(record, &voters)));
     }
     if !record.formed {
         let formed = Op::GroupFormed(pb::GroupFormed {
             group_id: record.group_id,
             membership: Some(membership(members)),
         });
-        return (members.voters == voters).then_some(Duty::Report("reporting a formed group", formed));
+        return (members.voters == voters).then_some(GroupTask::Report("reporting a formed group", formed));
     }
     let Some(change) = &record.change else {
         // Remove learners left behind by an aborted change.
@@ -203,12 +203,12 @@ fn data_duty(
             .learners
             .iter()
             .find(|id| !record.replicas.iter().any(|replica| replica.replica_id == id.get()));
-        return stray.map(|id| Duty::RemoveLearner(*id));
+        return stray.map(|id| GroupTask::RemoveLearner(*id));
     };
     let add = ids(&change.add);
-    if change.ready && is_given_up(record, change, &voters, members) {
+    if change.ready && is_aborted(record, change, &voters, members) {
         if let Some(left) = add.iter().find(|id| members.learners.contains(id)) {
-            return Some(Duty::RemoveLearner(*left));
+            return Some(GroupTask::RemoveLearner(*left));
         }
         let abort = pb::AbortChange {
             group_id: record.group_id,
@@ -216,13 +216,13 @@ fn data_duty(
             membership: Some(membership(members)),
             why: "too few of the new voters are responding".into(),
         };
-        return Some(Duty::Report(
+        return Some(GroupTask::Report(
             "reporting an aborted replica change",
             Op::AbortChange(abort),
         ));
     }
     if let Some(new) = add.iter().find(|id| !members.contains(**id)) {
-        return Some(Duty::AddLearner(*new));
+        return Some(GroupTask::AddLearner(*new));
     }
     if !change.ready {
         let caught_up = record.replicas.iter().find(|replica| {
@@ -235,7 +235,7 @@ fn data_duty(
                 epoch: change.epoch,
                 replica_id: replica.replica_id,
             };
-            Duty::Report("reporting a caught-up replica", Op::ReplicaCaughtUp(report))
+            GroupTask::Report("reporting a caught-up replica", Op::ReplicaCaughtUp(report))
         });
     }
     let wanted = wanted_voters(record, &voters);
@@ -245,7 +245,7 @@ fn data_duty(
             epoch: change.epoch,
             membership: Some(membership(members)),
         };
-        return Some(Duty::Report(
+        return Some(GroupTask::Report(
             "reporting a committed replica change",
             Op::ChangeCommitted(committed),
         ));
@@ -257,34 +257,34 @@ fn data_duty(
             .iter()
             .find(|id| members.voters.contains(id) && current.contains(id));
         if let Some(candidate) = candidate {
-            return Some(Duty::HandOver(*candidate));
+            return Some(GroupTask::TransferLeadership(*candidate));
         }
     }
-    Some(Duty::Change(wanted))
+    Some(GroupTask::Change(wanted))
 }
 
 /// Returns the next task for the catalog leader.
-fn meta_duty(wanted: &pb::MetaMembership, members: &Members, current: &BTreeSet<ReplicaId>) -> Option<Duty> {
+fn next_catalog_task(wanted: &pb::MetaMembership, members: &Members, current: &BTreeSet<ReplicaId>) -> Option<GroupTask> {
     if !members.committed || wanted.voters.is_empty() {
         return None;
     }
     let (voters, learners) = (ids(&wanted.voters), ids(&wanted.learners));
     if members.joint {
-        return Some(Duty::Change(voters));
+        return Some(GroupTask::Change(voters));
     }
-    let lacking = voters.union(&learners).find(|id| !members.contains(**id));
-    if let Some(new) = lacking {
-        return Some(Duty::AddLearner(*new));
+    let missing = voters.union(&learners).find(|id| !members.contains(**id));
+    if let Some(new) = missing {
+        return Some(GroupTask::AddLearner(*new));
     }
     if members.voters != voters {
         let ready = voters.difference(&members.voters).all(|id| current.contains(id));
-        return ready.then_some(Duty::Change(voters));
+        return ready.then_some(GroupTask::Change(voters));
     }
     let stray = members.learners.iter().find(|id| !learners.contains(id));
-    stray.map(|id| Duty::RemoveLearner(*id))
+    stray.map(|id| GroupTask::RemoveLearner(*id))
 }
 
-fn not_proposed(group: GroupId, error: &ProposeError) -> ChangeError {
+fn to_change_error(group: GroupId, error: &ProposeError) -> ChangeError {
     match error {
         ProposeError::NotLeader { leader, .. } => ChangeError::NotLeader { group, leader: *leader },
         ProposeError::Stopped { reason, .. } => ChangeError::Stopped {
@@ -296,31 +296,31 @@ fn not_proposed(group: GroupId, error: &ProposeError) -> ChangeError {
 }
 
 impl Control {
-    pub(super) fn duty_of(&self, group: &Group) -> Option<Duty> {
+    pub(super) fn next_task(&self, group: &Group) -> Option<GroupTask> {
         let (members, current) = (group.members(), group.current());
         if group.id == GroupId::META {
-            return meta_duty(&self.view.cluster()?.meta?, &members, &current);
+            return next_catalog_task(&self.view.cluster()?.meta?, &members, &current);
         }
-        let duty = data_duty(&*self.view.group_record(group.id)?, group.replica, &members, &current);
+        let duty = next_data_task(&*self.view.group_record(group.id)?, group.replica, &members, &current);
         if duty.is_some() {
             return duty;
         }
-        match self.is_to_compare(group, &current) {
-            Some(true) => Some(Duty::Compare),
-            Some(false) => self.move_duty(group).or(Some(Duty::Compare)),
-            None => self.move_duty(group),
+        match self.comparison_due(group, &current) {
+            Some(true) => Some(GroupTask::Compare),
+            Some(false) => self.next_move_task(group).or(Some(GroupTask::Compare)),
+            None => self.next_move_task(group),
         }
     }
 
-    async fn do_duty(&self, group: Group, duty: Duty) -> GroupId {
+    async fn run_task(&self, group: Group, duty: GroupTask) -> GroupId {
         let id = group.id;
         let work = async {
             match &duty {
-                Duty::Report(what, op) => {
+                GroupTask::Report(what, op) => {
                     // A deposed leader's log is also missing the learners, but its successor may have executed the
                     // change. Confirm leadership before reporting an abort.
                     if matches!(op, Op::AbortChange(_))
-                        && (group.read_barrier().await.is_err() || self.duty_of(&group).as_ref() != Some(&duty))
+                        && (group.read_barrier().await.is_err() || self.next_task(&group).as_ref() != Some(&duty))
                     {
                         return Err(ChangeError::NotLeader {
                             group: id,
@@ -329,26 +329,26 @@ impl Control {
                     }
                     if !self.try_propose(what, op.clone()).await {
                         // Back off, so that a rejected proposal is not repeated in a tight loop.
-                        tokio::time::sleep(LOOK).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Ok(())
                 }
-                Duty::AddLearner(replica) => self.take_in(&group, *replica).await,
-                Duty::RemoveLearner(replica) => group.remove_learner(*replica).await.map(drop),
-                Duty::Change(voters) if id == GroupId::META => self.change_meta_voters(&group, voters).await,
-                Duty::Change(voters) => self.change_voters(&group, voters).await,
-                Duty::HandOver(to) => group.transfer_leader(*to, TRANSFER).await,
-                Duty::Seal(on) => self.seal_shard(&group, on).await.map_err(|e| not_proposed(id, &e)),
-                Duty::GiveUpMove(on, why) => {
-                    self.give_move_up(&group, on, why.clone()).await;
+                GroupTask::AddLearner(replica) => self.add_learner(&group, *replica).await,
+                GroupTask::RemoveLearner(replica) => group.remove_learner(*replica).await.map(drop),
+                GroupTask::Change(voters) if id == GroupId::META => self.change_meta_voters(&group, voters).await,
+                GroupTask::Change(voters) => self.change_voters(&group, voters).await,
+                GroupTask::TransferLeadership(to) => group.transfer_leader(*to, TRANSFER_TIMEOUT).await,
+                GroupTask::Seal(on) => self.seal_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
+                GroupTask::AbortMove(on, why) => {
+                    self.request_move_abort(&group, on, why.clone()).await;
                     Ok(())
                 }
-                Duty::Unseal(on) => self.unseal_shard(&group, on).await.map_err(|e| not_proposed(id, &e)),
-                Duty::Adopt(on) => self.adopt_shard(&group, on).await.map_err(|e| not_proposed(id, &e)),
-                Duty::Compare => self.compare(&group).await.map_err(|e| not_proposed(id, &e)),
+                GroupTask::Unseal(on) => self.unseal_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
+                GroupTask::Adopt(on) => self.adopt_shard(&group, on).await.map_err(|e| to_change_error(id, &e)),
+                GroupTask::Compare => self.compare(&group).await.map_err(|e| to_change_error(id, &e)),
             }
         };
-        match tokio::time::timeout(CHANGE, work).await {
+        match tokio::time::timeout(TASK_TIMEOUT, work).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 match error {
@@ -362,9 +362,9 @@ impl Control {
                         tracing::warn!(group = %id, ?duty, %error, "group task failed; retrying");
                     }
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            Err(_) => tracing::warn!(group = %id, ?duty, "group task timed out after {CHANGE:?}; retrying"),
+            Err(_) => tracing::warn!(group = %id, ?duty, "group task timed out after {TASK_TIMEOUT:?}; retrying"),
         }
         id
     }
@@ -419,11 +419,11 @@ mod tests {
     }
 
     #[test]
-    fn a_change_goes_step_by_step_under_any_leader() {
+    fn any_leader_resumes_a_change_step_by_step() {
         let own = ReplicaId::new(1);
         let before = record(&[1, 2, 3], &[4], &[3], false);
         let step = |record: &pb::GroupRecord, members: &Members, current: &[u64]| {
-            data_duty(record, own, members, &set(current))
+            next_data_task(record, own, members, &set(current))
         };
         assert_eq!(
             step(&before, &members(&[1, 2, 3], &[]), &[1, 2]),
@@ -471,10 +471,10 @@ mod tests {
 
     /// The next leader sees the abort in the log and must not execute the change.
     #[test]
-    fn a_change_that_was_given_up_is_reported_and_not_made() {
+    fn aborted_change_is_reported_and_not_executed() {
         let own = ReplicaId::new(1);
-        let abort = |duty: &Option<Duty>| match duty {
-            Some(Duty::Report(_, Op::AbortChange(abort))) => abort.membership.clone(),
+        let abort = |duty: &Option<GroupTask>| match duty {
+            Some(GroupTask::Report(_, Op::AbortChange(abort))) => abort.membership.clone(),
             _ => None,
         };
         let current = set(&[1, 2, 4]);
@@ -507,30 +507,30 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_to_go_hands_over() {
+    fn leader_being_removed_transfers_leadership() {
         let ready = record(&[1, 2, 3], &[4], &[1], true);
-        let duty = data_duty(&ready, ReplicaId::new(1), &members(&[1, 2, 3], &[4]), &set(&[1, 3, 4]));
+        let duty = next_data_task(&ready, ReplicaId::new(1), &members(&[1, 2, 3], &[4]), &set(&[1, 3, 4]));
         assert_eq!(duty, Some(Duty::HandOver(ReplicaId::new(3))));
     }
 
     #[test]
-    fn a_group_is_formed_when_it_has_the_members_it_should() {
+    fn group_is_formed_once_it_has_all_voters() {
         let mut new = record(&[1, 2, 3], &[], &[], false);
         new.formed = false;
         let own = ReplicaId::new(2);
         assert_eq!(data_duty(&new, own, &members(&[1, 2], &[]), &set(&[1, 2])), None);
-        let duty = data_duty(&new, own, &members(&[1, 2, 3], &[]), &set(&[2]));
+        let duty = next_data_task(&new, own, &members(&[1, 2, 3], &[]), &set(&[2]));
         assert!(matches!(duty, Some(Duty::Report(_, Op::GroupFormed(_)))));
     }
 
     #[test]
-    fn the_meta_group_becomes_as_the_catalog_says() {
+    fn catalog_group_converges_to_requested_membership() {
         let wanted = pb::MetaMembership {
             voters: vec![1, 2, 3],
             learners: vec![4],
             epoch: 1,
         };
-        let step = |members: &Members, current: &[u64]| meta_duty(&wanted, members, &set(current));
+        let step = |members: &Members, current: &[u64]| next_catalog_task(&wanted, members, &set(current));
         assert_eq!(
             step(&members(&[1], &[2]), &[1, 2]),
             Some(Duty::AddLearner(ReplicaId::new(3)))

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::control::Control;
-use crate::control::placement::LIVE_FOR_US;
+use crate::control::placement::LIVENESS_TIMEOUT_US;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal as pb;
 
-const LIVE_FOR: Duration = Duration::from_micros(LIVE_FOR_US);
+const LIVENESS_TIMEOUT: Duration = Duration::from_micros(LIVENESS_TIMEOUT_US);
 
 /// State learned from the catalog leader's pings and from the responses to them.
 #[derive(Debug, Default)]
@@ -27,15 +27,15 @@ pub struct Liveness {
 struct Inner {
     seen: HashMap<NodeId, Instant>,
     /// The failed replicas that each node has reported.
-    ended: HashMap<NodeId, Vec<u64>>,
+    failed_replicas: HashMap<NodeId, Vec<u64>>,
     leads_since: Option<Instant>,
 }
 
 impl Liveness {
-    pub(super) fn seen(&self, node: NodeId, ended: &[u64]) {
+    pub(super) fn record_response(&self, node: NodeId, ended: &[u64]) {
         let mut inner = self.inner.lock();
         inner.seen.insert(node, Instant::now());
-        inner.ended.insert(node, ended.to_vec());
+        inner.failed_replicas.insert(node, ended.to_vec());
     }
 
     /// Records the catalog leader's announcement. Replica ids only increase, so a stale leader cannot restore an older
@@ -77,14 +77,14 @@ impl Control {
         let links = peers.links();
         let up = |node: NodeId| links.iter().any(|link| link.node == node && link.up);
         let inner = self.liveness.inner.lock();
-        let new = inner.leads_since.is_none_or(|since| since.elapsed() < LIVE_FOR);
-        let heard = |node: NodeId| inner.seen.get(&node).is_some_and(|at| at.elapsed() <= LIVE_FOR);
+        let new = inner.leads_since.is_none_or(|since| since.elapsed() < LIVENESS_TIMEOUT);
+        let responded = |node: NodeId| inner.seen.get(&node).is_some_and(|at| at.elapsed() <= LIVENESS_TIMEOUT);
         self.view
             .nodes()
             .iter()
             .filter(|node| node.state() != pb::NodeState::Removed)
             .map(|node| NodeId::new(node.node_id))
-            .filter(|node| *node != self.facts.node && !(up(*node) && (new || heard(*node))))
+            .filter(|node| *node != self.facts.node && !(up(*node) && (new || responded(*node))))
             .map(NodeId::get)
             .collect()
     }
@@ -100,13 +100,13 @@ impl Control {
 
     /// Returns the replicas that have failed and may never run again. A group with too many of them receives no new
     /// shards. Call this only on the catalog leader.
-    pub(in crate::control) fn ended_replicas(&self) -> Vec<u64> {
+    pub(in crate::control) fn failed_replica_ids(&self) -> Vec<u64> {
         // Older nodes ignore this field and would compute a different placement.
         if self.view.feature_level() < 2 {
             return Vec::new();
         }
-        let mut ended: BTreeSet<u64> = self.never_run().into_iter().map(ReplicaId::get).collect();
-        ended.extend(self.liveness.inner.lock().ended.values().flatten());
+        let mut ended: BTreeSet<u64> = self.permanently_failed_replicas().into_iter().map(ReplicaId::get).collect();
+        ended.extend(self.liveness.inner.lock().failed_replicas.values().flatten());
         ended.into_iter().collect()
     }
 }

@@ -21,13 +21,13 @@ use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use compare::Comparisons;
-pub(super) use cut_off::hand_over_when_cut_off;
-pub(super) use duties::{Orders, serve_groups};
+pub(super) use cut_off::watch_for_partition;
+pub(super) use duties::{GroupTaskState, run_group_tasks};
 pub(super) use liveness::Liveness;
-pub(super) use pong::Gone;
+pub(super) use pong::AbsentShards;
 
 use super::Control;
-use super::meta::QUORUM_AGE;
+use super::meta::QUORUM_TIMEOUT;
 use super::placement::{Action, GroupReport, MetaReport, NodeReport, Reports, Step, plan};
 use super::view::{ShardPlace, StreamView};
 use crate::machine::MetaOutcome;
@@ -38,34 +38,34 @@ use crate::raft::transport::PeerMethod;
 use crate::wire::{internal as pb, v1};
 
 /// Interval between rounds when nothing changes.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds while shards are being created or deleted on other nodes.
-const SOON: Duration = Duration::from_millis(100);
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for a ping.
-const PING: Duration = Duration::from_millis(1_000);
+const PING_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for a leadership transfer.
-const TRANSFER: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of actions executed in one round.
-const PROPOSALS_MAX: usize = 64;
+const MAX_ACTIONS_PER_ROUND: usize = 64;
 
 /// The catalog leader's observations, collected from ping responses.
-struct Observed {
+struct Observations {
     begun: Instant,
     reports: Reports,
     /// Shards that were reported to exist in the last round.
-    shards_here: std::collections::HashSet<ShardId>,
-    shards_gone: std::collections::HashSet<ShardId>,
+    existing_shards: std::collections::HashSet<ShardId>,
+    deleted_shards: std::collections::HashSet<ShardId>,
     /// Replicas on running nodes whose data is corrupt or missing.
     unrecoverable: std::collections::HashSet<u64>,
 }
 
-impl Observed {
+impl Observations {
     fn new() -> Self {
         Self {
             begun: Instant::now(),
             reports: Reports::default(),
-            shards_here: Default::default(),
-            shards_gone: Default::default(),
+            existing_shards: Default::default(),
+            deleted_shards: Default::default(),
             unrecoverable: Default::default(),
         }
     }
@@ -77,28 +77,28 @@ impl Observed {
 }
 
 /// Runs planning rounds while this node leads the catalog, until cancelled.
-pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
+pub(super) async fn run_planner(control: Arc<Control>, token: CancellationToken) {
     let mut changes = control.view.watch();
-    let mut observed: Option<Observed> = None;
-    let mut looked = Instant::now();
+    let mut observed: Option<Observations> = None;
+    let mut last_round = Instant::now();
     loop {
         changes.borrow_and_update();
         // Discard observations after a process pause. Otherwise every other node would appear to have been unresponsive
         // for the whole pause.
-        if control.clock.stood_still_since(looked) {
+        if control.clock.stood_still_since(last_round) {
             observed = None;
         }
-        looked = Instant::now();
+        last_round = Instant::now();
         let meta = control.groups.get(GroupId::META);
-        let leads = meta.filter(|meta| meta.leads_quorum(QUORUM_AGE));
-        let mut pause = ROUND;
+        let leads = meta.filter(|meta| meta.leads_quorum(QUORUM_TIMEOUT));
+        let mut pause = ROUND_INTERVAL;
         match leads {
             Some(meta) => {
-                let observed = observed.get_or_insert_with(Observed::new);
+                let observed = observed.get_or_insert_with(Observations::new);
                 control.liveness.lead(observed.begun);
                 match token.run_until_cancelled(control.round(&meta, observed)).await {
                     None => return,
-                    Some(waiting) if waiting => pause = SOON,
+                    Some(waiting) if waiting => pause = BUSY_INTERVAL,
                     Some(_) => {}
                 }
             }
@@ -110,7 +110,7 @@ pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
         // Wake early on a catalog change, with a short delay that batches consecutive changes.
         let wait = async {
             tokio::select! {
-                _ = changes.changed() => tokio::time::sleep(SOON.min(pause)).await,
+                _ = changes.changed() => tokio::time::sleep(BUSY_INTERVAL.min(pause)).await,
                 () = tokio::time::sleep(pause) => {}
             }
         };
@@ -123,26 +123,26 @@ pub(super) async fn lead(control: Arc<Control>, token: CancellationToken) {
 impl Control {
     /// Runs one planning round. Returns true if shards are being created or deleted. Their progress does not change the
     /// view, so it must be polled.
-    async fn round(&self, meta: &Group, observed: &mut Observed) -> bool {
+    async fn run_round(&self, meta: &Group, observed: &mut Observations) -> bool {
         let begun = Instant::now();
-        let in_question = self.shards_in_question();
-        self.ping_all(meta, observed, &in_question).await;
-        self.settle_streams(observed).await;
+        let in_question = self.transitional_shards();
+        self.collect_observations(meta, observed, &in_question).await;
+        self.finish_stream_transitions(observed).await;
         let Some(shape) = self.view.shape() else { return false };
         let actions = plan(&shape, &observed.reports, observed.now());
         let unblocked = actions.iter().filter(|action| action.blocked.is_none());
-        for action in unblocked.take(PROPOSALS_MAX) {
+        for action in unblocked.take(MAX_ACTIONS_PER_ROUND) {
             // Stop if leadership may have been lost. The next leader plans from its own observations.
-            if !meta.leads_quorum(QUORUM_AGE) || self.clock.paused_since(begun) {
+            if !meta.leads_quorum(QUORUM_TIMEOUT) || self.clock.paused_since(begun) {
                 break;
             }
-            self.carry_out(meta, action).await;
+            self.execute_action(meta, action).await;
         }
         !in_question.is_empty()
     }
 
     /// Returns the shards of streams that are being created or deleted.
-    fn shards_in_question(&self) -> Vec<pb::ShardPlacement> {
+    fn transitional_shards(&self) -> Vec<pb::ShardPlacement> {
         let streams = self.view.unsettled();
         let unsettled = streams
             .iter()
@@ -195,7 +195,7 @@ impl Control {
             return false;
         };
         let voters: BTreeSet<u64> = voters_of(&record).map(|voter| voter.replica_id).collect();
-        let pongs = self.ping_nodes(&[], PING).await;
+        let pongs = self.ping_nodes(&[], PING_TIMEOUT).await;
         let groups = pongs.into_iter().flat_map(|(_, pong)| pong.groups);
         let led = groups.filter(|pong| pong.group_id == group.get() && pong.leads);
         // After a rescue, the group may depend on voters that the catalog has forgotten.
@@ -208,32 +208,32 @@ impl Control {
         complete.max().is_some_and(|complete| complete * 2 > voters.len())
     }
 
-    async fn ping_all(&self, meta: &Group, observed: &mut Observed, asked: &[pb::ShardPlacement]) {
+    async fn collect_observations(&self, meta: &Group, observed: &mut Observations, asked: &[pb::ShardPlacement]) {
         if self.peers.is_none() {
             return;
         }
-        let pongs = self.ping_nodes(asked, PING).await;
+        let pongs = self.ping_nodes(asked, PING_TIMEOUT).await;
         let now = observed.now();
-        observed.shards_here.clear();
-        observed.shards_gone.clear();
+        observed.existing_shards.clear();
+        observed.deleted_shards.clear();
         observed.unrecoverable.clear();
         observed.reports.groups.clear();
         for (node, pong) in pongs {
-            self.liveness.seen(node, &pong.damaged);
+            self.liveness.record_response(node, &pong.damaged);
             observed.unrecoverable.extend(&pong.unrecoverable);
             observed
-                .shards_here
+                .existing_shards
                 .extend(pong.shards_here.iter().copied().map(ShardId::new));
             observed
-                .shards_gone
+                .deleted_shards
                 .extend(pong.shards_gone.iter().copied().map(ShardId::new));
             let mut report = NodeReport {
                 last_seen: now,
                 bytes: pong.bytes,
                 damaged: pong.damaged.into_iter().map(ReplicaId::new).collect(),
                 stopping: pong.stopping,
-                handed_over: pong.handed_over.into_iter().map(GroupId::new).collect(),
-                without_room: pong.without_room.into_iter().map(GroupId::new).collect(),
+                recently_transferred: pong.handed_over.into_iter().map(GroupId::new).collect(),
+                no_space_for: pong.without_room.into_iter().map(GroupId::new).collect(),
                 full: pong.full,
                 ..NodeReport::default()
             };
@@ -278,17 +278,17 @@ impl Control {
 
     /// Activates streams whose shards all exist, and deletes the records of removed streams whose shards are all
     /// deleted.
-    async fn settle_streams(&self, observed: &Observed) {
+    async fn finish_stream_transitions(&self, observed: &Observations) {
         let begun = Instant::now();
         for stream in self.view.unsettled() {
             // Limit the time between pings, or nodes would appear unreachable. The next round continues.
-            if begun.elapsed() >= ROUND {
+            if begun.elapsed() >= ROUND_INTERVAL {
                 break;
             }
             let all = |set: &std::collections::HashSet<ShardId>| stream.shards.iter().all(|p| set.contains(&p.shard));
             // A group that has permanently lost its quorum cannot delete its shards, so treat them as deleted.
             let is_gone =
-                |p: &ShardPlace| observed.shards_gone.contains(&p.shard) || self.is_lost(p.group, &Default::default());
+                |p: &ShardPlace| observed.deleted_shards.contains(&p.shard) || self.is_lost(p.group, &Default::default());
             // Corrupt data may become readable again, so record these shards for later cleanup.
             let is_left = |p: &&ShardPlace| !is_gone(p);
             let may_leave = self.view.feature_level() >= 2;
@@ -296,7 +296,7 @@ impl Control {
                 let mut left = stream.shards.iter().filter(is_left);
                 left.all(|p| may_leave && self.is_lost(p.group, &observed.unrecoverable))
             };
-            if stream.state == v1::StreamState::Creating && all(&observed.shards_here) {
+            if stream.state == v1::StreamState::Creating && all(&observed.existing_shards) {
                 self.activate(&stream).await;
             } else if stream.state == v1::StreamState::Removed && stream.doomed && gone() {
                 let op = pb::meta_command::Op::ForgetStream(pb::ForgetStream {
@@ -339,7 +339,7 @@ impl Control {
         }
     }
 
-    async fn carry_out(&self, meta: &Group, action: &Action) {
+    async fn execute_action(&self, meta: &Group, action: &Action) {
         if let Step::ChangeReplicas { group, add, .. } = &action.step {
             // A node cannot receive a new replica of a group until it has deleted the data of its previous one.
             let record = self.view.group_record(*group);
@@ -381,14 +381,14 @@ impl Control {
         }
         tracing::info!(%action, "transferring leadership");
         if group != GroupId::META {
-            self.order_transfer(group, to).await;
-        } else if let Err(error) = meta.transfer_leader(to, TRANSFER).await {
+            self.request_transfer(group, to).await;
+        } else if let Err(error) = meta.transfer_leader(to, TRANSFER_TIMEOUT).await {
             tracing::warn!(%error, "cannot transfer leadership of the catalog");
         }
     }
 
     /// Sends a transfer request to every node that has a replica of the group. Only the leader acts on it.
-    async fn order_transfer(&self, group: GroupId, to: ReplicaId) {
+    async fn request_transfer(&self, group: GroupId, to: ReplicaId) {
         let (Some(peers), Some(place)) = (&self.peers, self.view.group(group)) else {
             return;
         };
@@ -403,7 +403,7 @@ impl Control {
         let calls = place
             .replicas
             .iter()
-            .map(|(_, node)| peers.call(*node, PeerMethod::NodePing, ping.clone(), PING));
+            .map(|(_, node)| peers.call(*node, PeerMethod::NodePing, ping.clone(), PING_TIMEOUT));
         for answer in join_all(calls).await {
             if let Err(error) = answer {
                 tracing::debug!(%error, "cannot send a leadership transfer request to a node");

@@ -12,10 +12,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use prost::Message;
 
-use super::duties::{Duty, GIVE_UP, LOOK};
+use super::duties::{GroupTask, ABORT_TIMEOUT, POLL_INTERVAL};
 use crate::base::blocking::run_blocking;
 use crate::control::Control;
-use crate::control::view::ShardOnItsWay;
+use crate::control::view::MovingShard;
 use crate::machine::GroupOutcome;
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, Sequence};
 use crate::raft::transport::PeerMethod;
@@ -26,12 +26,12 @@ use pb::group_command::Op as GroupOp;
 use pb::meta_command::Op;
 
 /// Timeouts for a replica to apply its log and to flush its state. Publishes to a sealed shard block during this time.
-const APPLY: Duration = Duration::from_secs(1);
-const FLUSH: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state that every replica must reach at a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ask {
+enum SyncLevel {
     Applied,
     Flushed,
 }
@@ -39,14 +39,14 @@ enum Ask {
 impl Control {
     /// Returns the leader's next task for shards that are moving into or out of its group. Unsealing has priority,
     /// because publishes are blocked until it completes.
-    pub(super) fn move_duty(&self, group: &Group) -> Option<Duty> {
+    pub(super) fn next_move_task(&self, group: &Group) -> Option<GroupTask> {
         let moves = self.view.moves_of(group.id);
-        let leaves = |on: &&ShardOnItsWay| on.moving.from_group == group.id.get();
-        let given_up = |on: &&ShardOnItsWay| leaves(on) && on.moving.step() == MoveStep::GivenUp;
+        let leaves = |on: &&MovingShard| on.moving.from_group == group.id.get();
+        let given_up = |on: &&MovingShard| leaves(on) && on.moving.step() == MoveStep::GivenUp;
         if let Some(on) = moves.iter().find(given_up) {
             // The unseal may need a replica that is waiting for a snapshot, and no snapshot can be sent while any seal
             // is unresolved. Abort the group's other sealed moves first.
-            let mut duty = Duty::Unseal(on.clone());
+            let mut duty = GroupTask::Unseal(on.clone());
             for other in moves.iter().filter(leaves) {
                 let Some(handle) = self.groups.directory().get(other.shard) else {
                     continue;
@@ -57,7 +57,7 @@ impl Control {
                     && handle.target().is_some()
                     && !self.is_in_doubt(other)
                 {
-                    duty = Duty::GiveUpMove(other.clone(), "another move out of the same group was aborted".into());
+                    duty = GroupTask::AbortMove(other.clone(), "another move out of the same group was aborted".into());
                 }
             }
             return Some(duty);
@@ -66,13 +66,13 @@ impl Control {
             let to = GroupId::new(on.moving.to_group);
             match (on.moving.step(), leaves(&&on)) {
                 // The shard rejects writes between seal and adoption, so the target group must be ready first.
-                (MoveStep::Planned, true) if self.can_adopt(to) => Some(Duty::Seal(on)),
+                (MoveStep::Planned, true) if self.can_adopt(to) => Some(GroupTask::Seal(on)),
                 // Replicas cannot be replaced during a shard move, so the target group may never become ready. Abort
                 // after a timeout.
-                (MoveStep::Planned, true) if self.orders.is_hopeless((group.id, on.moving.move_id), GIVE_UP) => {
-                    Some(Duty::GiveUpMove(on, format!("{to} has not formed or has no leader")))
+                (MoveStep::Planned, true) if self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) => {
+                    Some(GroupTask::AbortMove(on, format!("{to} has not formed or has no leader")))
                 }
-                (MoveStep::Sealed, false) => Some(Duty::Adopt(on)),
+                (MoveStep::Sealed, false) => Some(GroupTask::Adopt(on)),
                 (
                     MoveStep::Planned
                     | MoveStep::Sealed
@@ -94,28 +94,28 @@ impl Control {
     }
 
     /// Seals a shard in its source group, if the move is still current and every replica is available.
-    pub(super) async fn seal_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
+    pub(super) async fn seal_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
             return Ok(());
         }
         // Check the replicas before sealing, so that publishes are not blocked by an offline replica. Flushing now also
         // shortens the flush after the seal.
         let here = group.status().last_applied.unwrap_or_default();
-        let steps = [(here, Ask::Applied), (here, Ask::Flushed)];
-        let ready = match self.ask_everywhere(group, &steps).await {
+        let steps = [(here, SyncLevel::Applied), (here, SyncLevel::Flushed)];
+        let ready = match self.sync_all_replicas(group, &steps).await {
             // A diverged replica would fail the adoption and stop.
-            Ok(()) => self.must_be_equal(group, on.shard).await?,
+            Ok(()) => self.check_shard_consistent(group, on.shard).await?,
             Err(why) => Err(why),
         };
         if let Err(why) = ready {
             let handle = self.groups.directory().get(on.shard);
             let sealed = handle.is_some_and(|handle| handle.target().is_some());
             // If a previous leader has already sealed the shard, publishes are blocked, so abort immediately.
-            if sealed || self.orders.is_hopeless((group.id, on.moving.move_id), GIVE_UP) {
-                self.give_move_up(group, on, why).await;
+            if sealed || self.orders.record_blocked((group.id, on.moving.move_id), ABORT_TIMEOUT) {
+                self.request_move_abort(group, on, why).await;
             } else {
                 tracing::info!(shard = %on.shard, group = %group.id, why, "cannot seal the shard yet");
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             return Ok(());
         }
@@ -150,8 +150,8 @@ impl Control {
                     tail: tail.get(),
                     digest,
                 };
-                if let Err(why) = self.ask_everywhere(group, &[(index, Ask::Flushed)]).await {
-                    self.give_move_up(group, on, why).await;
+                if let Err(why) = self.sync_all_replicas(group, &[(index, SyncLevel::Flushed)]).await {
+                    self.request_move_abort(group, on, why).await;
                     return Ok(());
                 }
                 tracing::info!(shard = %on.shard, group = %group.id, to = on.moving.to_group, %tail, "sealed a shard for a move");
@@ -165,10 +165,10 @@ impl Control {
                     .await;
             }
             // The shard was deleted with its stream.
-            Applied::Command(GroupOutcome::NoShard) => self.abort_move(on, "the shard was removed").await,
+            Applied::Command(GroupOutcome::NoShard) => self.finish_move_abort(on, "the shard was removed").await,
             // The move was already aborted, and a rescue may have rolled that back in the catalog.
             Applied::Command(GroupOutcome::Unsealed) => {
-                self.give_move_up(group, on, "the source group has already aborted the move".into())
+                self.request_move_abort(group, on, "the source group has already aborted the move".into())
                     .await
             }
             other @ (Applied::Done | Applied::Command(_)) => {
@@ -179,10 +179,10 @@ impl Control {
     }
 
     /// Asks the catalog to abort the move, so that the shard stays in its source group.
-    pub(super) async fn give_move_up(&self, group: &Group, on: &ShardOnItsWay, why: String) {
+    pub(super) async fn request_move_abort(&self, group: &Group, on: &MovingShard, why: String) {
         if self.is_in_doubt(on) {
             tracing::info!(shard = %on.shard, why, "a shard move from before the rescue is blocked: remove the lost nodes");
-            return tokio::time::sleep(LOOK).await;
+            return tokio::time::sleep(POLL_INTERVAL).await;
         }
         tracing::warn!(shard = %on.shard, group = %group.id, to = on.moving.to_group, why, "aborting the shard move");
         let up = pb::GiveUpShardMove {
@@ -192,14 +192,14 @@ impl Control {
             why,
         };
         match self.try_propose("aborting a shard move", Op::GiveUpShardMove(up)).await {
-            true => self.orders.possible((group.id, on.moving.move_id)),
+            true => self.orders.clear_blocked((group.id, on.moving.move_id)),
             // The catalog has no leader or rejected the command.
-            false => tokio::time::sleep(LOOK).await,
+            false => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 
     /// Unseals a shard after the catalog has aborted its move.
-    pub(super) async fn unseal_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
+    pub(super) async fn unseal_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         let unseal = pb::UnsealShard {
             shard_id: on.shard.get(),
             move_id: on.moving.move_id,
@@ -209,7 +209,7 @@ impl Control {
             .await?;
         match applied {
             Applied::Command(GroupOutcome::Unsealed | GroupOutcome::NoShard) => {
-                self.abort_move(on, "the source group has unsealed the shard").await;
+                self.finish_move_abort(on, "the source group has unsealed the shard").await;
             }
             other @ (Applied::Done | Applied::Command(_)) => {
                 tracing::error!(shard = %on.shard, group = %group.id, ?other, "cannot unseal the shard")
@@ -218,7 +218,7 @@ impl Control {
         Ok(())
     }
 
-    async fn abort_move(&self, on: &ShardOnItsWay, why: &str) {
+    async fn finish_move_abort(&self, on: &MovingShard, why: &str) {
         let abort = pb::AbortShardMove {
             shard_id: on.shard.get(),
             stream_id: on.stream.clone(),
@@ -231,7 +231,7 @@ impl Control {
 
     /// Waits until every replica of the group has completed `steps` in order. Skips replicas on removed nodes, which
     /// never run again.
-    async fn ask_everywhere(&self, group: &Group, steps: &[(LogIndex, Ask)]) -> Result<(), String> {
+    async fn sync_all_replicas(&self, group: &Group, steps: &[(LogIndex, SyncLevel)]) -> Result<(), String> {
         let record = self.view.group_record(group.id).ok_or("the group no longer exists")?;
         let comes_back = |replica: &&pb::ReplicaRecord| {
             let node = self.view.node(NodeId::new(replica.node_id));
@@ -243,10 +243,10 @@ impl Control {
                     group_id: group.id.get(),
                     replica_id: replica.replica_id,
                     index: index.get(),
-                    only_applied: *ask == Ask::Applied,
+                    only_applied: *ask == SyncLevel::Applied,
                 };
                 let node = NodeId::new(replica.node_id);
-                match self.order_flush(node, order).await {
+                match self.request_flush(node, order).await {
                     true => Ok(()),
                     false => Err(format!(
                         "{node} has not confirmed that its replica of {} is up to date",
@@ -259,7 +259,7 @@ impl Control {
         Ok(())
     }
 
-    async fn order_flush(&self, node: NodeId, order: pb::FlushOrder) -> bool {
+    async fn request_flush(&self, node: NodeId, order: pb::FlushOrder) -> bool {
         let Some(peers) = self.peers.as_ref().filter(|_| node != self.facts.node) else {
             return self.flush(&order).await;
         };
@@ -268,7 +268,7 @@ impl Control {
             ..pb::NodePing::default()
         };
         let answer = peers
-            .call(node, PeerMethod::NodePing, ping.encode_to_vec().into(), FLUSH)
+            .call(node, PeerMethod::NodePing, ping.encode_to_vec().into(), FLUSH_TIMEOUT)
             .await;
         let pong = answer.ok().and_then(|raw| pb::NodePong::decode(raw).ok());
         pong.is_some_and(|pong| pong.flushed)
@@ -282,7 +282,7 @@ impl Control {
         let Some(group) = self.groups.get(id).filter(|group| group.replica == replica) else {
             return false;
         };
-        if !group.wait_applied(index, APPLY).await {
+        if !group.wait_applied(index, APPLY_TIMEOUT).await {
             return false;
         }
         if order.only_applied {
@@ -300,7 +300,7 @@ impl Control {
 
     /// Adopts a sealed shard in its target group. A barrier confirms the move first, so that a leader with a stale view
     /// cannot adopt a shard that has since moved again.
-    pub(super) async fn adopt_shard(&self, group: &Group, on: &ShardOnItsWay) -> Result<(), ProposeError> {
+    pub(super) async fn adopt_shard(&self, group: &Group, on: &MovingShard) -> Result<(), ProposeError> {
         if self.barrier().await.is_err() || !self.view.moves_of(group.id).contains(on) {
             return Ok(());
         }

@@ -8,26 +8,26 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::control::Control;
-use crate::control::meta::QUORUM_AGE;
+use crate::control::meta::QUORUM_TIMEOUT;
 use crate::machine::placement::{may_have_changed, voters_after};
 use crate::model::{GroupId, NodeId, ReplicaId, ShardId, Term};
 use crate::wire::{internal as pb, v1};
 
 /// Time during which leader balancing does not revert a requested leadership transfer.
-const ORDER_HOLDS: Duration = Duration::from_secs(600);
+const REQUESTED_TRANSFER_HOLD_TIME: Duration = Duration::from_secs(600);
 /// Maximum time a ping response waits for a shard to be deleted.
-const REMOVAL: Duration = Duration::from_millis(500);
+const SHARD_DELETE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of shards deleted per ping.
-const REMOVALS: usize = 1_024;
+const MAX_DELETES_PER_PING: usize = 1_024;
 
 /// Shards of removed streams that are confirmed to be permanently absent from this node, with the Raft term of the
 /// confirmation. A confirmation is valid only in its term, because another leader may have started to create the shard.
 #[derive(Default)]
-pub struct Gone(Mutex<HashMap<ShardId, Term>>);
+pub struct AbsentShards(Mutex<HashMap<ShardId, Term>>);
 
 impl Control {
     /// Responds to a ping and starts the leadership transfers that it requests.
-    pub(in crate::control) async fn pong(&self, ping: &pb::NodePing) -> pb::NodePong {
+    pub(in crate::control) async fn handle_ping(&self, ping: &pb::NodePing) -> pb::NodePong {
         if let Some(order) = &ping.flush {
             return pb::NodePong {
                 flushed: self.flush(order).await,
@@ -45,7 +45,7 @@ impl Control {
         }
         if let Some(call) = &ping.compare {
             return pb::NodePong {
-                compared: self.compared(call).await,
+                compared: self.handle_compare_step(call).await,
                 ..pb::NodePong::default()
             };
         }
@@ -53,13 +53,13 @@ impl Control {
             self.liveness.set_own_meta(ping.meta_replica_id, &ping.meta_voters);
         }
         for order in &ping.orders {
-            self.obey(order);
+            self.accept_transfer_request(order);
         }
         if !ping.orders.is_empty() {
             return pb::NodePong::default();
         }
         let mut pong = pb::NodePong {
-            damaged: self.never_run().into_iter().map(ReplicaId::get).collect(),
+            damaged: self.permanently_failed_replicas().into_iter().map(ReplicaId::get).collect(),
             unrecoverable: self.unrecoverable().into_iter().map(ReplicaId::get).collect(),
             stopping: self.is_stopping() || self.peers.as_ref().is_some_and(|peers| peers.is_isolated()),
             ..pb::NodePong::default()
@@ -73,11 +73,11 @@ impl Control {
         let directory = self.groups.directory();
         pong.bytes = directory.all().iter().map(|shard| shard.positions().bytes).sum();
         for group in self.groups.all() {
-            if group.was_ordered(ORDER_HOLDS) {
+            if group.was_ordered(REQUESTED_TRANSFER_HOLD_TIME) {
                 pong.handed_over.push(group.id.get());
             }
             let report = group.report();
-            let leads = group.leads_quorum(QUORUM_AGE);
+            let leads = group.leads_quorum(QUORUM_TIMEOUT);
             pong.groups.push(pb::GroupPong {
                 group_id: group.id.get(),
                 replica_id: group.replica.get(),
@@ -96,7 +96,7 @@ impl Control {
         // Use a read barrier, because a new leader may not have applied all committed entries yet.
         let groups: BTreeSet<GroupId> = ping.shards.iter().map(|place| GroupId::new(place.group_id)).collect();
         let led = groups.into_iter().filter_map(|id| self.groups.get(id));
-        let led = led.filter(|group| group.leads_quorum(QUORUM_AGE));
+        let led = led.filter(|group| group.leads_quorum(QUORUM_TIMEOUT));
         // Run the barriers concurrently. In sequence they could exceed the ping timeout.
         let sure = join_all(led.map(async |group| group.read_barrier().await.is_ok().then_some(group.id)));
         let sure: BTreeSet<GroupId> = sure.await.into_iter().flatten().collect();
@@ -113,8 +113,8 @@ impl Control {
             }
         }
         // The next ping handles the rest.
-        missing.truncate(REMOVALS);
-        let gone = join_all(missing.into_iter().map(|place| self.is_gone(place))).await;
+        missing.truncate(MAX_DELETES_PER_PING);
+        let gone = join_all(missing.into_iter().map(|place| self.confirm_absent(place))).await;
         pong.shards_gone.extend(gone.into_iter().flatten());
         pong
     }
@@ -123,7 +123,7 @@ impl Control {
     ///
     /// The stream may have been removed while the shard was being created, so an uncommitted create entry may still be
     /// in the log. Committing a remove entry after it resolves that.
-    async fn is_gone(&self, place: &pb::ShardPlacement) -> Option<u64> {
+    async fn confirm_absent(&self, place: &pb::ShardPlacement) -> Option<u64> {
         let shard = ShardId::new(place.shard_id);
         let stream = self.view.stream_of(shard);
         // Once the stream is doomed, it cannot be restored and this node no longer creates its shards.
@@ -137,7 +137,7 @@ impl Control {
             shard_id: place.shard_id,
         };
         let removed = self.propose_shard(&group, pb::group_command::Op::RemoveShard(remove));
-        let removed = tokio::time::timeout(REMOVAL, removed).await.ok()?;
+        let removed = tokio::time::timeout(SHARD_DELETE_TIMEOUT, removed).await.ok()?;
         removed.ok()?;
         let mut gone = self.gone.0.lock();
         gone.retain(|shard, _| self.view.stream_of(*shard).is_some());
@@ -146,9 +146,9 @@ impl Control {
     }
 
     /// Returns the replicas that the catalog assigns to this node but that can never run here.
-    pub(in crate::control) fn never_run(&self) -> Vec<ReplicaId> {
+    pub(in crate::control) fn permanently_failed_replicas(&self) -> Vec<ReplicaId> {
         let own = self.facts.node;
-        let mut found = self.placed_here(|group, replica| self.groups.never_runs(group, replica));
+        let mut found = self.local_replicas_where(|group, replica| self.groups.never_runs(group, replica));
         // A replaced catalog replica keeps running until it is notified.
         let meta = self.view.node(own).map(|node| ReplicaId::new(node.meta_replica_id));
         let is_over =
@@ -160,7 +160,7 @@ impl Control {
     /// Returns the local replicas that can never contribute to a quorum again, because a restart cannot repair them or
     /// they are stranded.
     fn unrecoverable(&self) -> Vec<ReplicaId> {
-        self.placed_here(|group, replica| self.groups.is_unrecoverable(group, replica) || self.is_stranded(group))
+        self.local_replicas_where(|group, replica| self.groups.is_unrecoverable(group, replica) || self.is_stranded(group))
     }
 
     /// Returns true if the local replica's log contains a voter change whose new voters were removed with their nodes.
@@ -180,7 +180,7 @@ impl Control {
         gone.count() * 2 >= after.len() && replica.voter_sets().contains(&after)
     }
 
-    fn placed_here(&self, is: impl Fn(GroupId, ReplicaId) -> bool) -> Vec<ReplicaId> {
+    fn local_replicas_where(&self, is: impl Fn(GroupId, ReplicaId) -> bool) -> Vec<ReplicaId> {
         let own = self.facts.node;
         let mut found = Vec::new();
         for place in self.view.groups() {
@@ -193,13 +193,13 @@ impl Control {
 
     /// Queues a requested leadership transfer if this node leads the group. The planner repeats the request if it
     /// fails.
-    fn obey(&self, order: &pb::LeaderOrder) {
+    fn accept_transfer_request(&self, order: &pb::LeaderOrder) {
         let Some(group) = self.groups.get(GroupId::new(order.group_id)) else {
             return;
         };
         if !group.status().is_leader {
             return;
         }
-        self.orders.transfer(group.id, ReplicaId::new(order.transfer_to));
+        self.orders.queue_transfer(group.id, ReplicaId::new(order.transfer_to));
     }
 }

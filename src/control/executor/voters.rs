@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::duties::{Duty, GIVE_UP, LOOK, ids};
+use super::duties::{GroupTask, ABORT_TIMEOUT, POLL_INTERVAL, ids};
 use crate::control::Control;
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::raft::{ChangeError, Group};
@@ -14,18 +14,18 @@ use crate::wire::internal as pb;
 
 /// Time after which a blocked change that only removes replicas is aborted. It is short because no data was copied, and
 /// the planner soon retries with the replicas that are available.
-const GIVE_UP_REMOVAL: Duration = Duration::from_secs(3);
+const REMOVAL_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the new voters to respond.
-const ANSWER: Duration = Duration::from_millis(800);
+const VOTER_RESPONSE_TIMEOUT: Duration = Duration::from_millis(800);
 
 impl Control {
     /// Adds a learner after a barrier confirms that the catalog still requests it. With a stale view, the leader could
     /// add a replica whose change was aborted and whose data is being deleted.
-    pub(super) async fn take_in(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
-        let is_old = group.id != GroupId::META
-            && (self.barrier().await.is_err() || self.duty_of(group) != Some(Duty::AddLearner(replica)));
-        if is_old {
-            tokio::time::sleep(LOOK).await;
+    pub(super) async fn add_learner(&self, group: &Group, replica: ReplicaId) -> Result<(), ChangeError> {
+        let is_stale = group.id != GroupId::META
+            && (self.barrier().await.is_err() || self.next_task(group) != Some(GroupTask::AddLearner(replica)));
+        if is_stale {
+            tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
         group.add_learner(replica).await.map(drop)
@@ -37,12 +37,12 @@ impl Control {
     /// permanently lose its quorum. A change that stays blocked is aborted, which is recorded in the group's log and
     /// then reported to the catalog.
     pub(super) async fn change_voters(&self, group: &Group, voters: &BTreeSet<ReplicaId>) -> Result<(), ChangeError> {
-        let wanted = || self.duty_of(group) == Some(Duty::Change(voters.clone()));
+        let wanted = || self.next_task(group) == Some(GroupTask::Change(voters.clone()));
         if self.barrier().await.is_err() || !wanted() {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        let answered = group.is_answered_by(voters, ANSWER).await;
+        let responded = group.is_answered_by(voters, VOTER_RESPONSE_TIMEOUT).await;
         let Some(record) = self.view.group_record(group.id).filter(|_| wanted()) else {
             return Ok(());
         };
@@ -58,10 +58,10 @@ impl Control {
         let removed: BTreeSet<ReplicaId> = removed.map(|replica| ReplicaId::new(replica.replica_id)).collect();
         let reached = voters.intersection(&current).filter(|id| !removed.contains(id)).count();
         let adds_removed = voters.difference(&members.voters).any(|id| removed.contains(id));
-        let answered = answered && (members.joint || !adds_removed);
-        if answered && voters.difference(&members.voters).all(has_all) && (members.joint || reached * 2 > voters.len())
+        let responded = responded && (members.joint || !adds_removed);
+        if responded && voters.difference(&members.voters).all(has_all) && (members.joint || reached * 2 > voters.len())
         {
-            self.orders.possible(key);
+            self.orders.clear_blocked(key);
             return group
                 .change_membership_from(members.index, voters.clone())
                 .await
@@ -69,14 +69,14 @@ impl Control {
         }
         let change = record.change.as_ref().filter(|_| !members.joint);
         let timeout = match change {
-            Some(change) if change.add.is_empty() => GIVE_UP_REMOVAL,
-            Some(_) | None => GIVE_UP,
+            Some(change) if change.add.is_empty() => REMOVAL_ABORT_TIMEOUT,
+            Some(_) | None => ABORT_TIMEOUT,
         };
-        if !self.orders.is_hopeless(key, timeout) {
-            tokio::time::sleep(LOOK).await;
+        if !self.orders.record_blocked(key, timeout) {
+            tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
-        self.orders.possible(key);
+        self.orders.clear_blocked(key);
         let Some(change) = change else { return Ok(()) };
         tracing::info!(group = %group.id, why = change.why, "aborting the replica change: too few of the new voters are responding");
         if change.add.is_empty() {
@@ -96,13 +96,13 @@ impl Control {
         voters: &BTreeSet<ReplicaId>,
     ) -> Result<(), ChangeError> {
         // A newly elected leader may not have applied all committed entries yet.
-        if self.barrier().await.is_err() || !group.is_answered_by(voters, ANSWER).await {
-            tokio::time::sleep(LOOK).await;
+        if self.barrier().await.is_err() || !group.is_answered_by(voters, VOTER_RESPONSE_TIMEOUT).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
             return Ok(());
         }
         let _no_removal = self.orders.meta_members.lock().await;
         let known = group.members().index;
-        if self.duty_of(group) != Some(Duty::Change(voters.clone())) {
+        if self.next_task(group) != Some(GroupTask::Change(voters.clone())) {
             return Ok(());
         }
         group.change_membership_from(known, voters.clone()).await?;

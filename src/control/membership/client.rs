@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::proof::{self, Role, Transcript};
 use super::server::hex;
-use super::{PROTOCOL, STEP_MAX};
+use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::base::error_chain;
 use crate::model::{NodeId, ReplicaId};
 use crate::raft::transport::Dial;
@@ -24,22 +24,22 @@ use crate::wire::internal as pb;
 use pb::join_frame::Step;
 use pb::joining_client::JoiningClient;
 
-const CONNECT_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial delay between rounds over all addresses. It doubles after each round.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay between rounds.
-const PAUSE_MAX: Duration = Duration::from_secs(3);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// Maximum delay while other nodes are also looking for a cluster, which means that one is about to be founded.
-const PAUSE_TOGETHER: Duration = Duration::from_millis(500);
+const MAX_BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Error text for a join address that turns out to be a client listener.
-const NOT_FOR_PEERS: &str =
+const CLIENT_PORT_HINT: &str =
     "that is a client address: --join takes a node's peer address (--peer-listen), port 7412 by default";
 /// Substrings of errors that occur before a connection is established.
-const UNREACHED: &[&str] = &["refused", "unreachable", "No route", "timed out", "elapsed", "lookup"];
+const CONNECT_ERROR_MARKERS: &[&str] = &["refused", "unreachable", "No route", "timed out", "elapsed", "lookup"];
 
 /// The identity that a joining node presents.
 #[derive(Debug, Clone)]
-pub struct JoinFacts {
+pub struct JoinIdentity {
     pub cluster_name: String,
     /// The cluster that the node previously belonged to. If set, the node joins no other cluster.
     pub cluster_id: Option<String>,
@@ -75,7 +75,7 @@ pub struct Joining {
     pub token: Vec<u8>,
     /// Custom connector, for example for TLS. `None` uses plain TCP.
     pub dial: Option<Arc<dyn Dial>>,
-    pub facts: JoinFacts,
+    pub facts: JoinIdentity,
 }
 
 /// One endpoint to contact: a `--join` address, or one of the IP addresses that it resolves to.
@@ -95,7 +95,7 @@ impl fmt::Display for JoinAddress {
 }
 
 /// Resolves an address to all of its endpoints, because each may be a different node.
-async fn places(address: &str) -> Vec<JoinAddress> {
+async fn resolve(address: &str) -> Vec<JoinAddress> {
     // Ignore resolution errors here. They are reported when the connection fails.
     let found = tokio::net::lookup_host(address).await;
     let mut all: Vec<SocketAddr> = found.into_iter().flatten().collect();
@@ -115,27 +115,27 @@ async fn places(address: &str) -> Vec<JoinAddress> {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum ProbeResult {
     /// The address is unreachable, or its response is not authenticated.
-    Nothing,
+    NoResponse,
     /// A cluster member that cannot admit this node at the moment.
     Member,
     /// A node that is not in a cluster yet.
-    Outside(pb::JoinStanding),
+    Unjoined(pb::JoinStanding),
 }
 
 /// A failed join attempt at one address.
-enum Trouble {
+enum AttemptError {
     /// The rejection is permanent.
-    Refused(String),
+    Rejected(String),
     /// A later attempt may succeed.
-    Passing(ProbeResult, String),
+    Transient(ProbeResult, String),
 }
 
-fn passing(what: impl Into<String>) -> Trouble {
-    Trouble::Passing(ProbeResult::Nothing, what.into())
+fn transient(what: impl Into<String>) -> AttemptError {
+    AttemptError::Transient(ProbeResult::NoResponse, what.into())
 }
 
 /// A connection to a peer that has proved that it holds the token.
-struct Greeted {
+struct Handshake {
     hello: pb::JoinHello,
     challenge: pb::JoinChallenge,
     standing: pb::JoinStanding,
@@ -147,7 +147,7 @@ struct Greeted {
 pub(super) enum Round {
     Joined(Joined),
     /// No address admitted this node. Contains the result from each one.
-    Answers(Vec<(JoinAddress, ProbeResult)>),
+    NotJoined(Vec<(JoinAddress, ProbeResult)>),
 }
 
 /// Retry state for contacting all join addresses in rounds.
@@ -168,7 +168,7 @@ impl<'a> Rounds<'a> {
             joining,
             stop,
             may_found,
-            pause: PAUSE_MIN,
+            pause: MIN_RETRY_DELAY,
             logged: HashMap::new(),
             last: String::new(),
         }
@@ -181,34 +181,34 @@ impl<'a> Rounds<'a> {
     }
 
     /// Tries each address in turn until one admits this node or rejects it permanently.
-    pub async fn ask(&mut self) -> Result<Round, JoinError> {
+    pub async fn run_round(&mut self) -> Result<Round, JoinError> {
         let joining = self.joining;
         let mut all = Vec::with_capacity(joining.addresses.len());
         for address in &joining.addresses {
-            let Some(places) = self.stop.run_until_cancelled(places(address)).await else {
+            let Some(places) = self.stop.run_until_cancelled(resolve(address)).await else {
                 return Err(self.stopped());
             };
             let mut answers = Vec::with_capacity(places.len());
             for place in places {
-                match self.ask_at(&place).await? {
+                match self.try_address(&place).await? {
                     Ok(joined) => return Ok(Round::Joined(joined)),
                     Err(answer) => answers.push((place, answer)),
                 }
             }
-            all.append(&mut of_one_name(answers));
+            all.append(&mut merge_endpoints(answers));
         }
-        Ok(Round::Answers(all))
+        Ok(Round::NotJoined(all))
     }
 
-    async fn ask_at(&mut self, place: &JoinAddress) -> Result<Result<Joined, ProbeResult>, JoinError> {
-        let (answer, text) = match self.stop.run_until_cancelled(self.joining.ask(place)).await {
+    async fn try_address(&mut self, place: &JoinAddress) -> Result<Result<Joined, ProbeResult>, JoinError> {
+        let (answer, text) = match self.stop.run_until_cancelled(self.joining.attempt(place)).await {
             None => return Err(self.stopped()),
             Some(Ok(joined)) => return Ok(Ok(joined)),
-            Some(Err(Trouble::Refused(text))) => {
+            Some(Err(AttemptError::Rejected(text))) => {
                 let address = place.to_string();
                 return Err(JoinError::Refused { address, text });
             }
-            Some(Err(Trouble::Passing(answer, text))) => (answer, text),
+            Some(Err(AttemptError::Transient(answer, text))) => (answer, text),
         };
         let (place, text) = (place.to_string(), format!("{place}: {text}"));
         let trouble = !self.may_found || !matches!(answer, ProbeResult::Outside(_));
@@ -225,28 +225,28 @@ impl<'a> Rounds<'a> {
         let others = answers
             .iter()
             .any(|(_, answer)| matches!(answer, ProbeResult::Outside(_)));
-        let pause = self.pause.min(if others { PAUSE_TOGETHER } else { PAUSE_MAX });
+        let pause = self.pause.min(if others { MAX_BOOTSTRAP_RETRY_DELAY } else { MAX_RETRY_DELAY });
         if self.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
             return Err(self.stopped());
         }
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.pause = (self.pause * 2).min(MAX_RETRY_DELAY);
         Ok(())
     }
 }
 
 /// Drops the unresponsive endpoints of a host name if another endpoint responded and they appear to be the same node.
 /// That is the case if the node advertises this host name, or if the name has exactly one IPv4 and one IPv6 address.
-fn of_one_name(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
+fn merge_endpoints(mut answers: Vec<(JoinAddress, ProbeResult)>) -> Vec<(JoinAddress, ProbeResult)> {
     let is_own_name = |(place, answer): &(JoinAddress, ProbeResult)| match answer {
-        ProbeResult::Outside(standing) => standing.address.eq_ignore_ascii_case(&place.address),
-        ProbeResult::Nothing | ProbeResult::Member => false,
+        ProbeResult::Unjoined(standing) => standing.address.eq_ignore_ascii_case(&place.address),
+        ProbeResult::NoResponse | ProbeResult::Member => false,
     };
     let fours = answers
         .iter()
         .filter(|(place, _)| place.at.is_some_and(|at| at.is_ipv4()))
         .count();
     let is_one_of_each = answers.len() == 2 && fours == 1;
-    let answered = |(_, answer): &(JoinAddress, ProbeResult)| *answer != ProbeResult::Nothing;
+    let answered = |(_, answer): &(JoinAddress, ProbeResult)| *answer != ProbeResult::NoResponse;
     if answers.iter().any(is_own_name) || (is_one_of_each && answers.iter().any(answered)) {
         answers.retain(answered);
     }
@@ -258,30 +258,30 @@ impl Joining {
     pub async fn run(&self, stop: &CancellationToken) -> Result<Joined, JoinError> {
         let mut rounds = Rounds::new(self, stop, false);
         loop {
-            match rounds.ask().await? {
+            match rounds.run_round().await? {
                 Round::Joined(joined) => return Ok(joined),
-                Round::Answers(answers) => rounds.pause(&answers).await?,
+                Round::NotJoined(answers) => rounds.pause(&answers).await?,
             }
         }
     }
 
     /// Returns the id of the node at `address`, if it responds and belongs to this cluster.
-    pub async fn who(&self, address: &str) -> Option<NodeId> {
+    pub async fn identify(&self, address: &str) -> Option<NodeId> {
         let place = JoinAddress {
             address: address.to_owned(),
             at: None,
         };
-        let Greeted {
+        let Handshake {
             challenge, standing, ..
-        } = self.greet(&place).await.ok()?;
+        } = self.handshake(&place).await.ok()?;
         let ours = self.facts.cluster_id.as_ref() == Some(&challenge.cluster_id);
         (ours && standing.node_id != 0).then(|| NodeId::new(standing.node_id))
     }
 
     /// Appends the likely cause to a connection error.
-    fn hinted(&self, text: String) -> String {
+    fn with_hint(&self, text: String) -> String {
         // TLS errors already name their cause.
-        if self.dial.is_some() || UNREACHED.iter().any(|word| text.contains(word)) {
+        if self.dial.is_some() || CONNECT_ERROR_MARKERS.iter().any(|word| text.contains(word)) {
             return text;
         }
         format!(
@@ -290,14 +290,14 @@ impl Joining {
         )
     }
 
-    async fn connect(&self, place: &JoinAddress) -> Result<Channel, Trouble> {
+    async fn connect(&self, place: &JoinAddress) -> Result<Channel, AttemptError> {
         let called = match (&self.dial, place.at) {
             (None, Some(at)) => at.to_string(),
             (None, None) | (Some(_), _) => place.address.clone(),
         };
         let endpoint = Endpoint::from_shared(format!("http://{called}"))
-            .map_err(|e| Trouble::Refused(format!("invalid address: {e}")))?
-            .connect_timeout(CONNECT_MAX);
+            .map_err(|e| AttemptError::Rejected(format!("invalid address: {e}")))?
+            .connect_timeout(CONNECT_TIMEOUT);
         let connected = match self.dial.clone() {
             None => endpoint.connect().await,
             Some(dial) => {
@@ -312,38 +312,38 @@ impl Joining {
                 endpoint.connect_with_connector(connector).await
             }
         };
-        connected.map_err(|e| passing(self.hinted(error_chain(&e))))
+        connected.map_err(|e| transient(self.with_hint(error_chain(&e))))
     }
 
     /// Connects, sends the hello, and verifies that the peer holds the token.
-    async fn greet(&self, place: &JoinAddress) -> Result<Greeted, Trouble> {
+    async fn handshake(&self, place: &JoinAddress) -> Result<Handshake, AttemptError> {
         let channel = self.connect(place).await?;
         let (frames, outbound) = mpsc::channel(4);
         let hello = pb::JoinHello {
             cluster_name: self.facts.cluster_name.clone(),
             nonce: proof::nonce(),
             store_id: self.facts.store_id.to_be_bytes().to_vec().into(),
-            protocol: PROTOCOL,
+            protocol: PROTOCOL_VERSION,
             standing: true,
         };
-        say(&frames, Step::Hello(hello.clone())).await?;
+        send(&frames, Step::Hello(hello.clone())).await?;
         let outbound = stream::unfold(outbound, |mut outbound: mpsc::Receiver<pb::JoinFrame>| async move {
             let frame = outbound.recv().await?;
             Some((frame, outbound))
         });
         let mut client = JoiningClient::new(channel);
-        let answered = tokio::time::timeout(STEP_MAX, client.join(outbound)).await;
-        let answered = answered.map_err(|_| passing("the request timed out"))?;
+        let answered = tokio::time::timeout(STEP_TIMEOUT, client.join(outbound)).await;
+        let answered = answered.map_err(|_| transient("the request timed out"))?;
         let mut inbound = answered
             .map_err(|status| match status.code() == Code::Unimplemented {
-                true => passing(NOT_FOR_PEERS),
-                false => passing(self.hinted(with_sources(&status))),
+                true => transient(CLIENT_PORT_HINT),
+                false => transient(self.with_hint(with_sources(&status))),
             })?
             .into_inner();
-        let challenge = match next(&mut inbound).await? {
+        let challenge = match receive(&mut inbound).await? {
             Step::Challenge(challenge) => challenge,
             Step::Hello(_) | Step::Request(_) | Step::Answer(_) | Step::Refused(_) => {
-                return Err(passing("it sent an unexpected message in the join protocol"));
+                return Err(transient("it sent an unexpected message in the join protocol"));
             }
         };
         let transcript = Transcript {
@@ -353,7 +353,7 @@ impl Joining {
             accepted: b"",
         };
         if challenge.nonce.len() != proof::NONCE_BYTES
-            || !proof::holds(&self.token, Role::Challenge, transcript, &challenge.proof)
+            || !proof::verify(&self.token, Role::Challenge, transcript, &challenge.proof)
         {
             let text = "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token \
                 with --token-file";
@@ -362,12 +362,12 @@ impl Joining {
                 retry: false,
             };
             // The other side may have closed the connection already.
-            let _ = say(&frames, Step::Refused(theirs)).await;
-            return Err(Trouble::Refused(text.into()));
+            let _ = send(&frames, Step::Refused(theirs)).await;
+            return Err(AttemptError::Rejected(text.into()));
         }
         let standing = pb::JoinStanding::decode(challenge.standing.clone())
-            .map_err(|e| passing(format!("cannot decode its join status: {e}")))?;
-        Ok(Greeted {
+            .map_err(|e| transient(format!("cannot decode its join status: {e}")))?;
+        Ok(Handshake {
             hello,
             challenge,
             standing,
@@ -376,26 +376,26 @@ impl Joining {
         })
     }
 
-    async fn ask(&self, place: &JoinAddress) -> Result<Joined, Trouble> {
-        let greeted = self.greet(place).await?;
+    async fn attempt(&self, place: &JoinAddress) -> Result<Joined, AttemptError> {
+        let greeted = self.handshake(place).await?;
         if greeted.challenge.cluster_id.is_empty() {
             let text = "it is not in a cluster yet; start one node with --bootstrap to found the cluster";
             let answer = match greeted.standing.number {
                 // The peer sent no authenticated join status.
-                0 => ProbeResult::Nothing,
-                _ => ProbeResult::Outside(greeted.standing),
+                0 => ProbeResult::NoResponse,
+                _ => ProbeResult::Unjoined(greeted.standing),
             };
-            return Err(Trouble::Passing(answer, text.into()));
+            return Err(AttemptError::Transient(answer, text.into()));
         }
         self.request(greeted).await.map_err(|trouble| match trouble {
-            Trouble::Passing(_, text) => Trouble::Passing(ProbeResult::Member, text),
-            Trouble::Refused(text) => Trouble::Refused(text),
+            AttemptError::Transient(_, text) => AttemptError::Transient(ProbeResult::Member, text),
+            AttemptError::Rejected(text) => AttemptError::Rejected(text),
         })
     }
 
     /// Asks a member to admit this node.
-    async fn request(&self, greeted: Greeted) -> Result<Joined, Trouble> {
-        let Greeted {
+    async fn request(&self, greeted: Handshake) -> Result<Joined, AttemptError> {
+        let Handshake {
             hello,
             challenge,
             frames,
@@ -408,7 +408,7 @@ impl Joining {
             .as_ref()
             .filter(|known| **known != challenge.cluster_id)
         {
-            return Err(Trouble::Refused(format!(
+            return Err(AttemptError::Rejected(format!(
                 "it belongs to cluster {}, but this node belonged to cluster {known}",
                 challenge.cluster_id
             )));
@@ -429,24 +429,24 @@ impl Joining {
             proof: proof::prove(&self.token, Role::Request, transcript),
             node: node.clone().into(),
         };
-        say(&frames, Step::Request(request)).await?;
-        let answer = match next(&mut inbound).await? {
+        send(&frames, Step::Request(request)).await?;
+        let answer = match receive(&mut inbound).await? {
             Step::Answer(answer) => answer,
             Step::Hello(_) | Step::Challenge(_) | Step::Request(_) | Step::Refused(_) => {
-                return Err(passing("it sent an unexpected message in the join protocol"));
+                return Err(transient("it sent an unexpected message in the join protocol"));
             }
         };
         let transcript = Transcript {
             accepted: &answer.accepted,
             ..transcript
         };
-        if !proof::holds(&self.token, Role::Answer, transcript, &answer.proof) {
-            return Err(passing("its response failed authentication"));
+        if !proof::verify(&self.token, Role::Answer, transcript, &answer.proof) {
+            return Err(transient("its response failed authentication"));
         }
         let accepted = pb::JoinAccepted::decode(answer.accepted.clone())
-            .map_err(|e| passing(format!("cannot decode its response: {e}")))?;
+            .map_err(|e| transient(format!("cannot decode its response: {e}")))?;
         if accepted.cluster_id != challenge.cluster_id || accepted.node_id == 0 || accepted.meta_replica_id == 0 {
-            return Err(passing("its response is incomplete"));
+            return Err(transient("its response is incomplete"));
         }
         let meta = |id: u64| (id != 0).then(|| ReplicaId::new(id));
         Ok(Joined {
@@ -471,22 +471,22 @@ fn with_sources(status: &tonic::Status) -> String {
     }
 }
 
-async fn say(frames: &mpsc::Sender<pb::JoinFrame>, step: Step) -> Result<(), Trouble> {
+async fn send(frames: &mpsc::Sender<pb::JoinFrame>, step: Step) -> Result<(), AttemptError> {
     let sent = frames.send(pb::JoinFrame { step: Some(step) }).await;
-    sent.map_err(|_| passing("the connection was closed"))
+    sent.map_err(|_| transient("the connection was closed"))
 }
 
-async fn next(inbound: &mut tonic::Streaming<pb::JoinFrame>) -> Result<Step, Trouble> {
-    let frame = tokio::time::timeout(STEP_MAX, inbound.message()).await;
-    let frame = frame.map_err(|_| passing("the request timed out"))?;
+async fn receive(inbound: &mut tonic::Streaming<pb::JoinFrame>) -> Result<Step, AttemptError> {
+    let frame = tokio::time::timeout(STEP_TIMEOUT, inbound.message()).await;
+    let frame = frame.map_err(|_| transient("the request timed out"))?;
     match frame
-        .map_err(|status| passing(status.message().to_owned()))?
+        .map_err(|status| transient(status.message().to_owned()))?
         .and_then(|frame| frame.step)
     {
-        Some(Step::Refused(refused)) if refused.retry => Err(passing(refused.text)),
-        Some(Step::Refused(refused)) => Err(Trouble::Refused(refused.text)),
+        Some(Step::Refused(refused)) if refused.retry => Err(transient(refused.text)),
+        Some(Step::Refused(refused)) => Err(AttemptError::Rejected(refused.text)),
         Some(step) => Ok(step),
-        None => Err(passing("the connection was closed")),
+        None => Err(transient("the connection was closed")),
     }
 }
 
@@ -495,9 +495,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_address_of_a_name_is_asked_unless_it_is_one_nodes() {
+    fn endpoints_are_merged_only_for_the_same_node() {
         let outside = |address: &str| {
-            ProbeResult::Outside(pb::JoinStanding {
+            ProbeResult::Unjoined(pb::JoinStanding {
                 number: 1,
                 address: address.into(),
                 ..pb::JoinStanding::default()
@@ -511,9 +511,9 @@ mod tests {
                 };
                 (place, answer.clone())
             });
-            of_one_name(all.collect()).len()
+            merge_endpoints(all.collect()).len()
         };
-        let silent = ProbeResult::Nothing;
+        let silent = ProbeResult::NoResponse;
         // The second address may be another node that is already in a cluster.
         assert_eq!(
             left(&[("10.0.0.1", outside("pod-1:7412")), ("10.0.0.2", silent.clone())]),

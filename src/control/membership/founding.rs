@@ -17,7 +17,7 @@ use crate::wire::internal as pb;
 
 /// The status that a node presents to others before it has joined a cluster.
 #[derive(Debug)]
-pub struct Seeker {
+pub struct UnjoinedNode {
     /// A random number chosen at each start. If several nodes intend to found the cluster, the lowest number wins.
     number: u64,
     /// This node's advertised peer address.
@@ -25,7 +25,7 @@ pub struct Seeker {
     founds: AtomicBool,
 }
 
-impl Seeker {
+impl UnjoinedNode {
     /// `address` is this node's advertised peer address, as `HOST:PORT`.
     pub fn new(address: &str) -> Arc<Self> {
         Arc::new(Self {
@@ -40,7 +40,7 @@ impl Seeker {
         self.founds.load(Ordering::SeqCst)
     }
 
-    pub(super) fn standing(&self) -> pb::JoinStanding {
+    pub(super) fn status(&self) -> pb::JoinStanding {
         pb::JoinStanding {
             node_id: 0,
             number: self.number,
@@ -56,58 +56,58 @@ enum Verdict {
     /// Found the cluster. No node is in one, and no other node intends to found one.
     Found,
     /// Announce the intent to found the cluster, and run another round.
-    Say,
+    Announce,
     /// Wait, because another node may become the founder or a cluster may already exist.
     Wait,
 }
 
 /// Returns true if the node with this number is at one of the join addresses.
-fn is_named(number: u64, answers: &[ProbeResult]) -> bool {
+fn is_listed(number: u64, answers: &[ProbeResult]) -> bool {
     let is_own = |answer: &ProbeResult| matches!(answer, ProbeResult::Outside(other) if other.number == number);
     answers.iter().any(is_own)
 }
 
 /// Decides the next step. `announced` is true if this node announced its intent before the round began.
-fn judge(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
-    if !is_named(number, answers) {
+fn decide(number: u64, announced: bool, answers: &[ProbeResult]) -> Verdict {
+    if !is_listed(number, answers) {
         return Verdict::Wait;
     }
     let mut rivals = false;
     for answer in answers {
         match answer {
-            ProbeResult::Nothing | ProbeResult::Member => return Verdict::Wait,
-            ProbeResult::Outside(other) if !other.founds || other.number == number => {}
-            ProbeResult::Outside(other) if other.number < number => return Verdict::Wait,
-            ProbeResult::Outside(_) => rivals = true,
+            ProbeResult::NoResponse | ProbeResult::Member => return Verdict::Wait,
+            ProbeResult::Unjoined(other) if !other.founds || other.number == number => {}
+            ProbeResult::Unjoined(other) if other.number < number => return Verdict::Wait,
+            ProbeResult::Unjoined(_) => rivals = true,
         }
     }
     match announced && !rivals {
         true => Verdict::Found,
-        false => Verdict::Say,
+        false => Verdict::Announce,
     }
 }
 
 impl Joining {
     /// Joins a cluster through any of the addresses. Returns `None` if no cluster exists and this node must found it.
     /// Waits for as long as any address is unresponsive.
-    pub async fn run_or_found(&self, seeker: &Seeker, stop: &CancellationToken) -> Result<Option<Joined>, JoinError> {
+    pub async fn run_or_found(&self, seeker: &UnjoinedNode, stop: &CancellationToken) -> Result<Option<Joined>, JoinError> {
         let mut rounds = Rounds::new(self, stop, true);
         let mut logged = String::new();
         loop {
             let announced = seeker.founds();
-            let by_address = match rounds.ask().await? {
+            let by_address = match rounds.run_round().await? {
                 Round::Joined(joined) => return Ok(Some(joined)),
-                Round::Answers(by_address) => by_address,
+                Round::NotJoined(by_address) => by_address,
             };
             let answers: Vec<ProbeResult> = by_address.iter().map(|(_, answer)| answer.clone()).collect();
-            let verdict = judge(seeker.number, announced, &answers);
+            let verdict = decide(seeker.number, announced, &answers);
             match verdict {
                 // Keep announcing the intent until this node responds as a member.
                 Verdict::Found => return Ok(None),
-                Verdict::Say => seeker.founds.store(true, Ordering::SeqCst),
+                Verdict::Announce => seeker.founds.store(true, Ordering::SeqCst),
                 Verdict::Wait => {
                     seeker.founds.store(false, Ordering::SeqCst);
-                    let text = awaited(is_named(seeker.number, &answers), &by_address);
+                    let text = wait_reason(is_listed(seeker.number, &answers), &by_address);
                     if !text.is_empty() && text != logged {
                         tracing::warn!("no cluster has been founded yet: {text}");
                     }
@@ -122,11 +122,11 @@ impl Joining {
 }
 
 /// Describes why this node is waiting. Returns an empty string if a cluster exists but has not admitted the node yet.
-fn awaited(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String {
+fn wait_reason(is_named: bool, answers: &[(JoinAddress, ProbeResult)]) -> String {
     if answers.iter().any(|(_, answer)| *answer == ProbeResult::Member) {
         return String::new();
     }
-    let silent = answers.iter().filter(|(_, answer)| *answer == ProbeResult::Nothing);
+    let silent = answers.iter().filter(|(_, answer)| *answer == ProbeResult::NoResponse);
     let silent: Vec<&JoinAddress> = silent.map(|(place, _)| place).collect();
     match (silent.is_empty(), is_named) {
         (true, true) => "another node is about to found it, and this node will join".into(),
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     fn outside(number: u64, founds: bool) -> ProbeResult {
-        ProbeResult::Outside(pb::JoinStanding {
+        ProbeResult::Unjoined(pb::JoinStanding {
             node_id: 0,
             number,
             founds,
@@ -170,16 +170,16 @@ mod tests {
     }
 
     #[test]
-    fn no_node_founds_a_cluster_before_all_have_answered_that_there_is_none() {
+    fn founding_requires_a_response_from_every_address() {
         let own = 5;
         let (joiner, itself) = (outside(1, false), outside(own, true));
         for (announced, answers, verdict) in [
             (true, vec![joiner.clone()], Verdict::Found),
-            (false, vec![joiner.clone()], Verdict::Say),
+            (false, vec![joiner.clone()], Verdict::Announce),
             (true, vec![joiner.clone(), ProbeResult::Nothing], Verdict::Wait),
             (true, vec![ProbeResult::Member, joiner.clone()], Verdict::Wait),
             (true, vec![outside(4, true), joiner.clone()], Verdict::Wait),
-            (true, vec![joiner.clone(), outside(6, true)], Verdict::Say),
+            (true, vec![joiner.clone(), outside(6, true)], Verdict::Announce),
         ] {
             let all = [answers.clone(), vec![itself.clone()]].concat();
             assert_eq!(judge(own, announced, &all), verdict, "{announced} {all:?}");
@@ -228,7 +228,7 @@ mod tests {
         }
         if let Some(other) = nodes[..named].get(next) {
             let answer = match (other.down, other.cluster) {
-                (true, _) => ProbeResult::Nothing,
+                (true, _) => ProbeResult::NoResponse,
                 (false, None) => outside(other.number, other.founds),
                 (false, cluster) => {
                     nodes[at].cluster = cluster;
@@ -241,7 +241,7 @@ mod tests {
         let node = &mut nodes[at];
         let answers = std::mem::take(&mut node.answers);
         if node.may_found {
-            let verdict = judge(node.number, node.announced, &answers);
+            let verdict = decide(node.number, node.announced, &answers);
             node.founds = verdict != Verdict::Wait;
             node.cluster = (verdict == Verdict::Found).then_some(node.number);
         }
@@ -250,7 +250,7 @@ mod tests {
     /// Any subset of nodes may have `--bootstrap`, requests may interleave in any order, and nodes may start late,
     /// pause or restart.
     #[test]
-    fn nodes_that_know_of_each_other_become_one_cluster() {
+    fn nodes_always_form_exactly_one_cluster() {
         for seed in 0..2_000 {
             let mut rng = StdRng::seed_from_u64(seed);
             let count: usize = rng.random_range(2..=5);

@@ -11,11 +11,11 @@ mod founding;
 mod proof;
 mod server;
 
-pub use client::{JoinError, JoinFacts, Joined, Joining};
-pub use founding::Seeker;
+pub use client::{JoinError, JoinIdentity, Joined, Joining};
+pub use founding::UnjoinedNode;
 pub use server::{JoinServer, NoPeer};
 
 /// Version of the join protocol.
-const PROTOCOL: u32 = 1;
+const PROTOCOL_VERSION: u32 = 1;
 /// Timeout for the other side's next message.
-const STEP_MAX: std::time::Duration = std::time::Duration::from_secs(15);
+const STEP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);

@@ -17,7 +17,7 @@ pub enum Role {
 }
 
 impl Role {
-    fn word(self) -> &'static [u8] {
+    fn label(self) -> &'static [u8] {
         match self {
             Role::Challenge => b"mainstem join 1 challenge",
             Role::Request => b"mainstem join 1 request",
@@ -48,7 +48,7 @@ fn mac(token: &[u8], role: Role, transcript: Transcript<'_>) -> Option<Hmac<Sha2
         mac.update(&(bytes.len() as u64).to_be_bytes());
         mac.update(bytes);
     };
-    part(role.word());
+    part(role.label());
     part(transcript.hello.cluster_name.as_bytes());
     part(&transcript.hello.nonce);
     part(&transcript.hello.store_id);
@@ -69,7 +69,7 @@ pub fn prove(token: &[u8], role: Role, transcript: Transcript<'_>) -> bytes::Byt
     proof.into()
 }
 
-pub fn holds(token: &[u8], role: Role, transcript: Transcript<'_>, proof: &[u8]) -> bool {
+pub fn verify(token: &[u8], role: Role, transcript: Transcript<'_>, proof: &[u8]) -> bool {
     mac(token, role, transcript).is_some_and(|mac| mac.verify_slice(proof).is_ok())
 }
 
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_is_of_one_token_one_role_and_what_was_said() {
+    fn proof_binds_token_role_and_transcript() {
         let hello = pb::JoinHello {
             cluster_name: "one".into(),
             nonce: nonce(),

@@ -8,10 +8,10 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::founding::Seeker;
+use super::founding::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
-use super::{PROTOCOL, STEP_MAX};
-use crate::control::{AdminError, Control, odd_answer};
+use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
+use crate::control::{AdminError, Control, unexpected_response};
 use crate::machine::{MetaOutcome, MetaRefusal};
 use crate::wire::internal as pb;
 use pb::join_frame::Step;
@@ -28,37 +28,37 @@ const ATTEMPTS_MAX: usize = 16;
 pub struct JoinServer(Arc<Inner>);
 
 struct Inner {
-    side: Side,
+    side: Membership,
     cluster_name: String,
     token: Vec<u8>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// The membership state of the responding node.
-enum Side {
+enum Membership {
     Member {
         control: Weak<Control>,
         cluster_id: String,
     },
     /// The node is not in a cluster yet and cannot admit others.
-    Outside(Arc<Seeker>),
+    Unjoined(Arc<UnjoinedNode>),
 }
 
 /// The message that an exchange expects next.
-enum At {
+enum ExchangeState {
     Hello,
     Request(pb::JoinHello, Box<pb::JoinChallenge>),
-    Over,
+    Done,
 }
 
 struct Exchange {
     inner: Arc<Inner>,
     inbound: Streaming<pb::JoinFrame>,
-    at: At,
-    _place: OwnedSemaphorePermit,
+    at: ExchangeState,
+    _permit: OwnedSemaphorePermit,
 }
 
-fn refused(text: impl Into<String>, retry: bool) -> Step {
+fn rejection(text: impl Into<String>, retry: bool) -> Step {
     Step::Refused(pb::JoinRefused {
         text: text.into(),
         retry,
@@ -69,20 +69,20 @@ impl JoinServer {
     /// Creates the service for a cluster member.
     pub fn new(control: &Arc<Control>, cluster_id: String, cluster_name: String, token: Vec<u8>) -> Self {
         let control = Arc::downgrade(control);
-        Self::of(Side::Member { control, cluster_id }, cluster_name, token)
+        Self::with_membership(Membership::Member { control, cluster_id }, cluster_name, token)
     }
 
     /// Creates the service for a node that is not in a cluster yet.
-    pub fn outside(seeker: &Arc<Seeker>, cluster_name: String, token: Vec<u8>) -> Self {
-        Self::of(Side::Outside(seeker.clone()), cluster_name, token)
+    pub fn unjoined(seeker: &Arc<UnjoinedNode>, cluster_name: String, token: Vec<u8>) -> Self {
+        Self::with_membership(Membership::Unjoined(seeker.clone()), cluster_name, token)
     }
 
-    fn of(side: Side, cluster_name: String, token: Vec<u8>) -> Self {
+    fn with_membership(side: Membership, cluster_name: String, token: Vec<u8>) -> Self {
         Self(Arc::new(Inner {
             side,
             cluster_name,
             token,
-            places: Arc::new(Semaphore::new(JOINS_MAX)),
+            permits: Arc::new(Semaphore::new(JOINS_MAX)),
         }))
     }
 
@@ -101,8 +101,8 @@ impl pb::joining_server::Joining for JoinServer {
         let exchange = Exchange {
             inner: self.0.clone(),
             inbound: request.into_inner(),
-            at: At::Hello,
-            _place: place
+            at: ExchangeState::Hello,
+            _permit: place
                 .map_err(|_| Status::resource_exhausted("too many nodes are joining at the same time; try again"))?,
         };
         // Each poll of the response stream advances the exchange by one step.
@@ -116,14 +116,14 @@ impl pb::joining_server::Joining for JoinServer {
 
 impl Exchange {
     async fn step(&mut self) -> Option<Step> {
-        let at = std::mem::replace(&mut self.at, At::Over);
+        let at = std::mem::replace(&mut self.at, ExchangeState::Done);
         if matches!(at, At::Over) {
             return None;
         }
-        let frame = tokio::time::timeout(STEP_MAX, self.inbound.message()).await.ok()?;
+        let frame = tokio::time::timeout(STEP_TIMEOUT, self.inbound.message()).await.ok()?;
         match (at, frame.ok()??.step?) {
-            (At::Hello, Step::Hello(hello)) => Some(self.hello(hello)),
-            (At::Request(hello, challenge), Step::Request(request)) => {
+            (ExchangeState::Hello, Step::Hello(hello)) => Some(self.hello(hello)),
+            (ExchangeState::Request(hello, challenge), Step::Request(request)) => {
                 Some(self.inner.request(&hello, &challenge, &request).await)
             }
             (_, Step::Refused(theirs)) => {
@@ -132,16 +132,16 @@ impl Exchange {
                 None
             }
             (
-                At::Hello | At::Request(..) | At::Over,
+                ExchangeState::Hello | ExchangeState::Request(..) | ExchangeState::Done,
                 Step::Hello(_) | Step::Challenge(_) | Step::Request(_) | Step::Answer(_),
-            ) => Some(refused("unexpected message in the join protocol", false)),
+            ) => Some(rejection("unexpected message in the join protocol", false)),
         }
     }
 
     fn hello(&mut self, hello: pb::JoinHello) -> Step {
         let inner = &self.inner;
-        if hello.protocol != PROTOCOL || hello.nonce.len() != proof::NONCE_BYTES || hello.store_id.len() != 16 {
-            return refused(
+        if hello.protocol != PROTOCOL_VERSION || hello.nonce.len() != proof::NONCE_BYTES || hello.store_id.len() != 16 {
+            return rejection(
                 format!(
                     "the contacted node uses version {PROTOCOL} of the join protocol, and the joining node uses \
                      version {}: upgrade the older node first",
@@ -152,7 +152,7 @@ impl Exchange {
         }
         if hello.cluster_name != inner.cluster_name {
             let given: String = hello.cluster_name.chars().take(100).collect();
-            return refused(
+            return rejection(
                 format!(
                     "the contacted node belongs to cluster {:?}, not {given:?}: correct --join or --cluster-name",
                     inner.cluster_name
@@ -178,23 +178,23 @@ impl Exchange {
             accepted: b"",
         };
         challenge.proof = proof::prove(&inner.token, Role::Challenge, transcript);
-        self.at = At::Request(hello, Box::new(challenge.clone()));
+        self.at = ExchangeState::Request(hello, Box::new(challenge.clone()));
         Step::Challenge(challenge)
     }
 }
 
-impl Side {
+impl Membership {
     /// Returns the cluster id (empty if there is none) and this node's join status.
-    fn standing(&self) -> (String, pb::JoinStanding) {
+    fn status(&self) -> (String, pb::JoinStanding) {
         match self {
-            Side::Member { control, cluster_id } => {
+            Membership::Member { control, cluster_id } => {
                 let standing = pb::JoinStanding {
                     node_id: control.upgrade().map_or(0, |control| control.facts.node.get()),
                     ..pb::JoinStanding::default()
                 };
                 (cluster_id.clone(), standing)
             }
-            Side::Outside(seeker) => (String::new(), seeker.standing()),
+            Membership::Unjoined(seeker) => (String::new(), seeker.standing()),
         }
     }
 }
@@ -207,26 +207,26 @@ impl Inner {
             node: &request.node,
             accepted: b"",
         };
-        if !proof::holds(&self.token, Role::Request, transcript, &request.proof) {
+        if !proof::verify(&self.token, Role::Request, transcript, &request.proof) {
             tracing::warn!("rejected a joining node that has a different token");
-            return refused(
+            return rejection(
                 "the tokens differ: all nodes of a cluster must use the same token; pass the cluster's token with \
                  --token-file",
                 false,
             );
         }
         let Ok(node) = pb::JoinNode::decode(request.node.clone()) else {
-            return refused("cannot decode the joining node's record", false);
+            return rejection("cannot decode the joining node's record", false);
         };
         if node.store_id != hex(&hello.store_id) {
-            return refused("the joining node sent two different store ids", false);
+            return rejection("the joining node sent two different store ids", false);
         }
         let control = match &self.side {
-            Side::Member { control, .. } => control.upgrade(),
-            Side::Outside(_) => return refused("it is not in a cluster yet", true),
+            Membership::Member { control, .. } => control.upgrade(),
+            Membership::Unjoined(_) => return rejection("it is not in a cluster yet", true),
         };
         let Some(control) = control else {
-            return refused("the contacted node is stopping", true);
+            return rejection("the contacted node is stopping", true);
         };
         let former = (node.former_node_id, node.former_store_id.clone());
         let admitted = async {
@@ -248,7 +248,7 @@ impl Inner {
             // Retryable: the quorum may recover when offline nodes return.
             Err(AdminError::Refused(
                 refusal @ (MetaRefusal::WouldBreakQuorum { .. } | MetaRefusal::InFlight { .. }),
-            )) => refused(
+            )) => rejection(
                 format!(
                     "the node's previous identity cannot be removed yet: {refusal}; start any offline nodes. If its \
                      data was the only copy, restore it from a backup, or accept the loss with: mainstem node \
@@ -258,12 +258,12 @@ impl Inner {
                 true,
             ),
             // Retryable: the node is admitted once the other node is renamed or removed.
-            Err(AdminError::Refused(refusal @ MetaRefusal::NodeNameTaken { .. })) => refused(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRefusal::NodeNameTaken { .. })) => rejection(refusal.to_string(), true),
             // Retryable, so that the process does not exit. Repeated restarts would raise its incarnation until it
             // appeared to be a newer start of the other node.
-            Err(AdminError::Refused(refusal @ MetaRefusal::StoreTaken { .. })) => refused(refusal.to_string(), true),
-            Err(AdminError::Refused(refusal)) => refused(refusal.to_string(), false),
-            Err(error) => refused(error.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRefusal::StoreTaken { .. })) => rejection(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal)) => rejection(refusal.to_string(), false),
+            Err(error) => rejection(error.to_string(), true),
         }
     }
 }
@@ -310,7 +310,7 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 impl Control {
     /// Removes the previous identity of a node whose data is corrupt, so that its replicas never vote again and are
     /// replaced. Like any removal, this fails if a group would lose its quorum.
-    async fn give_up(&self, node_id: u64, store_id: &str, successor: &str) -> Result<(), AdminError> {
+    async fn remove_previous_identity(&self, node_id: u64, store_id: &str, successor: &str) -> Result<(), AdminError> {
         if node_id == 0 {
             return Ok(());
         }
@@ -345,7 +345,7 @@ impl Control {
             return Err(AdminError::Refused(refused));
         }
         if !matches!(outcome, MetaOutcome::NodeChanged(_)) {
-            return Err(odd_answer());
+            return Err(unexpected_response());
         }
         tracing::warn!(
             node = former.name,
@@ -355,7 +355,7 @@ impl Control {
     }
 
     /// Registers a node in the catalog. A known store keeps its node id, and a new store is assigned one.
-    async fn let_in(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
+    async fn admit_node(&self, mut join: pb::JoinNode) -> Result<pb::JoinAccepted, AdminError> {
         let mut refusal = None;
         for _ in 0..ATTEMPTS_MAX {
             self.barrier().await?;
@@ -365,7 +365,7 @@ impl Control {
                 return Err(AdminError::NotReady("the cluster is being founded".into()));
             }
             let own = nodes.iter().find(|node| node.store_id == join.store_id);
-            if let Some(other) = own.filter(|own| self.is_other_machine(own, &join)) {
+            if let Some(other) = own.filter(|own| self.is_cloned_store(own, &join)) {
                 return Err(AdminError::Refused(MetaRefusal::StoreTaken {
                     store_id: join.store_id,
                     node_id: other.node_id,
@@ -380,7 +380,7 @@ impl Control {
                 return Ok(self.accepted(&node));
             }
             let MetaOutcome::Refused(refused) = outcome else {
-                return Err(odd_answer());
+                return Err(unexpected_response());
             };
             // Retry if another node took the id, or if this node was registered concurrently through another member.
             if !matches!(refused, MetaRefusal::OtherStore { .. } | MetaRefusal::StoreTaken { .. }) {
@@ -388,7 +388,7 @@ impl Control {
             }
             refusal = Some(refused);
         }
-        Err(refusal.map_or_else(odd_answer, AdminError::Refused))
+        Err(refusal.map_or_else(unexpected_response, AdminError::Refused))
     }
 
     /// Returns true if a known store id is presented by a different machine, which happens when a disk image that
@@ -396,7 +396,7 @@ impl Control {
     ///
     /// A node that legitimately retries under a new name or address has never contacted a peer. It also has a higher
     /// incarnation, unless its store has yet to be created by a rebuild.
-    fn is_other_machine(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
+    fn is_cloned_store(&self, known: &pb::NodeRecord, join: &pb::JoinNode) -> bool {
         let is_as_before = known.name == join.name && known.peer_address == join.peer_address;
         if is_as_before || known.state() == pb::NodeState::Removed {
             return false;

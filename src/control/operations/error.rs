@@ -9,7 +9,7 @@ use crate::raft::transport::CallError;
 
 /// The failure of an operator command.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum OrderError {
+pub enum OperationError {
     #[error("{0}")]
     Invalid(String),
     #[error(transparent)]
@@ -37,59 +37,59 @@ pub enum OrderError {
         need: u32,
     },
     #[error("{message}")]
-    HandOver { message: String, retry: RetryClass },
+    TransferFailed { message: String, retry: RetryClass },
     #[error("the leader's node is not responding: {message}")]
-    NodeSilent { message: String, retry: RetryClass },
+    NodeUnresponsive { message: String, retry: RetryClass },
 }
 
-impl OrderError {
+impl OperationError {
     /// Returns the stable identifier for `google.rpc.ErrorInfo`.
     pub fn reason(&self) -> Reason {
         match self {
-            OrderError::Invalid(_) => reason::BAD_REQUEST,
-            OrderError::Admin(e) => e.reason(),
-            OrderError::NodeNotFound { .. } => reason::NODE_NOT_FOUND,
-            OrderError::GroupNotFound { .. } => reason::GROUP_NOT_FOUND,
-            OrderError::NoSuchShard { .. } => reason::NO_SUCH_SHARD,
-            OrderError::NoReplicaThere { .. } => reason::NO_REPLICA_THERE,
-            OrderError::ReplicaThere { .. } => reason::REPLICA_THERE,
-            OrderError::Shared { .. } => reason::GROUP_SHARED,
-            OrderError::Leaderless { .. } => reason::LEADERLESS,
-            OrderError::HandOver { .. } => reason::HAND_OVER_FAILED,
-            OrderError::NodeSilent { .. } => reason::NODE_SILENT,
+            OperationError::Invalid(_) => reason::BAD_REQUEST,
+            OperationError::Admin(e) => e.reason(),
+            OperationError::NodeNotFound { .. } => reason::NODE_NOT_FOUND,
+            OperationError::GroupNotFound { .. } => reason::GROUP_NOT_FOUND,
+            OperationError::NoSuchShard { .. } => reason::NO_SUCH_SHARD,
+            OperationError::NoReplicaThere { .. } => reason::NO_REPLICA_THERE,
+            OperationError::ReplicaThere { .. } => reason::REPLICA_THERE,
+            OperationError::Shared { .. } => reason::GROUP_SHARED,
+            OperationError::Leaderless { .. } => reason::LEADERLESS,
+            OperationError::TransferFailed { .. } => reason::HAND_OVER_FAILED,
+            OperationError::NodeUnresponsive { .. } => reason::NODE_SILENT,
         }
     }
 
     /// Returns whether the command may have taken effect and whether a retry is safe.
     pub fn retry_class(&self) -> RetryClass {
-        if let OrderError::Admin(e) = self {
+        if let OperationError::Admin(e) = self {
             return e.retry_class();
         }
-        if let OrderError::HandOver { retry, .. } | OrderError::NodeSilent { retry, .. } = self {
+        if let OperationError::TransferFailed { retry, .. } | OperationError::NodeUnresponsive { retry, .. } = self {
             return *retry;
         }
         self.reason().retry
     }
 }
 
-impl From<ChangeError> for OrderError {
+impl From<ChangeError> for OperationError {
     fn from(e: ChangeError) -> Self {
-        OrderError::HandOver {
+        OperationError::TransferFailed {
             retry: e.retry_class(),
             message: e.to_string(),
         }
     }
 }
 
-impl From<CallError> for OrderError {
+impl From<CallError> for OperationError {
     fn from(e: CallError) -> Self {
         if e.refused {
-            OrderError::HandOver {
+            OperationError::TransferFailed {
                 message: e.message,
                 retry: e.retry,
             }
         } else {
-            OrderError::NodeSilent {
+            OperationError::NodeUnresponsive {
                 message: e.message,
                 retry: e.retry,
             }

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::reports::service::{METHODS, ReportService};
-use super::reports::{Gathered, Gatherer, GroupBytes, Picture, Reporter, meta_record};
+use super::reports::{NodeReports, ReportCollector, GroupBytes, ClusterState, Reporter, meta_record};
 use super::view::{ShardPlace, StreamView, View};
 use super::{Control, news};
 use crate::base::alarms::Alarms;
@@ -24,13 +24,13 @@ use crate::raft::Groups;
 use crate::storage::Store;
 use crate::wire::{internal as pb, v1};
 
-pub use error::OrderError;
+pub use error::OperationError;
 pub use orders::Target;
 pub use remotes::Links;
 pub use report::ReportQuery;
 
 /// Default time that a report waits for node responses.
-pub const TIMEOUT: Duration = Duration::from_secs(2);
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum timeout that a request may set.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Time that stream statistics wait for the nodes that host the stream's shards.
@@ -40,14 +40,14 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Operations {
     control: Arc<Control>,
     reporter: Arc<Reporter>,
-    gatherer: Arc<Gatherer>,
+    gatherer: Arc<ReportCollector>,
 }
 
 /// Maps node ids to display names.
-struct Names(HashMap<NodeId, String>);
+struct NodeNames(HashMap<NodeId, String>);
 
-impl Names {
-    fn of(&self, node: NodeId) -> String {
+impl NodeNames {
+    fn get(&self, node: NodeId) -> String {
         self.0.get(&node).cloned().unwrap_or_else(|| node.to_string())
     }
 }
@@ -75,7 +75,7 @@ impl Operations {
             group_bytes: GroupBytes::default(),
             links: OnceLock::new(),
         });
-        let gatherer = Arc::new(Gatherer::new(reporter.clone()));
+        let gatherer = Arc::new(ReportCollector::new(reporter.clone()));
         if let Some(peers) = reporter.groups.peers() {
             peers.serve_calls(METHODS, Arc::new(ReportService(reporter.clone())));
             tasks.spawn_vital("node probe", gatherer.clone().look(tasks.token()));
@@ -107,9 +107,9 @@ impl Operations {
         self.reporter.node
     }
 
-    fn names(&self) -> Names {
+    fn names(&self) -> NodeNames {
         let nodes = self.view().nodes();
-        Names(nodes.into_iter().map(|n| (NodeId::new(n.node_id), n.name)).collect())
+        NodeNames(nodes.into_iter().map(|n| (NodeId::new(n.node_id), n.name)).collect())
     }
 
     fn meta_record(&self) -> pb::GroupRecord {
@@ -118,17 +118,17 @@ impl Operations {
     }
 
     /// Returns a group's record. The catalog stores no record of its own group, so that one is synthesised.
-    fn group_record(&self, group: GroupId) -> Result<Arc<pb::GroupRecord>, OrderError> {
+    fn group_record(&self, group: GroupId) -> Result<Arc<pb::GroupRecord>, OperationError> {
         if group == GroupId::META {
             return Ok(Arc::new(self.meta_record()));
         }
         self.view()
             .group_record(group)
-            .ok_or(OrderError::GroupNotFound { group })
+            .ok_or(OperationError::GroupNotFound { group })
     }
 
     /// Finds a node by name, or by id if no name matches. Removed nodes may share a name with a current node.
-    fn find_node(&self, name: &str) -> Result<pb::NodeRecord, OrderError> {
+    fn find_node(&self, name: &str) -> Result<pb::NodeRecord, OperationError> {
         let nodes = self.view().nodes();
         let present = |node: &&pb::NodeRecord| node.state() != pb::NodeState::Removed;
         let known = nodes.iter().map(|node| Known {
@@ -138,7 +138,7 @@ impl Operations {
         });
         let found = node_name::find(name, known);
         let node = nodes.iter().find(|node| Some(NodeId::new(node.node_id)) == found);
-        node.cloned().ok_or_else(|| OrderError::NodeNotFound {
+        node.cloned().ok_or_else(|| OperationError::NodeNotFound {
             asked: name.to_owned(),
             known: nodes
                 .iter()
@@ -149,15 +149,15 @@ impl Operations {
         })
     }
 
-    async fn find_stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, OrderError> {
+    async fn find_stream(&self, namespace: &str, name: &str) -> Result<Arc<StreamView>, OperationError> {
         let namespace = if namespace.is_empty() { "default" } else { namespace };
         Ok(self.control.find(namespace, name).await?)
     }
 
-    async fn find_shard(&self, address: &v1::ShardAddress) -> Result<GroupId, OrderError> {
+    async fn find_shard(&self, address: &v1::ShardAddress) -> Result<GroupId, OperationError> {
         let stream = self.find_stream(&address.namespace, &address.stream).await?;
         let place = stream.shards.get(address.index as usize);
-        place.map(|place| place.group).ok_or(OrderError::NoSuchShard {
+        place.map(|place| place.group).ok_or(OperationError::NoSuchShard {
             stream: address.stream.clone(),
             shards: stream.shards.len(),
             index: address.index,
@@ -166,7 +166,7 @@ impl Operations {
 
     /// Collects the state of these shards and their groups. Returns as soon as every group's leader has responded, or
     /// with the available responses after a short timeout.
-    pub async fn gather_shards(&self, places: &[ShardPlace]) -> Gathered {
+    pub async fn gather_shards(&self, places: &[ShardPlace]) -> NodeReports {
         let groups: BTreeSet<GroupId> = places.iter().map(|place| place.group).collect();
         let nodes: BTreeSet<NodeId> = groups
             .iter()
@@ -185,8 +185,8 @@ impl Operations {
             shard_ids: places.iter().map(|place| place.shard.get()).collect(),
             ..pb::NodeReportCall::default()
         };
-        let enough = |gathered: &Gathered| {
-            let picture = Picture::of(gathered);
+        let enough = |gathered: &NodeReports| {
+            let picture = ClusterState::new(gathered);
             groups.iter().all(|group| picture.leader(*group).is_some())
         };
         self.gatherer
@@ -195,10 +195,10 @@ impl Operations {
     }
 
     /// Builds a group's report from collected node reports. Returns `None` if the group is not in the catalog.
-    pub fn group_report(&self, picture: &Picture<'_>, group: GroupId) -> Option<v1::GroupReport> {
+    pub fn group_report(&self, picture: &ClusterState<'_>, group: GroupId) -> Option<v1::GroupReport> {
         let record = self.view().group_record(group)?;
         let names = self.names();
-        let heard = |node| self.gatherer.heard_us(node);
-        Some(picture.group(&record, &|node| names.of(node), &heard))
+        let last_response = |node| self.gatherer.heard_us(node);
+        Some(picture.group(&record, &|node| names.get(node), &last_response))
     }
 }

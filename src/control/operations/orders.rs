@@ -6,12 +6,12 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::status::{node_state, settings_report};
-use super::{Operations, OrderError, TIMEOUT};
+use super::{Operations, OperationError, DEFAULT_TIMEOUT};
 use crate::base::RetryClass;
 use crate::control::AdminError;
 use crate::control::placement::{Settings, Step, plan};
-use crate::control::reports::service::{HAND_OVER_MAX, hand_over};
-use crate::control::reports::{Gathered, Picture};
+use crate::control::reports::service::{MAX_TRANSFER_TIMEOUT, transfer_leadership};
+use crate::control::reports::{NodeReports, ClusterState};
 use crate::machine::MetaOutcome;
 use crate::model::{GroupId, NodeId, ReplicaId, TimeUs};
 use crate::raft::transport::PeerMethod;
@@ -19,10 +19,10 @@ use crate::wire::{internal as pb, v1};
 use pb::meta_command::Op;
 
 /// Timeout for a leadership transfer.
-const HAND_OVER: Duration = Duration::from_secs(10);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of attempts at a transfer when the leader changes concurrently.
-const TRIES: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_TRANSFER_ATTEMPTS: u32 = 5;
+const TRANSFER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const _: () = assert!(HAND_OVER.as_micros() <= HAND_OVER_MAX.as_micros());
 
@@ -34,7 +34,7 @@ pub enum Target {
 }
 
 impl Operations {
-    async fn group_of(&self, target: &Target) -> Result<GroupId, OrderError> {
+    async fn group_of(&self, target: &Target) -> Result<GroupId, OperationError> {
         match target {
             Target::Shard(address) => self.find_shard(address).await,
             Target::Group(group) => Ok(*group),
@@ -42,7 +42,7 @@ impl Operations {
     }
 
     /// Returns the node that leads the group.
-    async fn find_leader(&self, record: &pb::GroupRecord) -> Result<NodeId, OrderError> {
+    async fn find_leader(&self, record: &pb::GroupRecord) -> Result<NodeId, OperationError> {
         let group = GroupId::new(record.group_id);
         if self.groups().get(group).is_some_and(|g| g.status().is_leader) {
             return Ok(self.node());
@@ -52,15 +52,15 @@ impl Operations {
             ..pb::NodeReportCall::default()
         };
         let nodes = record.replicas.iter().map(|r| NodeId::new(r.node_id)).collect();
-        let led = |gathered: &Gathered| Picture::of(gathered).leader(group).is_some();
-        let gathered = self.gatherer.ask(nodes, &call, TIMEOUT, led).await;
-        let picture = Picture::of(&gathered);
+        let led = |gathered: &NodeReports| ClusterState::new(gathered).leader(group).is_some();
+        let gathered = self.gatherer.ask(nodes, &call, DEFAULT_TIMEOUT, led).await;
+        let picture = ClusterState::new(&gathered);
         if let Some((node, _)) = picture.leader(group) {
             return Ok(node);
         }
         let names = self.names();
-        let report = picture.group(record, &|n| names.of(n), &|_| None);
-        Err(OrderError::Leaderless {
+        let report = picture.group(record, &|n| names.get(n), &|_| None);
+        Err(OperationError::Leaderless {
             group,
             have: report.quorum_have,
             voters: report.voters,
@@ -69,14 +69,14 @@ impl Operations {
     }
 
     /// Transfers leadership of a group to the node `to`, or to any suitable voter if `to` is empty.
-    pub async fn step_down(&self, target: &Target, to: &str) -> Result<v1::StepDownResponse, OrderError> {
+    pub async fn step_down(&self, target: &Target, to: &str) -> Result<v1::StepDownResponse, OperationError> {
         let group = self.group_of(target).await?;
         let to = match to {
             "" => None,
             name => Some(self.find_node(name)?),
         };
         if let Some(to) = to.as_ref().filter(|to| to.state() == pb::NodeState::Draining) {
-            return Err(OrderError::Invalid(format!(
+            return Err(OperationError::Invalid(format!(
                 "node {} is drained and cannot lead; run `mainstem node undrain {0}` first",
                 to.name
             )));
@@ -90,33 +90,33 @@ impl Operations {
                 None => None,
                 Some(node) => Some(replica_on(&record, node)?),
             };
-            match self.hand_over_once(&record, to_replica).await {
+            match self.try_transfer(&record, to_replica).await {
                 Ok(mut response) => {
                     response.took_us = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
                     return Ok(response);
                 }
                 // The leader has changed, or none is elected yet.
-                Err(e) if e.retry_class() == RetryClass::DidNotHappen && tries < TRIES => {
-                    tokio::time::sleep(PAUSE).await;
+                Err(e) if e.retry_class() == RetryClass::DidNotHappen && tries < MAX_TRANSFER_ATTEMPTS => {
+                    tokio::time::sleep(TRANSFER_RETRY_DELAY).await;
                 }
                 Err(e) => return Err(e),
             }
         }
     }
 
-    async fn hand_over_once(
+    async fn try_transfer(
         &self,
         record: &pb::GroupRecord,
         to_replica: Option<u64>,
-    ) -> Result<v1::StepDownResponse, OrderError> {
+    ) -> Result<v1::StepDownResponse, OperationError> {
         let group = GroupId::new(record.group_id);
         let leader = self.find_leader(record).await?;
         let transfer = pb::TransferLeader {
             to_replica,
-            timeout_us: HAND_OVER.as_micros() as u64,
+            timeout_us: TRANSFER_TIMEOUT.as_micros() as u64,
         };
         let answer = match self.groups().peers().filter(|_| leader != self.node()) {
-            None => hand_over(self.groups(), group, &transfer).await?,
+            None => transfer_leadership(self.groups(), group, &transfer).await?,
             Some(peers) => {
                 let call = pb::GroupAdminCall {
                     group_id: record.group_id,
@@ -124,9 +124,9 @@ impl Operations {
                 };
                 let payload = call.encode_to_vec().into();
                 let answer = peers
-                    .call(leader, PeerMethod::GroupAdmin, payload, HAND_OVER + TIMEOUT)
+                    .call(leader, PeerMethod::GroupAdmin, payload, TRANSFER_TIMEOUT + DEFAULT_TIMEOUT)
                     .await?;
-                pb::GroupAdminAnswer::decode(answer).map_err(|e| OrderError::HandOver {
+                pb::GroupAdminAnswer::decode(answer).map_err(|e| OperationError::TransferFailed {
                     message: format!("cannot decode the leader's response: {e}"),
                     retry: RetryClass::MayHaveHappened,
                 })?
@@ -157,10 +157,10 @@ impl Operations {
         to: &str,
         whole_group: bool,
         request_id: String,
-    ) -> Result<v1::MoveReplicaResponse, OrderError> {
+    ) -> Result<v1::MoveReplicaResponse, OperationError> {
         let group = self.group_of(target).await?;
         if group == GroupId::META {
-            return Err(OrderError::Invalid(
+            return Err(OperationError::Invalid(
                 "the catalog has a replica on every node and cannot be moved; to change its leader, run `mainstem \
                  shard leader step-down --group 1`"
                     .into(),
@@ -177,16 +177,16 @@ impl Operations {
         }
         let replica = replica_on(&record, &from)?;
         if record.replicas.iter().any(|r| r.node_id == to.node_id) {
-            return Err(OrderError::ReplicaThere { group, node: to.name });
+            return Err(OperationError::ReplicaThere { group, node: to.name });
         }
         if to.state() != pb::NodeState::Active {
-            return Err(OrderError::Invalid(format!(
+            return Err(OperationError::Invalid(format!(
                 "node {} is not active and cannot receive replicas",
                 to.name
             )));
         }
         if record.pooled && record.shards > 1 && !whole_group && matches!(target, Target::Shard(_)) {
-            return Err(OrderError::Shared {
+            return Err(OperationError::Shared {
                 group,
                 shards: record.shards,
             });
@@ -206,15 +206,15 @@ impl Operations {
             )
             .await?;
         let MetaOutcome::GroupChanged(record) = outcome else {
-            return Err(refused(outcome));
+            return Err(outcome_error(outcome));
         };
         Ok(self.move_planned(&record))
     }
 
     fn move_planned(&self, record: &pb::GroupRecord) -> v1::MoveReplicaResponse {
-        let gathered = Gathered::default();
+        let gathered = NodeReports::default();
         let names = self.names();
-        let report = Picture::of(&gathered).group(record, &|n| names.of(n), &|_| None);
+        let report = ClusterState::new(&gathered).group(record, &|n| names.get(n), &|_| None);
         v1::MoveReplicaResponse {
             group_id: record.group_id,
             // The change has not started, so it is not waiting for anything yet.
@@ -225,12 +225,12 @@ impl Operations {
         }
     }
 
-    async fn change_node(&self, request_id: String, op: Op) -> Result<v1::Node, OrderError> {
+    async fn change_node(&self, request_id: String, op: Op) -> Result<v1::Node, OperationError> {
         let outcome = self.control.propose_meta(request_id, op).await?;
         let MetaOutcome::NodeChanged(record) = outcome else {
-            return Err(refused(outcome));
+            return Err(outcome_error(outcome));
         };
-        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), TIMEOUT).await;
+        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT).await;
         let mut nodes = self.nodes_of(&gathered, true);
         let at = nodes.iter().position(|node| node.node_id == record.node_id);
         let mut node = at.map(|at| nodes.swap_remove(at)).unwrap_or_default();
@@ -243,14 +243,14 @@ impl Operations {
 
     /// Drains a node: moves its replicas, or only its leadership, to other nodes. The node receives no new replicas or
     /// leadership.
-    pub async fn drain_node(&self, node: &str, leaders_only: bool, request_id: String) -> Result<v1::Node, OrderError> {
+    pub async fn drain_node(&self, node: &str, leaders_only: bool, request_id: String) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         let drain = pb::DrainNode { node_id, leaders_only };
         self.change_node(request_id, Op::DrainNode(drain)).await
     }
 
     /// Ends a drain, so that the node can receive replicas and leadership again.
-    pub async fn undrain_node(&self, node: &str, request_id: String) -> Result<v1::Node, OrderError> {
+    pub async fn undrain_node(&self, node: &str, request_id: String) -> Result<v1::Node, OperationError> {
         let node_id = self.find_node(node)?.node_id;
         self.change_node(request_id, Op::UndrainNode(pb::UndrainNode { node_id }))
             .await
@@ -263,7 +263,7 @@ impl Operations {
         force: bool,
         accept_loss: bool,
         request_id: String,
-    ) -> Result<v1::Node, OrderError> {
+    ) -> Result<v1::Node, OperationError> {
         // A stale view could resolve the name to a node that has since been replaced.
         self.control.catch_up().await?;
         let node_id = match self.control.earlier_outcome(&request_id)? {
@@ -275,7 +275,7 @@ impl Operations {
             no_groups: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, TIMEOUT).await;
+        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
         let remove = pb::RemoveNode {
             node_id,
             force,
@@ -293,13 +293,13 @@ impl Operations {
         &self,
         update: pb::UpdateSettings,
         request_id: String,
-    ) -> Result<v1::ClusterSettings, OrderError> {
+    ) -> Result<v1::ClusterSettings, OperationError> {
         let outcome = self
             .control
             .propose_meta(request_id, Op::UpdateSettings(update))
             .await?;
         let MetaOutcome::ClusterChanged(cluster) = outcome else {
-            return Err(refused(outcome));
+            return Err(outcome_error(outcome));
         };
         let settings = settings_report(Settings::of(&cluster));
         tracing::info!(?settings, "updated the cluster settings");
@@ -308,7 +308,7 @@ impl Operations {
 
     /// Returns the actions that the planner would take now, based on fresh node reports.
     pub async fn plan(&self) -> v1::PlanResponse {
-        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), TIMEOUT).await;
+        let gathered = self.gatherer.all(&pb::NodeReportCall::default(), DEFAULT_TIMEOUT).await;
         let now = self.reporter.clock.monotonic_us();
         let reports = self.gatherer.for_planner(&gathered, now);
         let shape = self.view().shape().unwrap_or_default();
@@ -319,33 +319,33 @@ impl Operations {
                 .into_iter()
                 .map(|action| v1::PlannedAction {
                     no_node: matches!(action.step, Step::Hold { no_node: true, .. }),
-                    action: action.step.describe(&|node| names.of(node)),
+                    action: action.step.describe(&|node| names.get(node)),
                     why: action.why,
                     blocked_by: action.blocked.unwrap_or_default(),
                     group_id: action.step.group().map(|g| g.get()),
                 })
                 .collect(),
-            silent_nodes: self.silent(&gathered, &names),
+            silent_nodes: self.unresponsive_nodes(&gathered, &names),
         }
     }
 }
 
-fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, OrderError> {
+fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, OperationError> {
     let replica = record.replicas.iter().find(|r| r.node_id == node.node_id);
     replica
         .map(|replica| ReplicaId::new(replica.replica_id).get())
-        .ok_or_else(|| OrderError::NoReplicaThere {
+        .ok_or_else(|| OperationError::NoReplicaThere {
             group: GroupId::new(record.group_id),
             node: node.name.clone(),
         })
 }
 
 /// Converts a rejected or unexpected outcome into an error.
-pub(super) fn refused(outcome: MetaOutcome) -> OrderError {
+pub(super) fn outcome_error(outcome: MetaOutcome) -> OperationError {
     if let MetaOutcome::Refused(refusal) = outcome {
-        return OrderError::Admin(AdminError::Refused(refusal));
+        return OperationError::Admin(AdminError::Refused(refusal));
     }
-    OrderError::Admin(AdminError::NotReady(
+    OperationError::Admin(AdminError::NotReady(
         "the catalog returned an unexpected response to a command".into(),
     ))
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::{Operations, OrderError, TIMEOUT, orders::refused};
+use super::{Operations, OperationError, DEFAULT_TIMEOUT, orders::outcome_error};
 use crate::control::view::StreamView;
 use crate::control::{AdminError, Control};
 use crate::machine::MetaOutcome;
@@ -22,7 +22,7 @@ pub trait Links: Send + Sync + 'static {
     fn mirrored(&self) -> Vec<pb::MirroredShard>;
 
     /// Returns the stream sources that this node consumes.
-    fn gathered(&self) -> Vec<v1::GatheredSource>;
+    fn sources(&self) -> Vec<v1::GatheredSource>;
 
     /// Returns the cluster that has become the stream's writer, if this node has learned that before the catalog has.
     fn taken_over_by(&self, stream: &StreamView) -> Option<String>;
@@ -60,7 +60,7 @@ pub trait Links: Send + Sync + 'static {
 
 /// Status of all mirrors and sources in the cluster.
 #[derive(Debug, Default)]
-pub struct Copied {
+pub struct ReplicationStatus {
     pub mirrored: Vec<pb::MirroredShard>,
     pub gathered: Vec<v1::GatheredSource>,
     /// Names of the nodes that did not respond.
@@ -70,7 +70,7 @@ pub struct Copied {
 impl Control {
     /// Proposes a change to the links. Requires cluster version 2, because a version 1 node would stop when it applied
     /// the command.
-    async fn change_remotes(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OrderError> {
+    async fn change_remotes(&self, request_id: String, op: Op) -> Result<pb::ClusterRecord, OperationError> {
         if self.view().feature_level() < 2 {
             let what = "links to other clusters require every node to be upgraded to this version; `mainstem cluster \
                 info` lists the nodes that are not";
@@ -80,11 +80,11 @@ impl Control {
         if let MetaOutcome::ClusterChanged(cluster) = &outcome {
             return Ok(pb::ClusterRecord::clone(cluster));
         }
-        Err(refused(outcome))
+        Err(outcome_error(outcome))
     }
 
     /// Adds a link from this node's configuration, unless it has been added before.
-    pub async fn add_configured_remote(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OrderError> {
+    pub async fn add_configured_remote(&self, remote: v1::Remote) -> Result<pb::ClusterRecord, OperationError> {
         let done = |cluster: &pb::ClusterRecord| cluster.configured_remotes.contains(&remote.name);
         if let Some(cluster) = self.view().cluster().filter(done) {
             return Ok(cluster);
@@ -98,14 +98,14 @@ impl Control {
     }
 
     /// Pins a remote to the id of the first cluster that responded under its name.
-    pub async fn pin_remote(&self, pin: pb::PinRemote) -> Result<(), OrderError> {
+    pub async fn pin_remote(&self, pin: pb::PinRemote) -> Result<(), OperationError> {
         self.change_remotes(String::new(), Op::PinRemote(pin)).await.map(drop)
     }
 }
 
 impl Operations {
     /// Registers the gateway that reports the status of this node's links.
-    pub fn show_links(&self, links: Arc<dyn Links>) {
+    pub fn set_links(&self, links: Arc<dyn Links>) {
         let _ = self.reporter.links.set(links);
     }
 
@@ -115,7 +115,7 @@ impl Operations {
         remote: v1::Remote,
         renew: bool,
         request_id: String,
-    ) -> Result<v1::Remote, OrderError> {
+    ) -> Result<v1::Remote, OperationError> {
         let name = remote.name.clone();
         let set = pb::SetRemote {
             remote: Some(remote),
@@ -127,7 +127,7 @@ impl Operations {
         Ok(set.unwrap_or_default())
     }
 
-    pub async fn remove_remote(&self, name: String, request_id: String) -> Result<(), OrderError> {
+    pub async fn remove_remote(&self, name: String, request_id: String) -> Result<(), OperationError> {
         let remove = pb::RemoveRemote { name };
         let removed = self.control.change_remotes(request_id, Op::RemoveRemote(remove));
         removed.await.map(drop)
@@ -177,17 +177,17 @@ impl Operations {
     }
 
     /// Collects the status of mirrors and sources from the nodes that respond.
-    pub async fn copied(&self) -> Copied {
+    pub async fn replication_status(&self) -> ReplicationStatus {
         let call = pb::NodeReportCall {
             no_groups: true,
             links: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, TIMEOUT).await;
+        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
         let names = self.names();
-        let mut copied = Copied {
-            silent: gathered.silent.keys().map(|node| names.of(*node)).collect(),
-            ..Copied::default()
+        let mut copied = ReplicationStatus {
+            silent: gathered.silent.keys().map(|node| names.get(*node)).collect(),
+            ..ReplicationStatus::default()
         };
         for report in gathered.reports.into_values() {
             copied.mirrored.extend(report.mirrored);
@@ -203,7 +203,7 @@ impl Operations {
             links: true,
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, TIMEOUT).await;
+        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
         let cluster = self.view().cluster().unwrap_or_default();
         let mut links: BTreeMap<String, Vec<v1::GatewayLink>> = BTreeMap::new();
         let mut refused: Vec<v1::RefusedCaller> = Vec::new();
@@ -227,7 +227,7 @@ impl Operations {
                 })
                 .collect(),
             refused,
-            silent_nodes: gathered.silent.keys().map(|node| names.of(*node)).collect(),
+            silent_nodes: gathered.silent.keys().map(|node| names.get(*node)).collect(),
         }
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::status::is_live;
-use super::{Operations, OrderError};
+use super::{Operations, OperationError};
 use crate::control::reports::problems::PROBLEMS_MAX;
-use crate::control::reports::{Gathered, Picture, replication};
+use crate::control::reports::{NodeReports, ClusterState, replication};
 use crate::control::view::{ShardPlace, StreamView};
 use crate::model::GroupId;
 use crate::wire::{internal as pb, v1};
@@ -28,12 +28,12 @@ pub struct ReportQuery {
 }
 
 /// A shard together with its stream.
-struct Listed<'a> {
+struct ListedShard<'a> {
     stream: &'a StreamView,
     place: ShardPlace,
 }
 
-impl Listed<'_> {
+impl ListedShard<'_> {
     /// Returns the page token and sort key: namespace, name, stream id and shard index. Spaces are safe separators,
     /// because names cannot contain them.
     fn key(&self) -> String {
@@ -53,12 +53,12 @@ fn stream_of(key: &str) -> (&str, &str) {
 
 /// The shards of one page, and the token for the next page.
 struct Page<'a> {
-    shards: &'a [Listed<'a>],
+    shards: &'a [ListedShard<'a>],
     next: String,
 }
 
 impl<'a> Page<'a> {
-    fn of(listed: &'a [Listed<'a>], query: &ReportQuery) -> Self {
+    fn of(listed: &'a [ListedShard<'a>], query: &ReportQuery) -> Self {
         let begin = match query.after.is_empty() {
             true => 0,
             false => listed.partition_point(|l| l.key() <= query.after),
@@ -91,7 +91,7 @@ impl<'a> Page<'a> {
 impl Operations {
     /// Reports the state of groups and shards. Totals cover the whole cluster, so a page with totals queries every
     /// group. Per-shard details are requested only for the page.
-    pub async fn report(&self, query: &ReportQuery) -> Result<v1::GetReportResponse, OrderError> {
+    pub async fn report(&self, query: &ReportQuery) -> Result<v1::GetReportResponse, OperationError> {
         let mut streams = match &query.stream {
             Some((namespace, name)) => vec![self.find_stream(namespace, name).await?],
             None if query.page_only => self.view().streams_from(stream_of(&query.after), query.page_size),
@@ -101,7 +101,7 @@ impl Operations {
             && query.stream.is_some()
             && let Some(index) = query.shards.iter().find(|i| **i as usize >= stream.shards.len())
         {
-            return Err(OrderError::NoSuchShard {
+            return Err(OperationError::NoSuchShard {
                 stream: stream.spec.name.clone(),
                 shards: stream.shards.len(),
                 index: *index,
@@ -109,11 +109,11 @@ impl Operations {
         }
         let moving = self.moves(query.stream.as_ref().and(streams.first()).map(|stream| stream.id));
         streams.retain(|stream| is_live(stream));
-        let listed = listed(&streams, &query.shards);
+        let listed = list_shards(&streams, &query.shards);
         let page = Page::of(&listed, query);
         let moving_ids: HashSet<u64> = moving.iter().map(|m| m.shard_id).collect();
         if query.page_only {
-            return Ok(self.page_alone(&page, &moving_ids, query.timeout).await);
+            return Ok(self.report_page_only(&page, &moving_ids, query.timeout).await);
         }
         let first_page = query.after.is_empty();
         let call = pb::NodeReportCall {
@@ -121,7 +121,7 @@ impl Operations {
             ..page.call()
         };
         let gathered = self.gatherer.all(&call, query.timeout).await;
-        let picture = Picture::of(&gathered);
+        let picture = ClusterState::new(&gathered);
         let names = self.names();
         let all = self.reports(&picture, &names);
         let by_group: HashMap<u64, &v1::GroupReport> = all.iter().map(|g| (g.group_id, g)).collect();
@@ -153,7 +153,7 @@ impl Operations {
             groups: relevant.into_iter().cloned().collect(),
             summary: Some(summary),
             problems,
-            silent_nodes: self.silent(&gathered, &names),
+            silent_nodes: self.unresponsive_nodes(&gathered, &names),
             time_us: gathered.time_us,
             revision: self.revision(),
             next_page_token: page.next,
@@ -165,7 +165,7 @@ impl Operations {
 
     /// Reports only the shards of a page and their groups. The cost depends on the page size, not on the size of the
     /// cluster.
-    async fn page_alone(&self, page: &Page<'_>, moving: &HashSet<u64>, timeout: Duration) -> v1::GetReportResponse {
+    async fn report_page_only(&self, page: &Page<'_>, moving: &HashSet<u64>, timeout: Duration) -> v1::GetReportResponse {
         let on_page = page.groups();
         let call = pb::NodeReportCall {
             no_groups: on_page.is_empty(),
@@ -174,7 +174,7 @@ impl Operations {
             ..page.call()
         };
         let gathered = self.gatherer.all(&call, timeout).await;
-        let picture = Picture::of(&gathered);
+        let picture = ClusterState::new(&gathered);
         let names = self.names();
         let records = on_page
             .iter()
@@ -183,7 +183,7 @@ impl Operations {
         let by_group = groups.iter().map(|g| (g.group_id, g)).collect();
         v1::GetReportResponse {
             shards: shard_reports(page, &by_group, &picture, moving),
-            silent_nodes: self.silent(&gathered, &names),
+            silent_nodes: self.unresponsive_nodes(&gathered, &names),
             time_us: gathered.time_us,
             revision: self.revision(),
             next_page_token: page.next.clone(),
@@ -200,11 +200,11 @@ impl Operations {
 
 /// Lists the shards of `streams`, which must be in report order. If `shards` is not empty, only those indexes are
 /// included.
-fn listed<'a>(streams: &'a [Arc<StreamView>], shards: &[u32]) -> Vec<Listed<'a>> {
+fn list_shards<'a>(streams: &'a [Arc<StreamView>], shards: &[u32]) -> Vec<ListedShard<'a>> {
     let wanted = |place: &&ShardPlace| shards.is_empty() || shards.contains(&place.index);
     let of_stream = |stream: &'a Arc<StreamView>| {
         let places = stream.shards.iter().filter(wanted);
-        places.map(move |place| Listed { stream, place: *place })
+        places.map(move |place| ListedShard { stream, place: *place })
     };
     streams.iter().flat_map(of_stream).collect()
 }
@@ -212,7 +212,7 @@ fn listed<'a>(streams: &'a [Arc<StreamView>], shards: &[u32]) -> Vec<Listed<'a>>
 fn shard_reports(
     page: &Page<'_>,
     groups: &HashMap<u64, &v1::GroupReport>,
-    picture: &Picture<'_>,
+    picture: &ClusterState<'_>,
     moving: &HashSet<u64>,
 ) -> Vec<v1::ShardReport> {
     page.shards
@@ -222,9 +222,9 @@ fn shard_reports(
 }
 
 fn shard_report(
-    listed: &Listed<'_>,
+    listed: &ListedShard<'_>,
     groups: &HashMap<u64, &v1::GroupReport>,
-    picture: &Picture<'_>,
+    picture: &ClusterState<'_>,
     moving: &HashSet<u64>,
 ) -> v1::ShardReport {
     let place = listed.place;
@@ -251,15 +251,15 @@ fn shard_report(
 }
 
 fn summary(
-    shards: &[Listed<'_>],
+    shards: &[ListedShard<'_>],
     by_group: &HashMap<u64, &v1::GroupReport>,
     groups: &[&v1::GroupReport],
-    gathered: &Gathered,
+    gathered: &NodeReports,
 ) -> v1::ReportSummary {
     let count = |is: &dyn Fn(&v1::GroupReport) -> bool| groups.iter().filter(|g| is(g)).count() as u64;
     // Shards of unknown groups are counted too.
     let count_shards = |is: &dyn Fn(&v1::GroupReport) -> bool| {
-        let group_of = |l: &Listed<'_>| by_group.get(&l.place.group.get()).copied();
+        let group_of = |l: &ListedShard<'_>| by_group.get(&l.place.group.get()).copied();
         shards.iter().filter(|l| group_of(l).is_none_or(is)).count() as u64
     };
     v1::ReportSummary {
@@ -271,7 +271,7 @@ fn summary(
         under_replicated_groups: count(&|g| g.under_replicated),
         no_quorum_groups: count(&|g| g.leaderless || (g.voters > 0 && g.quorum_have < g.quorum_need)),
         changes: count(&|g| g.change.is_some()),
-        nodes: (gathered.reports.len() + gathered.silent.len()) as u32,
+        nodes: (gathered.reports.len() + gathered.unresponsive.len()) as u32,
         live_nodes: gathered.reports.len() as u32,
         ..v1::ReportSummary::default()
     }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Names, Operations, TIMEOUT};
-use crate::control::reports::events::Look;
-use crate::control::reports::problems::{is_wrong, problems};
-use crate::control::reports::{Gathered, Picture, Watcher};
+use super::{NodeNames, Operations, DEFAULT_TIMEOUT};
+use crate::control::reports::events::StatusSnapshot;
+use crate::control::reports::problems::{is_unhealthy, problems};
+use crate::control::reports::{NodeReports, ClusterState, Watcher};
 use crate::control::version;
-use crate::control::view::{ShardOnItsWay, StreamView};
+use crate::control::view::{MovingShard, StreamView};
 use crate::machine::placement::Settings;
 use crate::model::{GroupId, NodeId, StreamId};
 use crate::wire::{internal as pb, v1};
@@ -37,29 +37,29 @@ pub(super) fn is_live(stream: &StreamView) -> bool {
 }
 
 impl Operations {
-    async fn gather_all(&self, timeout: Duration) -> Gathered {
+    async fn gather_all(&self, timeout: Duration) -> NodeReports {
         self.gatherer.all(&pb::NodeReportCall::default(), timeout).await
     }
 
-    pub(super) fn reports(&self, picture: &Picture<'_>, names: &Names) -> Vec<v1::GroupReport> {
+    pub(super) fn reports(&self, picture: &ClusterState<'_>, names: &NodeNames) -> Vec<v1::GroupReport> {
         self.reports_of(self.view().group_records(), picture, names)
     }
 
     pub(super) fn reports_of(
         &self,
         records: impl IntoIterator<Item = Arc<pb::GroupRecord>>,
-        picture: &Picture<'_>,
-        names: &Names,
+        picture: &ClusterState<'_>,
+        names: &NodeNames,
     ) -> Vec<v1::GroupReport> {
-        let heard = |node| self.gatherer.heard_us(node);
-        let name = |node| names.of(node);
+        let last_response = |node| self.gatherer.heard_us(node);
+        let name = |node| names.get(node);
         let records = records.into_iter();
-        records.map(|record| picture.group(&record, &name, &heard)).collect()
+        records.map(|record| picture.group(&record, &name, &last_response)).collect()
     }
 
-    pub(super) fn meta_report(&self, picture: &Picture<'_>, names: &Names) -> v1::GroupReport {
-        let heard = |node| self.gatherer.heard_us(node);
-        picture.group(&self.meta_record(), &|node| names.of(node), &heard)
+    pub(super) fn meta_report(&self, picture: &ClusterState<'_>, names: &NodeNames) -> v1::GroupReport {
+        let last_response = |node| self.gatherer.heard_us(node);
+        picture.group(&self.meta_record(), &|node| names.get(node), &last_response)
     }
 
     /// Returns the cluster's identity, version, settings and catalog status.
@@ -68,13 +68,13 @@ impl Operations {
             groups: vec![GroupId::META.get()],
             ..pb::NodeReportCall::default()
         };
-        let gathered = self.gatherer.all(&call, TIMEOUT).await;
-        let picture = Picture::of(&gathered);
+        let gathered = self.gatherer.all(&call, DEFAULT_TIMEOUT).await;
+        let picture = ClusterState::new(&gathered);
         let record = self.view().cluster().unwrap_or_default();
         let settings = settings_report(Settings::of(&record));
         let nodes = self.view().nodes();
         let present = nodes.iter().filter(|n| n.state() != pb::NodeState::Removed).count();
-        let (_, newest) = version::known(&nodes);
+        let (_, newest) = version::supported_versions(&nodes);
         let held_back = nodes
             .iter()
             .filter(|n| n.state() != pb::NodeState::Removed && version::supported_by(n) < newest);
@@ -106,12 +106,12 @@ impl Operations {
         self.nodes_of(&gathered, include_removed)
     }
 
-    pub(super) fn nodes_of(&self, gathered: &Gathered, include_removed: bool) -> Vec<v1::Node> {
+    pub(super) fn nodes_of(&self, gathered: &NodeReports, include_removed: bool) -> Vec<v1::Node> {
         let nodes = self.view().nodes();
         let listed = nodes
             .iter()
             .filter(|node| include_removed || node.state() != pb::NodeState::Removed);
-        let picture = Picture::of(gathered);
+        let picture = ClusterState::new(gathered);
         let records = self.view().group_records();
         let meta = self.meta_report(&picture, &self.names());
         listed
@@ -122,8 +122,8 @@ impl Operations {
     fn node_of(
         &self,
         node: &pb::NodeRecord,
-        gathered: &Gathered,
-        picture: &Picture<'_>,
+        gathered: &NodeReports,
+        picture: &ClusterState<'_>,
         records: &[Arc<pb::GroupRecord>],
         meta: &v1::GroupReport,
     ) -> v1::Node {
@@ -150,7 +150,7 @@ impl Operations {
             ..v1::Node::default()
         };
         if report.is_none() && node.state() != pb::NodeState::Removed {
-            entry.silence = gathered.silent.get(&id).cloned().unwrap_or_default();
+            entry.silence = gathered.unresponsive.get(&id).cloned().unwrap_or_default();
             entry.last_heard_us = self.gatherer.heard_us(id);
         }
         for record in records {
@@ -178,12 +178,12 @@ impl Operations {
         entry
     }
 
-    pub(super) fn silent(&self, gathered: &Gathered, names: &Names) -> Vec<v1::SilentNode> {
-        let silent = gathered.silent.iter();
+    pub(super) fn unresponsive_nodes(&self, gathered: &NodeReports, names: &NodeNames) -> Vec<v1::SilentNode> {
+        let silent = gathered.unresponsive.iter();
         silent
             .map(|(node, reason)| v1::SilentNode {
                 node_id: node.get(),
-                name: names.of(*node),
+                name: names.get(*node),
                 reason: reason.clone(),
                 last_heard_us: self.gatherer.heard_us(*node),
             })
@@ -196,19 +196,19 @@ impl Operations {
         found.map(|n| NodeId::new(n.node_id)).collect()
     }
 
-    pub(super) fn problems(&self, gathered: &Gathered, groups: &[&v1::GroupReport], names: &Names) -> Vec<v1::Problem> {
-        let wrong: HashSet<u64> = groups.iter().filter(|g| is_wrong(g)).map(|g| g.group_id).collect();
+    pub(super) fn problems(&self, gathered: &NodeReports, groups: &[&v1::GroupReport], names: &NodeNames) -> Vec<v1::Problem> {
+        let wrong: HashSet<u64> = groups.iter().filter(|g| is_unhealthy(g)).map(|g| g.group_id).collect();
         let shards = match wrong.is_empty() {
             true => BTreeMap::new(),
             false => shard_names(&self.view().all_streams(), &wrong),
         };
         let maintained = self.nodes_in(v1::NodeState::Maintenance);
-        problems(gathered, groups, &shards, &maintained, &|n| names.of(n))
+        problems(gathered, groups, &shards, &maintained, &|n| names.get(n))
     }
 
     /// Reports the shard moves in progress, optionally for one stream only.
     pub(super) fn moves(&self, only: Option<StreamId>) -> Vec<v1::ShardMoveReport> {
-        let report = |m: &ShardOnItsWay| {
+        let report = |m: &MovingShard| {
             let id = StreamId::parse(&m.stream).filter(|id| only.is_none_or(|only| only == *id))?;
             let stream = self.view().stream_by_id(id)?;
             Some(v1::ShardMoveReport {
@@ -235,12 +235,12 @@ impl Operations {
     /// Returns the events since the previous call with this `watcher`.
     pub async fn events(&self, watcher: &mut Watcher, timeout: Duration) -> Vec<v1::ClusterEvent> {
         let gathered = self.gather_all(timeout).await;
-        let picture = Picture::of(&gathered);
+        let picture = ClusterState::new(&gathered);
         let names = self.names();
         let mut groups = self.reports(&picture, &names);
         groups.push(self.meta_report(&picture, &names));
         let problems = self.problems(&gathered, &groups.iter().collect::<Vec<_>>(), &names);
-        watcher.see(&Look {
+        watcher.observe(&StatusSnapshot {
             time_us: gathered.time_us,
             settings: settings_report(Settings::of(&self.view().cluster().unwrap_or_default())),
             nodes: self.nodes_of(&gathered, true),

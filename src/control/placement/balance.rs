@@ -11,9 +11,9 @@ use crate::model::NodeId;
 use crate::wire::internal::v1::ChangeReason;
 
 /// Largest difference in replica count between two nodes that is always tolerated.
-const UNEVEN_MIN: u32 = 2;
+const MIN_IMBALANCE_TOLERANCE: u32 = 2;
 /// The tolerance grows to the mean replica count divided by this value.
-const UNEVEN_PART: u32 = 10;
+const IMBALANCE_TOLERANCE_DIVISOR: u32 = 10;
 /// Maximum number of node pairs considered for one move. The most imbalanced pairs come first.
 const PAIRS_MAX: usize = 64;
 
@@ -22,11 +22,11 @@ impl Planner<'_> {
         if self.has_moves {
             return;
         }
-        self.spread();
+        self.spread_across_zones();
         if self.has_moves {
             return;
         }
-        while self.level() {}
+        while self.balance_one_replica() {}
     }
 
     /// Returns true if the group may be moved for balance. Excludes groups with a replica in maintenance, which is
@@ -34,7 +34,7 @@ impl Planner<'_> {
     /// not justify moving it.
     fn may_balance(&self, group: &GroupShape) -> bool {
         let is_only_copy = group.shards > 0 && group.voters().count() < 2;
-        !is_only_copy && !self.is_taken(group.id) && !group.voters().any(|replica| self.in_maintenance(replica.node))
+        !is_only_copy && !self.is_handled(group.id) && !group.voters().any(|replica| self.in_maintenance(replica.node))
     }
 
     fn zone(&self, node: NodeId) -> &str {
@@ -51,13 +51,13 @@ impl Planner<'_> {
     }
 
     /// Moves replicas that share a zone to a zone with fewer replicas of the group.
-    fn spread(&mut self) {
+    fn spread_across_zones(&mut self) {
         let view = self.view;
         for group in view.groups.values() {
             if !self.may_balance(group) {
                 continue;
             }
-            let full = self.full();
+            let full = self.nodes_at_move_limit();
             let mut found = None;
             for replica in group.voters().filter(|replica| !full.contains_key(&replica.node)) {
                 let zones = self.zones_without(group, replica);
@@ -88,12 +88,12 @@ impl Planner<'_> {
                 }
             }
             let Some((replica, node, why)) = found else { continue };
-            let standing = self.standing(group);
-            if standing.obstacle().is_some() {
+            let health = self.health(group);
+            if health.blocker().is_some() {
                 continue;
             }
             self.change(
-                &standing,
+                &health,
                 vec![node],
                 vec![replica.id],
                 ChangeReason::Balance,
@@ -105,8 +105,8 @@ impl Planner<'_> {
     }
 
     /// Moves one replica from a heavily loaded node to a lightly loaded one. Returns false if no move is possible.
-    fn level(&mut self) -> bool {
-        let full = self.full();
+    fn balance_one_replica(&mut self) -> bool {
+        let full = self.nodes_at_move_limit();
         let mut nodes: Vec<(u32, NodeId)> = self
             .nodes
             .values()
@@ -116,7 +116,7 @@ impl Planner<'_> {
         nodes.sort_unstable();
         let sum: u32 = nodes.iter().map(|(replicas, _)| replicas).sum();
         let mean = sum.checked_div(nodes.len() as u32).unwrap_or(0);
-        let uneven = UNEVEN_MIN.max(mean / UNEVEN_PART);
+        let uneven = MIN_IMBALANCE_TOLERANCE.max(mean / IMBALANCE_TOLERANCE_DIVISOR);
         let mut pairs = Vec::new();
         for (most, from) in nodes.iter().rev() {
             for (least, to) in nodes.iter().take_while(|(least, _)| least + uneven < *most) {
@@ -158,8 +158,8 @@ impl Planner<'_> {
                 self.name(from),
                 self.name(to)
             );
-            let standing = self.standing(group);
-            self.change(&standing, vec![to], vec![replica.id], ChangeReason::Balance, why, None);
+            let health = self.health(group);
+            self.change(&health, vec![to], vec![replica.id], ChangeReason::Balance, why, None);
             self.busy.insert(group.id);
             return true;
         }
@@ -176,10 +176,10 @@ impl Planner<'_> {
             .get(&to)
             .is_some_and(|node| node.allowed_by(group.placement.as_ref()).is_ok());
         if !allowed
-            || self.reports.lacks_room(to, group.id)
+            || self.reports.is_out_of_space(to, group.id)
             || group.leaving.contains(&to)
             || group.nodes_after().any(|node| node == to)
-            || self.standing(group).obstacle().is_some()
+            || self.health(group).blocker().is_some()
         {
             return false;
         }

@@ -10,8 +10,8 @@ use crate::wire::internal::v1::{ChangeReason, NodeState};
 
 /// The reason, if any, why a voter must be replaced. Ordered by urgency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate {
-    Stays,
+pub(super) enum VoterStatus {
+    Healthy,
     /// Its node does not satisfy the placement constraints.
     Misplaced,
     /// It is lagging, and its node does not have enough free space for the snapshot that it needs.
@@ -23,26 +23,26 @@ pub(super) enum Fate {
 }
 
 /// The health of a group's voters.
-pub(super) struct Standing<'a> {
+pub(super) struct GroupHealth<'a> {
     pub group: &'a GroupShape,
     /// Voters in creation order.
-    pub voters: Vec<(&'a ReplicaShape, Fate)>,
+    pub voters: Vec<(&'a ReplicaShape, VoterStatus)>,
     pub live: usize,
     pub leader: Option<ReplicaId>,
 }
 
-impl Standing<'_> {
-    fn count(&self, fate: Fate) -> usize {
+impl GroupHealth<'_> {
+    fn count(&self, fate: VoterStatus) -> usize {
         self.voters.iter().filter(|(_, found)| *found == fate).count()
     }
 
-    fn ids(&self, fate: Fate) -> Vec<ReplicaId> {
+    fn ids(&self, fate: VoterStatus) -> Vec<ReplicaId> {
         let with = self.voters.iter().filter(|(_, found)| *found == fate);
         with.map(|(replica, _)| replica.id).collect()
     }
 
     /// Returns the reason why the group's membership cannot change now, if any.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn blocker(&self) -> Option<String> {
         let needed = self.voters.len() / 2 + 1;
         if !self.group.formed {
             Some("the group has not formed yet".into())
@@ -57,7 +57,7 @@ impl Standing<'_> {
 }
 
 impl Planner<'_> {
-    pub(super) fn standing<'g>(&self, group: &'g GroupShape) -> Standing<'g> {
+    pub(super) fn health<'g>(&self, group: &'g GroupShape) -> GroupHealth<'g> {
         let mut live = 0;
         let voters = group
             .voters()
@@ -65,18 +65,18 @@ impl Planner<'_> {
                 let damaged = self.reports.is_damaged(replica.node, replica.id);
                 live += usize::from(self.is_live(replica.node) && !damaged);
                 let lost = damaged || self.is_lost(replica.node);
-                let fate = match self.nodes.get(&replica.node).filter(|_| !lost) {
-                    None => Fate::Lost,
-                    Some(node) if node.state == NodeState::Draining && !node.leaders_only => Fate::Drained,
-                    Some(_) if self.is_out_of_space(group, replica) => Fate::OutOfSpace,
-                    Some(node) if node.allowed_by(group.placement.as_ref()).is_err() => Fate::Misplaced,
-                    Some(_) => Fate::Stays,
+                let status = match self.nodes.get(&replica.node).filter(|_| !lost) {
+                    None => VoterStatus::Lost,
+                    Some(node) if node.state == NodeState::Draining && !node.leaders_only => VoterStatus::Drained,
+                    Some(_) if self.is_out_of_space(group, replica) => VoterStatus::OutOfSpace,
+                    Some(node) if node.allowed_by(group.placement.as_ref()).is_err() => VoterStatus::Misplaced,
+                    Some(_) => VoterStatus::Healthy,
                 };
-                (replica, fate)
+                (replica, status)
             })
             .collect();
         let leader = self.reports.groups.get(&group.id).map(|report| report.leader);
-        Standing {
+        GroupHealth {
             group,
             voters,
             live,
@@ -97,19 +97,19 @@ impl Planner<'_> {
     pub(super) fn plan_groups(&mut self) {
         let view = self.view;
         for group in view.groups.values() {
-            self.check_change(group);
-            self.report_held_back(group);
+            self.abort_if_stuck(group);
+            self.report_maintenance_hold(group);
         }
         // Repair all groups before any other pass, because each node has only a few move slots.
-        let passes: [fn(&mut Self, &Standing<'_>) -> bool; 3] = [Self::heal, Self::scale, Self::relocate];
+        let passes: [fn(&mut Self, &GroupHealth<'_>) -> bool; 3] = [Self::heal, Self::scale, Self::relocate];
         for pass in passes {
             for group in view.groups.values() {
-                if self.is_taken(group.id) {
+                if self.is_handled(group.id) {
                     continue;
                 }
-                let standing = self.standing(group);
+                let health = self.health(group);
                 let before = self.actions.len();
-                if pass(self, &standing) {
+                if pass(self, &health) {
                     let ready = self.actions[before..].iter().any(|action| action.blocked.is_none());
                     match ready {
                         true => self.busy.insert(group.id),
@@ -121,11 +121,11 @@ impl Planner<'_> {
     }
 
     /// Aborts a change whose new replicas can never catch up.
-    fn check_change(&mut self, group: &GroupShape) {
+    fn abort_if_stuck(&mut self, group: &GroupShape) {
         let Some(change) = &group.change else { return };
         let hopeless = change.add.iter().filter_map(|id| group.replica(*id)).find(|replica| {
             let lost = self.gone.contains(&replica.node) || self.reports.is_damaged(replica.node, replica.id);
-            let lacks_room = !replica.caught_up && self.reports.lacks_room(replica.node, group.id);
+            let lacks_room = !replica.caught_up && self.reports.is_out_of_space(replica.node, group.id);
             lost || lacks_room || self.state(replica.node) != NodeState::Active
         });
         let Some(replica) = hopeless else { return };
@@ -146,7 +146,7 @@ impl Planner<'_> {
     }
 
     /// Reports a replacement that is withheld because the offline node is in maintenance.
-    fn report_held_back(&mut self, group: &GroupShape) {
+    fn report_maintenance_hold(&mut self, group: &GroupShape) {
         let is_away = |node: NodeId| self.gone.contains(&node) && self.in_maintenance(node);
         let Some(replica) = group.voters().find(|replica| is_away(replica.node)) else {
             return;
@@ -163,19 +163,19 @@ impl Planner<'_> {
     }
 
     /// Replaces lost replicas. Returns true if the group was handled, so that later passes skip it.
-    fn heal(&mut self, standing: &Standing<'_>) -> bool {
-        if standing.count(Fate::Lost) == 0 {
+    fn heal(&mut self, health: &GroupHealth<'_>) -> bool {
+        if health.count(VoterStatus::Lost) == 0 {
             return false;
         }
-        let group = standing.group;
+        let group = health.group;
         let wanted = group.wanted as usize;
         let mut lost: Vec<&ReplicaShape> = Vec::new();
-        for (replica, fate) in &standing.voters {
-            if *fate == Fate::Lost {
+        for (replica, fate) in &health.voters {
+            if *fate == VoterStatus::Lost {
                 lost.push(replica);
             }
         }
-        let remain = standing.voters.len() - lost.len();
+        let remain = health.voters.len() - lost.len();
         let names: Vec<String> = lost
             .iter()
             .map(|r| format!("{} on {}", r.id, self.name(r.node)))
@@ -191,7 +191,7 @@ impl Planner<'_> {
             .filter(|node| self.nodes[node].allowed_by(group.placement.as_ref()).is_ok())
             .take(needed)
             .collect();
-        let stay = standing.voters.iter().filter(|(_, fate)| *fate != Fate::Lost);
+        let stay = health.voters.iter().filter(|(_, fate)| *fate != VoterStatus::Lost);
         let mut holding: Vec<NodeId> = stay.map(|(replica, _)| replica.node).collect();
         holding.extend(&add);
         let choice = place(
@@ -208,33 +208,33 @@ impl Planner<'_> {
         // Never shrink the voter set during repair. A lost replica remains a voter until it has a replacement.
         let removable = match needed {
             0 => lost.len(),
-            _ => add.len() + standing.voters.len().saturating_sub(wanted),
+            _ => add.len() + health.voters.len().saturating_sub(wanted),
         };
         // A replica that is replaced on the same node must be among those removed.
         lost.sort_by_key(|replica| !add.contains(&replica.node));
         let remove: Vec<ReplicaId> = lost.iter().take(removable).map(|replica| replica.id).collect();
         // Replacing a replica on the same node deletes its data first, so a majority must be caught up without it.
-        let (complete, voters) = (self.complete(standing), standing.voters.len());
+        let (complete, voters) = (self.caught_up_voters(health), health.voters.len());
         let makes_room = lost.iter().any(|replica| add.contains(&replica.node));
-        if makes_room && complete * 2 <= voters && standing.obstacle().is_none() {
+        if makes_room && complete * 2 <= voters && health.blocker().is_none() {
             let blocked = format!("only {complete} of {voters} voters are caught up without it, so its data is kept");
-            self.hold(standing, why, blocked);
+            self.hold(health, why, blocked);
             return true;
         }
-        self.change(standing, add, remove, ChangeReason::Heal, why, Some(choice))
+        self.change(health, add, remove, ChangeReason::Heal, why, Some(choice))
     }
 
     /// Returns the number of voters that are not lost and that the leader reports as caught up.
-    fn complete(&self, standing: &Standing<'_>) -> usize {
-        let report = self.reports.groups.get(&standing.group.id);
+    fn caught_up_voters(&self, health: &GroupHealth<'_>) -> usize {
+        let report = self.reports.groups.get(&health.group.id);
         let has = |id: &ReplicaId| report.is_some_and(|report| report.current.contains(id));
-        let stay = standing.voters.iter().filter(|(_, fate)| *fate != Fate::Lost);
+        let stay = health.voters.iter().filter(|(_, fate)| *fate != VoterStatus::Lost);
         stay.filter(|(replica, _)| has(&replica.id)).count()
     }
 
     /// Adds or removes replicas to reach the requested count. Returns true if the group was handled.
-    fn scale(&mut self, standing: &Standing<'_>) -> bool {
-        let (now, wanted) = (standing.voters.len(), standing.group.wanted as usize);
+    fn scale(&mut self, health: &GroupHealth<'_>) -> bool {
+        let (now, wanted) = (health.voters.len(), health.group.wanted as usize);
         if now == 0 || wanted == 0 || now == wanted {
             return false;
         }
@@ -244,30 +244,30 @@ impl Planner<'_> {
                 &self.nodes,
                 &Request {
                     replicas: (wanted - now) as u32,
-                    holding: standing.group.nodes_after().collect(),
-                    placement: standing.group.placement.as_ref(),
-                    exclude: self.excluded(standing.group),
+                    holding: health.group.nodes_after().collect(),
+                    placement: health.group.placement.as_ref(),
+                    exclude: self.excluded(health.group),
                     ..Request::default()
                 },
             );
             let add = choice.nodes.clone();
-            return self.change(standing, add, Vec::new(), ChangeReason::Scale, why, Some(choice));
+            return self.change(health, add, Vec::new(), ChangeReason::Scale, why, Some(choice));
         }
-        let remove = self.surplus(standing, now - wanted);
-        self.change(standing, Vec::new(), remove, ChangeReason::Scale, why, None)
+        let remove = self.surplus(health, now - wanted);
+        self.change(health, Vec::new(), remove, ChangeReason::Scale, why, None)
     }
 
     /// Returns true if a voter is reachable and its leader reports it as caught up. The leader detects a failed voter
     /// before the node's liveness expires.
-    fn is_sound(&self, standing: &Standing<'_>, replica: &ReplicaShape) -> bool {
-        let report = self.reports.groups.get(&standing.group.id);
+    fn is_sound(&self, health: &GroupHealth<'_>, replica: &ReplicaShape) -> bool {
+        let report = self.reports.groups.get(&health.group.id);
         self.is_live(replica.node) && report.is_none_or(|report| report.current.contains(&replica.id))
     }
 
     /// Chooses `count` voters to remove. Prefers those that must be replaced anyway, then those that are lagging, share
     /// a zone, or are on a heavily loaded node.
-    fn surplus(&self, standing: &Standing<'_>, count: usize) -> Vec<ReplicaId> {
-        let mut left: Vec<(&ReplicaShape, Fate)> = standing.voters.clone();
+    fn surplus(&self, health: &GroupHealth<'_>, count: usize) -> Vec<ReplicaId> {
+        let mut left: Vec<(&ReplicaShape, VoterStatus)> = health.voters.clone();
         let mut remove = Vec::new();
         for _ in 0..count {
             let mut in_zone: BTreeMap<&str, u32> = BTreeMap::new();
@@ -276,22 +276,22 @@ impl Planner<'_> {
                 *in_zone.entry(zone).or_default() += 1;
             }
             // Remove a healthy voter only if the remaining healthy voters still form a quorum.
-            let sound = left.iter().filter(|(replica, _)| self.is_sound(standing, replica));
+            let sound = left.iter().filter(|(replica, _)| self.is_sound(health, replica));
             let spares_sound = sound.count() > left.len().saturating_sub(1) / 2 + 1;
             let worst = left.iter().enumerate().max_by_key(|(_, (replica, fate))| {
                 let node = self.nodes.get(&replica.node);
                 let zone = node.map_or("", |node| node.zone.as_str());
                 (
-                    !spares_sound && !self.is_sound(standing, replica),
+                    !spares_sound && !self.is_sound(health, replica),
                     *fate,
                     !self.is_live(replica.node),
-                    !self.is_sound(standing, replica),
+                    !self.is_sound(health, replica),
                     // A replica in maintenance cannot lead. Keeping it could make the planner transfer leadership back
                     // and forth indefinitely.
                     self.in_maintenance(replica.node),
                     in_zone.get(zone).copied(),
                     node.map(|node| node.replicas),
-                    Some(replica.id) != standing.leader,
+                    Some(replica.id) != health.leader,
                     replica.id,
                 )
             });
@@ -303,56 +303,56 @@ impl Planner<'_> {
 
     /// Moves replicas off nodes that are drained, have no space for a snapshot, or violate the placement constraints.
     /// Returns true if the group was handled.
-    fn relocate(&mut self, standing: &Standing<'_>) -> bool {
-        let (fate, reason, cause) = if standing.count(Fate::Drained) > 0 {
-            (Fate::Drained, ChangeReason::Drain, "is drained")
-        } else if standing.count(Fate::OutOfSpace) > 0 {
-            (Fate::OutOfSpace, ChangeReason::Move, "has no space for a snapshot")
-        } else if standing.count(Fate::Misplaced) > 0 {
+    fn relocate(&mut self, health: &GroupHealth<'_>) -> bool {
+        let (fate, reason, cause) = if health.count(VoterStatus::Drained) > 0 {
+            (VoterStatus::Drained, ChangeReason::Drain, "is drained")
+        } else if health.count(VoterStatus::OutOfSpace) > 0 {
+            (VoterStatus::OutOfSpace, ChangeReason::Move, "has no space for a snapshot")
+        } else if health.count(VoterStatus::Misplaced) > 0 {
             (
-                Fate::Misplaced,
+                VoterStatus::Misplaced,
                 ChangeReason::Move,
                 "does not satisfy the stream's placement",
             )
         } else {
             return false;
         };
-        let going = standing.ids(fate);
-        let names: Vec<String> = standing
+        let going = health.ids(fate);
+        let names: Vec<String> = health
             .voters
             .iter()
             .filter(|(_, found)| *found == fate)
             .map(|(replica, _)| self.name(replica.node))
             .collect();
         let why = format!("{} {cause}", names.join(", "));
-        let full = self.full();
+        let full = self.nodes_at_move_limit();
         // The source node also needs a free move slot.
-        let free = standing
+        let free = health
             .voters
             .iter()
             .filter(|(replica, found)| *found == fate && !full.contains_key(&replica.node))
             .count();
         if free == 0 {
             let blocked = "the node has reached its limit of concurrent replica moves".to_string();
-            self.hold(standing, why, blocked);
+            self.hold(health, why, blocked);
             return true;
         }
         let leaving: Vec<ReplicaId> = going
             .into_iter()
             .filter(|id| {
-                let node = standing.group.replica(*id).map(|replica| replica.node);
+                let node = health.group.replica(*id).map(|replica| replica.node);
                 node.is_some_and(|node| !full.contains_key(&node))
             })
             .collect();
-        let holding = standing
+        let holding = health
             .voters
             .iter()
             .filter(|(replica, _)| !leaving.contains(&replica.id))
             .map(|(replica, _)| replica.node)
             .collect();
-        let mut exclude = self.excluded(standing.group);
+        let mut exclude = self.excluded(health.group);
         for id in &leaving {
-            if let Some(replica) = standing.group.replica(*id) {
+            if let Some(replica) = health.group.replica(*id) {
                 exclude.insert(replica.node, "the replica is moving away from it".into());
             }
         }
@@ -361,23 +361,23 @@ impl Planner<'_> {
             &Request {
                 replicas: leaving.len() as u32,
                 holding,
-                placement: standing.group.placement.as_ref(),
+                placement: health.group.placement.as_ref(),
                 exclude,
                 ..Request::default()
             },
         );
         let remove = leaving.into_iter().take(choice.nodes.len()).collect();
-        self.change(standing, choice.nodes.clone(), remove, reason, why, Some(choice))
+        self.change(health, choice.nodes.clone(), remove, reason, why, Some(choice))
     }
 
-    fn hold(&mut self, standing: &Standing<'_>, why: String, blocked: String) {
-        let group = standing.group.id;
+    fn hold(&mut self, health: &GroupHealth<'_>, why: String, blocked: String) {
+        let group = health.group.id;
         self.blocked(Step::Hold { group, no_node: false }, why, blocked);
     }
 
     /// Returns true if the placement would fail in the same way after all running changes complete.
     fn is_final(&self, group: &GroupShape, choice: &Choice) -> bool {
-        let for_now = self.taken(group);
+        let for_now = self.temporarily_excluded(group);
         let mut verdicts = choice.verdicts.iter();
         !verdicts.any(|v| matches!(v.kind, VerdictKind::Excluded { .. }) && for_now.contains_key(&v.node))
     }
@@ -389,36 +389,36 @@ impl Planner<'_> {
     /// is the only voter, the joint change itself moves leadership.
     pub(super) fn change(
         &mut self,
-        standing: &Standing<'_>,
+        health: &GroupHealth<'_>,
         add: Vec<NodeId>,
         mut remove: Vec<ReplicaId>,
         reason: ChangeReason,
         why: String,
         choice: Option<Choice>,
     ) -> bool {
-        if let Some(obstacle) = standing.obstacle() {
-            self.hold(standing, why, obstacle);
+        if let Some(obstacle) = health.blocker() {
+            self.hold(health, why, obstacle);
             return true;
         }
-        if let Some(leader) = standing.leader.filter(|leader| remove.contains(leader)) {
+        if let Some(leader) = health.leader.filter(|leader| remove.contains(leader)) {
             // Do not transfer leadership for replica balancing, because leader balancing would revert it. Add the new
             // replica now, and remove the surplus one later.
             let successor = match reason == ChangeReason::Balance {
                 true => None,
-                false => self.any_successor(standing.group, leader, &remove),
+                false => self.any_successor(health.group, leader, &remove),
             };
             match successor {
                 Some(to) => {
-                    let group = standing.group.id;
+                    let group = health.group.id;
                     let from = leader;
-                    self.move_leader(standing.group, from, to);
+                    self.move_leader(health.group, from, to);
                     self.act(Step::TransferLeader { group, from, to }, why);
                     self.has_moves = true;
                     return true;
                 }
                 // Replace the only voter in one joint change. With two voters in between, the failure of either would
                 // stop the group.
-                None if standing.voters.len() == 1 && !add.is_empty() => {}
+                None if health.voters.len() == 1 && !add.is_empty() => {}
                 None => remove.retain(|id| *id != leader),
             }
         }
@@ -427,24 +427,24 @@ impl Planner<'_> {
                 None => ("no other voter can lead".to_string(), false),
                 Some(choice) => (
                     format!("no node can take it:\n{choice}"),
-                    self.is_final(standing.group, choice),
+                    self.is_final(health.group, choice),
                 ),
             };
-            let group = standing.group.id;
+            let group = health.group.id;
             self.blocked(Step::Hold { group, no_node }, why, blocked);
             return true;
         }
         // The live voters must still form a majority after the change.
         let removed_live = remove
             .iter()
-            .filter_map(|id| standing.group.replica(*id))
+            .filter_map(|id| health.group.replica(*id))
             .filter(|replica| self.is_live(replica.node) && !self.reports.is_damaged(replica.node, replica.id))
             .count();
-        let after = standing.voters.len() + add.len() - remove.len();
-        let live_after = standing.live + add.len() - removed_live;
+        let after = health.voters.len() + add.len() - remove.len();
+        let live_after = health.live + add.len() - removed_live;
         if live_after < after / 2 + 1 {
             let blocked = format!("{live_after} of {after} voters would be live");
-            self.hold(standing, why, blocked);
+            self.hold(health, why, blocked);
             return true;
         }
         for node in &add {
@@ -453,7 +453,7 @@ impl Planner<'_> {
                 node.replicas += 1;
             }
         }
-        for replica in remove.iter().filter_map(|id| standing.group.replica(*id)) {
+        for replica in remove.iter().filter_map(|id| health.group.replica(*id)) {
             *self.moving.entry(replica.node).or_default() += 1;
             if let Some(node) = self.nodes.get_mut(&replica.node) {
                 node.replicas = node.replicas.saturating_sub(1);
@@ -461,8 +461,8 @@ impl Planner<'_> {
         }
         self.has_moves = true;
         let step = Step::ChangeReplicas {
-            group: standing.group.id,
-            epoch: standing.group.epoch,
+            group: health.group.id,
+            epoch: health.group.epoch,
             add,
             remove,
             reason,

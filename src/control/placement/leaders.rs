@@ -14,9 +14,9 @@ use crate::model::{GroupId, NodeId, ReplicaId};
 const TRANSFERS_MAX: usize = 16;
 
 /// A possible transfer: the group, its current leader, and the target replica.
-type HandOver = (GroupId, ReplicaId, ReplicaId);
+type Transfer = (GroupId, ReplicaId, ReplicaId);
 /// Possible transfers, indexed by source node and target node.
-type Edges = BTreeMap<NodeId, BTreeMap<NodeId, Vec<HandOver>>>;
+type Edges = BTreeMap<NodeId, BTreeMap<NodeId, Vec<Transfer>>>;
 
 impl Planner<'_> {
     /// Chooses the next leader: a live, caught-up voter on the active node that leads the fewest groups.
@@ -84,13 +84,13 @@ impl Planner<'_> {
     }
 
     pub(super) fn plan_leaders(&mut self) {
-        self.lead_away();
+        self.evict_leaders();
         self.balance_leaders();
     }
 
     /// Moves leadership off drained nodes, ahead of any other change to the group. Also moves it off full nodes, which
     /// reject publishes to the groups that they lead.
-    fn lead_away(&mut self) {
+    fn evict_leaders(&mut self) {
         let view = self.view;
         for group in view.groups.values() {
             let handed_over = |action: &super::Action| {
@@ -105,7 +105,7 @@ impl Planner<'_> {
             if may_stay || !self.is_live(node) || joint || self.actions.iter().any(handed_over) {
                 continue;
             }
-            let why = self.why_it_leaves(node);
+            let why = self.leader_eviction_reason(node);
             let Some(to) = self.successor(group, from, &[]) else {
                 // If the replica must also move, `relocate` reports why that is blocked.
                 if self.in_maintenance(node) && group.voters().count() > 1 {
@@ -181,12 +181,12 @@ impl Planner<'_> {
     }
 
     /// Finds a chain of transfers from a node to one that leads at least two fewer groups, using breadth-first search.
-    fn leader_path(&self, edges: &Edges, moved: &BTreeSet<GroupId>) -> Option<Vec<HandOver>> {
+    fn leader_path(&self, edges: &Edges, moved: &BTreeSet<GroupId>) -> Option<Vec<Transfer>> {
         let leaders = |id: &NodeId| self.nodes.get(id).map_or(0, |node| node.leaders);
         let mut starts: Vec<NodeId> = edges.keys().copied().collect();
         starts.sort_by_key(|id| (std::cmp::Reverse(leaders(id)), *id));
         for start in starts {
-            let mut came: BTreeMap<NodeId, (NodeId, HandOver)> = BTreeMap::new();
+            let mut came: BTreeMap<NodeId, (NodeId, Transfer)> = BTreeMap::new();
             let mut todo = VecDeque::from([start]);
             let mut best: Option<(u32, usize, NodeId)> = None;
             let mut reached = 0;

@@ -46,7 +46,7 @@ impl Planner<'_> {
             }
             return;
         }
-        if self.meta_leads_away(&replicas) {
+        if self.evict_catalog_leader(&replicas) {
             return;
         }
         let step = |voters: &BTreeSet<ReplicaId>| Step::SetMetaVoters {
@@ -96,7 +96,7 @@ impl Planner<'_> {
             .any(|id| node_of(id).is_none_or(|node| self.gone.contains(&node)))
     }
 
-    fn meta_leads_away(&mut self, replicas: &BTreeMap<NodeId, ReplicaId>) -> bool {
+    fn evict_catalog_leader(&mut self, replicas: &BTreeMap<NodeId, ReplicaId>) -> bool {
         let report = &self.reports.meta;
         let Some(from) = report.leader else { return false };
         let node = replicas.iter().find(|(_, id)| **id == from).map(|(node, _)| *node);
@@ -107,7 +107,7 @@ impl Planner<'_> {
         let candidate = replicas
             .iter()
             .find(|(node, id)| self.may_lead(**node) && report.voters.contains(id) && report.current.contains(id));
-        let (group, candidate, why) = (GroupId::META, candidate.map(|(_, to)| *to), self.why_it_leaves(node));
+        let (group, candidate, why) = (GroupId::META, candidate.map(|(_, to)| *to), self.leader_eviction_reason(node));
         let Some(to) = candidate else {
             if self.in_maintenance(node) && report.voters.len() > 1 {
                 self.no_candidate(group, why);

@@ -24,7 +24,7 @@ pub use crate::machine::placement::{
 use crate::model::{GroupId, NodeId, TimeUs};
 use crate::wire::internal::v1::NodeState;
 pub use action::{Action, Step};
-pub use report::{GroupReport, LIVE_FOR_US, MetaReport, NodeReport, Reports};
+pub use report::{GroupReport, LIVENESS_TIMEOUT_US, MetaReport, NodeReport, Reports};
 
 /// Returns the next actions in order of priority.
 ///
@@ -71,7 +71,7 @@ impl<'a> Planner<'a> {
             node.leaders = 0;
             node.bytes = report.map_or(0, |report| report.bytes);
             node.live = node.state != NodeState::Removed && reports.is_live(node.id, now);
-            let silent_us = now.get().saturating_sub(reports.heard_of(node.id).get());
+            let silent_us = now.get().saturating_sub(reports.last_seen(node.id).get());
             // A live node is never considered gone, however short `replace_after` is. Its replicas would be rebuilt on
             // the same node.
             if node.state == NodeState::Removed || (!node.live && silent_us > view.settings.replace_after_us) {
@@ -122,7 +122,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns true if this plan has already handled the group's replicas.
-    fn is_taken(&self, group: GroupId) -> bool {
+    fn is_handled(&self, group: GroupId) -> bool {
         self.busy.contains(&group) || self.held.contains(&group)
     }
 
@@ -153,7 +153,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Describes why leadership must leave a node: it is drained, in maintenance, or low on disk space.
-    fn why_it_leaves(&self, node: NodeId) -> String {
+    fn leader_eviction_reason(&self, node: NodeId) -> String {
         let name = self.name(node);
         match (self.is_active(node), self.in_maintenance(node)) {
             (true, _) => format!("{name} is low on disk space"),
@@ -188,9 +188,9 @@ impl<'a> Planner<'a> {
 
     /// Returns the nodes that cannot receive a replica of the group now, each with the reason.
     fn excluded(&self, group: &GroupShape) -> BTreeMap<NodeId, String> {
-        let mut excluded = self.taken(group);
+        let mut excluded = self.temporarily_excluded(group);
         let nodes = self.nodes.keys();
-        let small = nodes.filter(|id| self.reports.lacks_room(**id, group.id));
+        let small = nodes.filter(|id| self.reports.is_out_of_space(**id, group.id));
         excluded.extend(small.map(|id| {
             (
                 *id,
@@ -201,9 +201,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the nodes that cannot receive a replica of the group until another operation finishes.
-    fn taken(&self, group: &GroupShape) -> BTreeMap<NodeId, String> {
+    fn temporarily_excluded(&self, group: &GroupShape) -> BTreeMap<NodeId, String> {
         let leaving = group.leaving.iter();
-        let mut excluded = self.full();
+        let mut excluded = self.nodes_at_move_limit();
         excluded.extend(leaving.map(|id| {
             (
                 *id,
@@ -214,7 +214,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the nodes that have reached `moves_per_node_max`.
-    fn full(&self) -> BTreeMap<NodeId, String> {
+    fn nodes_at_move_limit(&self) -> BTreeMap<NodeId, String> {
         let max = self.view.settings.moves_per_node_max;
         self.moving
             .iter()

@@ -42,7 +42,7 @@ impl Planner<'_> {
             }
             (MoveStep::Adopted, _) => {
                 let step = Step::FinishMove { stream, shard, move_id };
-                (step, self.reaches_back(from).or_else(|| self.reaches_back(to)))
+                (step, self.unpurged_replica(from).or_else(|| self.unpurged_replica(to)))
             }
             (MoveStep::GivenUp, _) => {
                 let step = Step::UnsealShard {
@@ -65,7 +65,7 @@ impl Planner<'_> {
                 let formed = self.view.groups.get(&to).is_some_and(|group| group.formed);
                 let blocked = (!formed).then(|| format!("{to} has not formed yet"));
                 let blocked = blocked.or_else(|| self.no_leader(to)).or_else(|| self.no_leader(from));
-                let blocked = blocked.or_else(|| self.one_away(self.view.groups.get(&from)?));
+                let blocked = blocked.or_else(|| self.unavailable_replica(self.view.groups.get(&from)?));
                 (step, blocked)
             }
         }
@@ -73,7 +73,7 @@ impl Planner<'_> {
 
     /// Describes a replica that could not confirm a seal now, if there is one. Every replica must confirm, except those
     /// on removed nodes.
-    fn one_away(&self, group: &GroupShape) -> Option<String> {
+    fn unavailable_replica(&self, group: &GroupShape) -> Option<String> {
         let report = self.reports.groups.get(&group.id);
         let away = |replica: &&ReplicaShape| {
             let runs = self.is_live(replica.node) && !self.reports.is_damaged(replica.node, replica.id);
@@ -95,7 +95,7 @@ impl Planner<'_> {
     }
 
     /// Describes a live replica whose log still contains the seal or the adoption, if there is one.
-    fn reaches_back(&self, group: GroupId) -> Option<String> {
+    fn unpurged_replica(&self, group: GroupId) -> Option<String> {
         let group = self.view.groups.get(&group)?;
         let floor = LogIndex::new(group.log_floor);
         let late = group.replicas.iter().find(|replica| {
@@ -114,7 +114,7 @@ impl Planner<'_> {
 
     pub(super) fn plan_splits(&mut self) {
         let view = self.view;
-        let mut under_way = view.moves.len();
+        let mut in_progress = view.moves.len();
         for split in &view.splits {
             let Some(group) = view.groups.get(&split.group) else {
                 continue;
@@ -138,15 +138,15 @@ impl Planner<'_> {
                 });
             let blocked = if changing {
                 Some(format!("a replica change is in progress in {}", group.id))
-            } else if under_way >= MOVES_MAX {
+            } else if in_progress >= MOVES_MAX {
                 Some(format!("{under_way} shard moves are already in progress"))
             } else {
-                self.standing(group).obstacle().or_else(|| self.one_away(group))
+                self.health(group).blocker().or_else(|| self.unavailable_replica(group))
             };
             match blocked {
                 Some(blocked) => self.blocked(step, why, blocked),
                 None => {
-                    under_way += 1;
+                    in_progress += 1;
                     self.has_moves = true;
                     self.busy.insert(group.id);
                     self.act(step, why);

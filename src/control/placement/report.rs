@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId, TimeUs};
 
 /// A node is live if it has responded within this many microseconds.
-pub const LIVE_FOR_US: u64 = 3_000_000;
+pub const LIVENESS_TIMEOUT_US: u64 = 3_000_000;
 
 /// All reports. Times use the collecting node's monotonic clock, which is also passed to `plan`.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,11 +28,11 @@ pub struct NodeReport {
     /// The node is shutting down and must not receive leadership.
     pub stopping: bool,
     /// Groups whose leadership the node recently transferred on request.
-    pub handed_over: BTreeSet<GroupId>,
+    pub recently_transferred: BTreeSet<GroupId>,
     /// Replicas with damaged logs, which can never run again.
     pub damaged: BTreeSet<ReplicaId>,
     /// Groups whose snapshot does not fit on the node's disk.
-    pub without_room: BTreeSet<GroupId>,
+    pub no_space_for: BTreeSet<GroupId>,
     /// The node is too low on disk space to accept new data.
     pub full: bool,
     /// The index up to which each local replica has purged its log.
@@ -59,7 +59,7 @@ pub struct MetaReport {
 
 impl Reports {
     /// Returns when the node last responded, or the start of collection if it never has.
-    pub fn heard_of(&self, node: NodeId) -> TimeUs {
+    pub fn last_seen(&self, node: NodeId) -> TimeUs {
         let seen = self.nodes.get(&node).map_or(TimeUs::new(0), |report| report.last_seen);
         seen.max(self.since)
     }
@@ -67,11 +67,11 @@ impl Reports {
     /// Returns true if the node has responded within `LIVENESS_TIMEOUT_US`.
     pub fn is_live(&self, node: NodeId, now: TimeUs) -> bool {
         let report = self.nodes.get(&node);
-        report.is_some_and(|report| now.get().saturating_sub(report.last_seen.get()) <= LIVE_FOR_US)
+        report.is_some_and(|report| now.get().saturating_sub(report.last_seen.get()) <= LIVENESS_TIMEOUT_US)
     }
 
     /// Returns true if the node does not have enough free space for the group's data.
-    pub fn lacks_room(&self, node: NodeId, group: GroupId) -> bool {
+    pub fn is_out_of_space(&self, node: NodeId, group: GroupId) -> bool {
         let report = self.nodes.get(&node);
         report.is_some_and(|report| report.full || report.without_room.contains(&group))
     }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{AT_LEAST_EVERY, Done, config_of, is_ours, revision_here};
+use super::{IDLE_INTERVAL, Progress, config_of, is_leader, local_revision};
 use crate::control::Control;
-use crate::control::meta::QUORUM_AGE;
-use crate::control::start::START;
+use crate::control::meta::QUORUM_TIMEOUT;
+use crate::control::start::START_TIMEOUT;
 use crate::control::view::StreamView;
 use crate::model::{GroupId, Term};
 use crate::raft::{Group, ProposeError};
@@ -16,15 +16,15 @@ use crate::wire::{internal as pb, v1};
 /// A previous leader with a newer view may have deleted a shard, which leaves no tombstone. A new leader must refresh
 /// its view before it creates shards, or it could recreate that shard.
 #[derive(Default)]
-pub(super) struct Terms {
+pub(super) struct ViewFreshness {
     terms: BTreeMap<GroupId, Term>,
     /// A barrier has failed in this round, so no more are attempted.
-    is_catalog_away: bool,
+    barrier_failed: bool,
 }
 
-impl Terms {
+impl ViewFreshness {
     pub(super) fn begin_round(&mut self, control: &Control, is_full: bool) {
-        self.is_catalog_away = false;
+        self.barrier_failed = false;
         if is_full {
             self.terms.retain(|group, _| control.groups.get(*group).is_some());
         }
@@ -36,8 +36,8 @@ impl Terms {
         if control.peers.is_none() || self.terms.get(&group.id) == Some(&term) {
             return true;
         }
-        self.is_catalog_away = self.is_catalog_away || control.barrier().await.is_err();
-        if self.is_catalog_away {
+        self.barrier_failed = self.barrier_failed || control.barrier().await.is_err();
+        if self.barrier_failed {
             return false;
         }
         self.terms.insert(group.id, term);
@@ -46,15 +46,15 @@ impl Terms {
 }
 
 /// Creates the stream's shards in the groups that this node leads.
-pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut Terms) -> Result<Done, ProposeError> {
+pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut ViewFreshness) -> Result<Progress, ProposeError> {
     let mut all_here = true;
-    let mut done = Done::Enough;
+    let mut done = Progress::Idle;
     for place in &stream.shards {
-        if revision_here(control, place.shard).is_some() {
+        if local_revision(control, place.shard).is_some() {
             let led = control
                 .groups
                 .get(place.group)
-                .is_some_and(|group| is_ours(control, &group));
+                .is_some_and(|group| is_leader(control, &group));
             all_here &= led;
             continue;
         }
@@ -64,11 +64,11 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             continue;
         };
         if control.peers.is_none() {
-            group.wait_ready(START).await?;
-        } else if !group.leads_quorum(QUORUM_AGE) {
+            group.wait_ready(START_TIMEOUT).await?;
+        } else if !group.leads_quorum(QUORUM_TIMEOUT) {
             all_here = false;
-            if leads_since_now(&group) {
-                done = Done::NotYet;
+            if is_new_leader(&group) {
+                done = Progress::Pending;
             }
             continue;
         }
@@ -92,9 +92,9 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
             .await;
         match created {
             // A new leader rejects proposals until a quorum has acknowledged its first entry.
-            Err(ProposeError::NotLeader { .. }) if leads_since_now(&group) => {
+            Err(ProposeError::NotLeader { .. }) if is_new_leader(&group) => {
                 all_here = false;
-                done = Done::NotYet;
+                done = Progress::Pending;
             }
             created => drop(created?),
         }
@@ -107,7 +107,7 @@ pub(super) async fn create(control: &Control, stream: &StreamView, terms: &mut T
 }
 
 /// Returns true if the local replica has just become the leader of its group.
-fn leads_since_now(group: &Group) -> bool {
+fn is_new_leader(group: &Group) -> bool {
     let led = group.watch_leader().borrow().at.elapsed();
-    group.leads() && led < AT_LEAST_EVERY
+    group.leads() && led < IDLE_INTERVAL
 }

@@ -8,7 +8,7 @@ use crate::wire::v1::{self, cluster_event::Kind};
 
 /// The cluster's status at one point in time.
 #[derive(Debug, Clone, Default)]
-pub(in crate::control) struct Look {
+pub(in crate::control) struct StatusSnapshot {
     pub time_us: u64,
     pub settings: v1::ClusterSettings,
     pub nodes: Vec<v1::Node>,
@@ -19,11 +19,11 @@ pub(in crate::control) struct Look {
 /// Remembers the previous snapshot for one event subscriber.
 #[derive(Debug, Default)]
 pub struct Watcher {
-    last: Option<Last>,
+    last: Option<Digest>,
 }
 
 #[derive(Debug, Default)]
-struct Last {
+struct Digest {
     settings: v1::ClusterSettings,
     nodes: BTreeMap<u64, (bool, i32, u64)>,
     leaders: BTreeMap<u64, (u64, Option<u64>)>,
@@ -33,42 +33,42 @@ struct Last {
 
 impl Watcher {
     /// Returns the events since the previous snapshot. The first call returns none.
-    pub(in crate::control) fn see(&mut self, look: &Look) -> Vec<v1::ClusterEvent> {
-        let now = Last {
-            settings: look.settings,
-            nodes: look
+    pub(in crate::control) fn observe(&mut self, snapshot: &StatusSnapshot) -> Vec<v1::ClusterEvent> {
+        let now = Digest {
+            settings: snapshot.settings,
+            nodes: snapshot
                 .nodes
                 .iter()
                 .map(|n| (n.node_id, (n.live, n.state, n.incarnation)))
                 .collect(),
-            leaders: look
+            leaders: snapshot
                 .groups
                 .iter()
                 .map(|g| (g.group_id, (g.term, g.leader_node)))
                 .collect(),
-            changes: look
+            changes: snapshot
                 .groups
                 .iter()
                 .filter_map(|g| Some((g.group_id, g.change.as_ref()?.started_us)))
                 .collect(),
-            problems: look.problems.iter().map(|p| (key(p), p.clone())).collect(),
+            problems: snapshot.problems.iter().map(|p| (key(p), p.clone())).collect(),
         };
         let mut events = Vec::new();
         if let Some(last) = &self.last {
             let mut report = |text: String, kind: Kind| {
                 events.push(v1::ClusterEvent {
-                    time_us: look.time_us,
+                    time_us: snapshot.time_us,
                     text,
                     kind: Some(kind),
                 });
             };
             if last.settings != now.settings {
                 let settings = Some(now.settings);
-                let text = changed(&last.settings, &now.settings);
+                let text = describe_settings_change(&last.settings, &now.settings);
                 report(text, Kind::Settings(v1::SettingsChanged { settings }));
             }
-            nodes(last, &look.nodes, &mut report);
-            groups(last, &now, &look.groups, &look.nodes, &mut report);
+            node_events(last, &snapshot.nodes, &mut report);
+            group_events(last, &now, &snapshot.groups, &snapshot.nodes, &mut report);
             for (key, problem) in &now.problems {
                 if !last.problems.contains_key(key) {
                     report(
@@ -111,7 +111,7 @@ fn key(problem: &v1::Problem) -> (i32, Option<u64>, Option<u64>, String) {
 }
 
 /// Describes a settings change, for example "replace_after is 10m, was 5m".
-fn changed(was: &v1::ClusterSettings, is: &v1::ClusterSettings) -> String {
+fn describe_settings_change(was: &v1::ClusterSettings, is: &v1::ClusterSettings) -> String {
     let mut parts = Vec::new();
     if was.replace_after_us != is.replace_after_us {
         let time = |us| humantime::format_duration(Duration::from_micros(us));
@@ -129,7 +129,7 @@ fn changed(was: &v1::ClusterSettings, is: &v1::ClusterSettings) -> String {
     format!("the cluster's settings have changed: {}", parts.join(", "))
 }
 
-fn nodes(last: &Last, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) {
+fn node_events(last: &Digest, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) {
     for node in nodes {
         let (name, id) = (&node.name, NodeId::new(node.node_id));
         let known = last.nodes.get(&node.node_id);
@@ -179,9 +179,9 @@ fn nodes(last: &Last, nodes: &[v1::Node], report: &mut dyn FnMut(String, Kind)) 
     }
 }
 
-fn groups(
-    last: &Last,
-    now: &Last,
+fn group_events(
+    last: &Digest,
+    now: &Digest,
     groups: &[v1::GroupReport],
     nodes: &[v1::Node],
     report: &mut dyn FnMut(String, Kind),
@@ -243,8 +243,8 @@ fn groups(
 mod tests {
     use super::*;
 
-    fn look(live: bool, leader: Option<u64>, term: u64) -> Look {
-        Look {
+    fn snapshot(live: bool, leader: Option<u64>, term: u64) -> StatusSnapshot {
+        StatusSnapshot {
             time_us: 1,
             nodes: vec![v1::Node {
                 node_id: 2,
@@ -259,7 +259,7 @@ mod tests {
                 leader_node: leader,
                 ..v1::GroupReport::default()
             }],
-            ..Look::default()
+            ..StatusSnapshot::default()
         }
     }
 
@@ -272,16 +272,16 @@ mod tests {
         let mut watcher = Watcher::default();
         assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
         assert!(watcher.see(&look(true, Some(2), 3)).is_empty());
-        let events = watcher.see(&look(false, None, 3));
+        let events = watcher.see(&snapshot(false, None, 3));
         assert_eq!(texts(&events), ["node b (#2) is not responding: ", "g7 has no leader"]);
         // A higher term without a leader is not an event.
         assert!(watcher.see(&look(false, None, 4)).is_empty());
-        let events = watcher.see(&look(true, Some(2), 5));
+        let events = watcher.see(&snapshot(true, Some(2), 5));
         assert_eq!(
             texts(&events),
             ["node b (#2) is reachable again", "g7 is led by b (t5)"]
         );
-        let mut set = look(true, Some(2), 5);
+        let mut set = snapshot(true, Some(2), 5);
         set.settings.moves_per_node_max = 3;
         set.nodes[0].set_state(v1::NodeState::Maintenance);
         let events = watcher.see(&set);

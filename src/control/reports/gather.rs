@@ -19,39 +19,39 @@ use crate::wire::internal as pb;
 use pb::NodeState;
 
 /// Interval at which a node probes its peers, to record when each one last responded.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of requesting reports from a set of nodes.
 #[derive(Debug, Clone, Default)]
-pub struct Gathered {
+pub struct NodeReports {
     /// When collection finished, by this node's clock.
     pub time_us: u64,
     /// The node that collected the reports.
     pub by: NodeId,
     pub reports: BTreeMap<NodeId, pb::NodeReport>,
     /// Nodes that did not respond, with the error.
-    pub silent: BTreeMap<NodeId, String>,
+    pub unresponsive: BTreeMap<NodeId, String>,
     /// True if some nodes were not queried or not waited for.
     pub partial: bool,
 }
 
 /// Collects node reports and records when each node last responded.
-pub struct Gatherer {
+pub struct ReportCollector {
     reporter: Arc<Reporter>,
-    heard: Mutex<HashMap<NodeId, u64>>,
+    last_response: Mutex<HashMap<NodeId, u64>>,
 }
 
-impl Gatherer {
+impl ReportCollector {
     pub(in crate::control) fn new(reporter: Arc<Reporter>) -> Self {
         Self {
             reporter,
-            heard: Mutex::default(),
+            last_response: Mutex::default(),
         }
     }
 
     /// Returns when a node last responded, in microseconds since the Unix epoch.
-    pub fn heard_us(&self, node: NodeId) -> Option<u64> {
-        self.heard.lock().get(&node).copied()
+    pub fn last_response_us(&self, node: NodeId) -> Option<u64> {
+        self.last_response.lock().get(&node).copied()
     }
 
     /// Returns all nodes that have not been removed.
@@ -65,23 +65,23 @@ impl Gatherer {
     }
 
     /// Collects the reports of all nodes that respond within `timeout`.
-    pub async fn all(&self, call: &pb::NodeReportCall, timeout: Duration) -> Gathered {
-        self.ask(self.present(), call, timeout, |_| false).await
+    pub async fn collect_all(&self, call: &pb::NodeReportCall, timeout: Duration) -> NodeReports {
+        self.collect(self.present(), call, timeout, |_| false).await
     }
 
     /// Collects reports from `nodes` until `enough` returns true, all have responded, or `timeout` expires.
-    pub async fn ask(
+    pub async fn collect(
         &self,
         nodes: Vec<NodeId>,
         call: &pb::NodeReportCall,
         timeout: Duration,
-        enough: impl Fn(&Gathered) -> bool,
-    ) -> Gathered {
+        enough: impl Fn(&NodeReports) -> bool,
+    ) -> NodeReports {
         let own = self.reporter.node;
-        let mut gathered = Gathered {
+        let mut gathered = NodeReports {
             by: own,
             partial: nodes.len() < self.present().len(),
-            ..Gathered::default()
+            ..NodeReports::default()
         };
         if nodes.contains(&own) || nodes.is_empty() {
             gathered.reports.insert(own, self.reporter.report(call));
@@ -92,18 +92,18 @@ impl Gatherer {
             .filter(|node| *node != own)
             .map(|node| {
                 let payload = payload.clone();
-                async move { (node, self.one(node, payload, timeout).await) }
+                async move { (node, self.request_report(node, payload, timeout).await) }
             })
             .collect();
         while !enough(&gathered) {
             match calls.next().await {
                 None => break,
                 Some((node, Ok(report))) => {
-                    self.heard.lock().insert(node, wall_us());
+                    self.last_response.lock().insert(node, wall_us());
                     gathered.reports.insert(node, report);
                 }
                 Some((node, Err(reason))) => {
-                    gathered.silent.insert(node, reason);
+                    gathered.unresponsive.insert(node, reason);
                 }
             }
         }
@@ -112,7 +112,7 @@ impl Gatherer {
         gathered
     }
 
-    async fn one(&self, node: NodeId, payload: bytes::Bytes, timeout: Duration) -> Result<pb::NodeReport, String> {
+    async fn request_report(&self, node: NodeId, payload: bytes::Bytes, timeout: Duration) -> Result<pb::NodeReport, String> {
         let Some(peers) = self.reporter.groups.peers() else {
             return Err("this node has no peer listener and cannot contact other nodes".into());
         };
@@ -132,19 +132,19 @@ impl Gatherer {
     }
 
     /// Probes the other nodes periodically until cancelled.
-    pub async fn look(self: Arc<Self>, token: CancellationToken) {
+    pub async fn probe_peers(self: Arc<Self>, token: CancellationToken) {
         let call = pb::NodeReportCall {
             no_groups: true,
             ..pb::NodeReportCall::default()
         };
         loop {
             // Probe less often in large clusters, because every node probes every other node.
-            let pause = LOOK_EVERY.max(Duration::from_millis(50) * self.present().len() as u32);
+            let pause = PROBE_INTERVAL.max(Duration::from_millis(50) * self.present().len() as u32);
             tokio::select! {
                 () = token.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            let looked = self.all(&call, LOOK_EVERY);
+            let looked = self.all(&call, PROBE_INTERVAL);
             if token.run_until_cancelled(looked).await.is_none() {
                 return;
             }
@@ -152,7 +152,7 @@ impl Gatherer {
     }
 
     /// Converts reports to the planner's input. `now_us` is the current monotonic time.
-    pub fn for_planner(&self, gathered: &Gathered, now_us: u64) -> crate::control::placement::Reports {
+    pub fn for_planner(&self, gathered: &NodeReports, now_us: u64) -> crate::control::placement::Reports {
         use crate::control::placement::{GroupReport, MetaReport, NodeReport, Reports};
         use crate::model::{GroupId, LogIndex, ReplicaId, TimeUs};
         let mut reports = Reports {
@@ -176,12 +176,12 @@ impl Gatherer {
                 },
             );
         }
-        for node in gathered.silent.keys() {
+        for node in gathered.unresponsive.keys() {
             // A node that has never responded counts as offline since collection started. A node that failed to respond
             // this time counts as offline, however recent its previous response was.
-            let ago = self.heard_us(*node).map(|heard| wall.saturating_sub(heard));
+            let ago = self.last_response_us(*node).map(|heard| wall.saturating_sub(heard));
             if let Some(ago) = ago {
-                let silent_us = ago.max(crate::control::placement::LIVE_FOR_US + 1);
+                let silent_us = ago.max(crate::control::placement::LIVENESS_TIMEOUT_US + 1);
                 let seen = TimeUs::new(now_us.saturating_sub(silent_us));
                 reports.since = reports.since.min(seen);
                 reports.nodes.insert(
@@ -193,7 +193,7 @@ impl Gatherer {
                 );
             }
         }
-        let picture = super::Picture::of(gathered);
+        let picture = super::ClusterState::new(gathered);
         for (group, leader) in picture.leaders() {
             let followers = leader.followers.iter().filter(|f| is_current(leader, f));
             let current = followers.map(|f| ReplicaId::new(f.replica_id)).collect();

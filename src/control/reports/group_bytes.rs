@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::raft::ShardDirectory;
 
 /// Maximum age of a cached result.
-const LATELY: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Size in bytes by group id.
 type Bytes = Arc<HashMap<u64, u64>>;
@@ -23,10 +23,10 @@ pub struct GroupBytes {
 
 impl GroupBytes {
     /// Returns the size of each group. If `allow_cached` is true, a recent result may be returned.
-    pub(super) fn count(&self, directory: &ShardDirectory, lately: bool) -> Bytes {
+    pub(super) fn count(&self, directory: &ShardDirectory, allow_cached: bool) -> Bytes {
         if let Some((at, bytes)) = &*self.counted.lock()
-            && lately
-            && at.elapsed() < LATELY
+            && allow_cached
+            && at.elapsed() < CACHE_TTL
         {
             return bytes.clone();
         }

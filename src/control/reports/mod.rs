@@ -22,12 +22,12 @@ use crate::storage::Store;
 use crate::wire::internal as pb;
 
 pub use events::Watcher;
-pub use gather::{Gathered, Gatherer, LOOK_EVERY};
+pub use gather::{NodeReports, ReportCollector, PROBE_INTERVAL};
 pub use group_bytes::GroupBytes;
-pub use picture::{Picture, meta_record};
+pub use picture::{ClusterState, meta_record};
 
 /// A follower counts towards the quorum if it has responded to its leader within this time.
-pub const ACK_FRESH: Duration = Duration::from_secs(3);
+pub const FOLLOWER_ACK_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)

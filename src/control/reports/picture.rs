@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{ACK_FRESH, Gathered, micros};
+use super::{FOLLOWER_ACK_TIMEOUT, NodeReports, micros};
 use crate::model::{GroupId, NodeId, ReplicaId};
 use crate::wire::internal::{self as pb, ReplicaRole};
 use crate::wire::v1;
@@ -14,8 +14,8 @@ const UNREPORTED_LAG_MAX: u64 = 256;
 const RATE_AFTER_US: u64 = 200_000;
 
 /// Node reports, indexed by Raft group.
-pub struct Picture<'a> {
-    gathered: &'a Gathered,
+pub struct ClusterState<'a> {
+    reports: &'a NodeReports,
     /// The replicas of each group that responded, with their nodes.
     groups: HashMap<GroupId, Vec<(NodeId, &'a pb::GroupState)>>,
     /// Each shard as reported by its group's leader, or by the most advanced replica if there is no leader. The key
@@ -56,9 +56,9 @@ pub fn meta_record(cluster: &pb::ClusterRecord, nodes: &[pb::NodeRecord]) -> pb:
     }
 }
 
-impl<'a> Picture<'a> {
+impl<'a> ClusterState<'a> {
     /// Indexes the reports.
-    pub fn of(gathered: &'a Gathered) -> Self {
+    pub fn new(gathered: &'a NodeReports) -> Self {
         let mut groups: HashMap<GroupId, Vec<_>> = HashMap::new();
         let mut transfers = HashMap::new();
         for (node, report) in &gathered.reports {
@@ -71,7 +71,7 @@ impl<'a> Picture<'a> {
             transfers.extend(report.transfers.iter().map(|t| (t.to_replica, t)));
         }
         let mut picture = Self {
-            gathered,
+            reports: gathered,
             groups,
             shards: HashMap::new(),
             transfers,
@@ -117,7 +117,7 @@ impl<'a> Picture<'a> {
 
     /// Converts an age reported by a node into a timestamp on that node's clock.
     fn at(&self, node: NodeId, ago_us: u64) -> Option<u64> {
-        let report = self.gathered.reports.get(&node)?;
+        let report = self.reports.reports.get(&node)?;
         Some(report.time_us.saturating_sub(ago_us))
     }
 
@@ -126,7 +126,7 @@ impl<'a> Picture<'a> {
         &self,
         record: &pb::GroupRecord,
         name: &dyn Fn(NodeId) -> String,
-        heard: &dyn Fn(NodeId) -> Option<u64>,
+        last_response: &dyn Fn(NodeId) -> Option<u64>,
     ) -> v1::GroupReport {
         let id = GroupId::new(record.group_id);
         let leader = self.leader(id);
@@ -152,11 +152,11 @@ impl<'a> Picture<'a> {
         };
         let mut current = 0;
         for replica in &record.replicas {
-            let replica = self.replica(record, replica, leader, name, heard);
+            let replica = self.replica(record, replica, leader, name, last_response);
             if replica.voter {
                 report.voters += 1;
                 current += u32::from(replica.state() == v1::ReplicaState::Current);
-                report.quorum_have += u32::from(self.counts(&replica, leader.is_some()));
+                report.quorum_have += u32::from(self.counts_for_quorum(&replica, leader.is_some()));
             } else {
                 report.learners += 1;
             }
@@ -175,11 +175,11 @@ impl<'a> Picture<'a> {
     }
 
     /// Returns true if the voter currently counts towards the quorum.
-    fn counts(&self, replica: &v1::ReplicaReport, led: bool) -> bool {
+    fn counts_for_quorum(&self, replica: &v1::ReplicaReport, led: bool) -> bool {
         match replica.state() {
             v1::ReplicaState::Current | v1::ReplicaState::Waiting => true,
             v1::ReplicaState::Lagging => {
-                let fresh = self.gathered.time_us.saturating_sub(micros(ACK_FRESH));
+                let fresh = self.reports.time_us.saturating_sub(micros(FOLLOWER_ACK_TIMEOUT));
                 !led || replica.last_ack_us.is_some_and(|at| at >= fresh)
             }
             v1::ReplicaState::Unspecified
@@ -195,7 +195,7 @@ impl<'a> Picture<'a> {
         replica: &pb::ReplicaRecord,
         leader: Option<(NodeId, &pb::GroupState)>,
         name: &dyn Fn(NodeId) -> String,
-        heard: &dyn Fn(NodeId) -> Option<u64>,
+        last_response: &dyn Fn(NodeId) -> Option<u64>,
     ) -> v1::ReplicaReport {
         let node = NodeId::new(replica.node_id);
         let follower = leader.and_then(|(at, state)| {
@@ -226,11 +226,11 @@ impl<'a> Picture<'a> {
                 .map(|total| total.max(transfer.sent_bytes));
             report.snapshot_bytes_per_second = rate(transfer.sent_bytes, transfer.running_us);
         }
-        let fresh = |ago: Option<u64>| ago.is_some_and(|ago| ago <= micros(ACK_FRESH));
-        let state = match self.gathered.reports.get(&node) {
+        let fresh = |ago: Option<u64>| ago.is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
+        let state = match self.reports.reports.get(&node) {
             // The node was not queried, so use the leader's view of the replica.
-            None if self.gathered.partial && !self.gathered.silent.contains_key(&node) => match follower {
-                Some((_, f)) if fresh(f.ack_ago_us) => follows(leader, f),
+            None if self.reports.partial && !self.reports.unresponsive.contains_key(&node) => match follower {
+                Some((_, f)) if fresh(f.ack_ago_us) => follower_state(leader, f),
                 Some(_) => v1::ReplicaState::Offline,
                 None => v1::ReplicaState::Unspecified,
             },
@@ -242,7 +242,7 @@ impl<'a> Picture<'a> {
                 match follower {
                     _ if !runs => v1::ReplicaState::NotRunning,
                     _ if leads => v1::ReplicaState::Current,
-                    Some((_, f)) if fresh(f.ack_ago_us) => follows(leader, f),
+                    Some((_, f)) if fresh(f.ack_ago_us) => follower_state(leader, f),
                     _ if leader.is_some() => v1::ReplicaState::Lagging,
                     _ => v1::ReplicaState::Waiting,
                 }
@@ -250,7 +250,7 @@ impl<'a> Picture<'a> {
         };
         report.set_state(state);
         if state == v1::ReplicaState::Offline {
-            report.offline_since_us = heard(node);
+            report.offline_since_us = last_response(node);
         }
         report
     }
@@ -327,7 +327,7 @@ fn bytes_left(replica: &v1::ReplicaReport) -> Option<u64> {
 
 /// Returns true if the leader reports the follower as caught up.
 pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) -> bool {
-    let answers = follower.ack_ago_us.is_some_and(|ago| ago <= micros(ACK_FRESH));
+    let answers = follower.ack_ago_us.is_some_and(|ago| ago <= micros(FOLLOWER_ACK_TIMEOUT));
     match leader.current.is_empty() {
         true => answers && follower.lag <= UNREPORTED_LAG_MAX,
         false => leader.current.contains(&follower.replica_id),
@@ -335,7 +335,7 @@ pub(super) fn is_current(leader: &pb::GroupState, follower: &pb::FollowerState) 
 }
 
 /// Returns the state of a follower that is responding to its leader.
-fn follows(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerState) -> v1::ReplicaState {
+fn follower_state(leader: Option<(NodeId, &pb::GroupState)>, follower: &pb::FollowerState) -> v1::ReplicaState {
     match leader.is_some_and(|(_, leader)| is_current(leader, follower)) {
         true => v1::ReplicaState::Current,
         false => v1::ReplicaState::Lagging,
@@ -406,7 +406,7 @@ mod tests {
         }
     }
 
-    fn gathered(states: Vec<(u64, Option<pb::GroupState>)>, silent: &[u64]) -> Gathered {
+    fn gathered(states: Vec<(u64, Option<pb::GroupState>)>, silent: &[u64]) -> NodeReports {
         let report = |(node, state): (u64, Option<pb::GroupState>)| {
             let report = pb::NodeReport {
                 node_id: node,
@@ -416,18 +416,18 @@ mod tests {
             };
             (NodeId::new(node), report)
         };
-        Gathered {
+        NodeReports {
             time_us: 1_000_000_000,
             by: NodeId::new(1),
             reports: states.into_iter().map(report).collect(),
-            silent: silent.iter().map(|n| (NodeId::new(*n), "down".into())).collect(),
+            unresponsive: silent.iter().map(|n| (NodeId::new(*n), "down".into())).collect(),
             partial: false,
         }
     }
 
-    fn report_of(record: &pb::GroupRecord, gathered: &Gathered) -> v1::GroupReport {
+    fn report_of(record: &pb::GroupRecord, gathered: &NodeReports) -> v1::GroupReport {
         let name = |node: NodeId| format!("{node}");
-        Picture::of(gathered).group(record, &name, &|_| Some(42))
+        ClusterState::new(gathered).group(record, &name, &|_| Some(42))
     }
 
     fn states(report: &v1::GroupReport) -> Vec<(u64, State)> {
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_well() {
+    fn healthy_group_has_no_problems() {
         let leader = state(11, 3, true, &[(11, 0, Some(0)), (12, 2, Some(9)), (13, 0, Some(9))]);
         let all = gathered(
             vec![
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_gone_and_one_lags() {
+    fn offline_and_lagging_replicas_are_reported() {
         let followers = [(11, 0, Some(0)), (12, 9_000, Some(9)), (13, 70_000, Some(60_000_000))];
         let all = gathered(
             vec![
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_without_a_leader() {
+    fn leaderless_group_is_reported() {
         let all = gathered(vec![(2, Some(state(12, 4, false, &[]))), (3, None)], &[1]);
         let report = report_of(&group(), &all);
         assert_eq!(
@@ -496,7 +496,7 @@ mod tests {
 
     /// A partitioned leader does not know that it has been replaced.
     #[test]
-    fn the_later_term_counts() {
+    fn leader_with_the_higher_vote_wins() {
         let all = gathered(
             vec![
                 (1, Some(state(11, 3, true, &[(11, 0, Some(0))]))),
@@ -521,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn the_catalogs_group_of_one_node() {
+    fn standalone_catalog_has_one_replica() {
         let node = pb::NodeRecord {
             node_id: 1,
             ..pb::NodeRecord::default()
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_without_a_quorum_says_how_many_answer_of_how_many() {
+    fn change_without_quorum_reports_voter_counts() {
         let mut record = group();
         record.change = Some(pb::ReplicaChange {
             remove: vec![13],
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_reports_what_it_waits_for() {
+    fn change_reports_what_it_is_waiting_for() {
         let mut record = group();
         record.replicas.push(pb::ReplicaRecord {
             replica_id: 14,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Gathered;
+use super::NodeReports;
 use crate::base::abbreviate_list;
 use crate::model::{GroupId, NodeId};
 use crate::wire::v1::{self, ProblemKind, ReplicaState};
@@ -13,21 +13,21 @@ pub(in crate::control) const PROBLEMS_MAX: usize = 200;
 const NAMED_MAX: usize = 3;
 
 /// Returns true if a group is leaderless, under-replicated or without a quorum.
-pub(in crate::control) fn is_wrong(group: &v1::GroupReport) -> bool {
+pub(in crate::control) fn is_unhealthy(group: &v1::GroupReport) -> bool {
     group.leaderless || group.under_replicated || group.quorum_have < group.quorum_need
 }
 
 /// Returns the cluster's problems. `shards` holds the shard names (such as "ORDERS/0") of each unhealthy group.
 /// `in_maintenance` holds the nodes in maintenance.
 pub(in crate::control) fn problems(
-    gathered: &Gathered,
+    gathered: &NodeReports,
     groups: &[&v1::GroupReport],
     shards: &BTreeMap<u64, Vec<String>>,
-    maintained: &BTreeSet<NodeId>,
+    in_maintenance: &BTreeSet<NodeId>,
     name: &dyn Fn(NodeId) -> String,
 ) -> Vec<v1::Problem> {
     let mut found = Vec::new();
-    let mut say = |kind: ProblemKind, node: Option<NodeId>, group: Option<u64>, text: String, next: &str| {
+    let mut add = |kind: ProblemKind, node: Option<NodeId>, group: Option<u64>, text: String, next: &str| {
         found.push(v1::Problem {
             kind: kind.into(),
             text,
@@ -36,9 +36,9 @@ pub(in crate::control) fn problems(
             group_id: group,
         });
     };
-    for (node, reason) in &gathered.silent {
+    for (node, reason) in &gathered.unresponsive {
         let name = name(*node);
-        let (text, next) = match maintained.contains(node) {
+        let (text, next) = match in_maintenance.contains(node) {
             true => (
                 format!("node {name} is in maintenance and is not responding: {reason}"),
                 "restart the node; its replicas are not rebuilt elsewhere until you run `mainstem node undrain`",
@@ -48,7 +48,7 @@ pub(in crate::control) fn problems(
                 "check its log and restart it; if it is permanently lost, run `mainstem node remove`",
             ),
         };
-        say(ProblemKind::NodeSilent, Some(*node), None, text, next);
+        add(ProblemKind::NodeSilent, Some(*node), None, text, next);
     }
     for (node, report) in &gathered.reports {
         for alarm in &report.alarms {
@@ -57,7 +57,7 @@ pub(in crate::control) fn problems(
             } else {
                 ProblemKind::Alarm
             };
-            say(
+            add(
                 kind,
                 Some(*node),
                 None,
@@ -66,7 +66,7 @@ pub(in crate::control) fn problems(
             );
         }
     }
-    let mut spare = Spare::default();
+    let mut spare = EmptyGroups::default();
     for group in groups {
         let id = Some(group.group_id);
         let is_meta = group.group_id == GroupId::META.get();
@@ -78,26 +78,26 @@ pub(in crate::control) fn problems(
             continue;
         }
         let what = describe(group, shards.get(&group.group_id), is_meta);
-        let where_ = format!("{} of {} voters are responding", group.quorum_have, group.voters);
+        let voters = format!("{} of {} voters are responding", group.quorum_have, group.voters);
         if group.leaderless {
-            say(
+            add(
                 ProblemKind::Leaderless,
                 None,
                 id,
                 format!("{what}: no leader; {where_}, {} are needed", group.quorum_need),
                 if group.quorum_have < group.quorum_need {
-                    bring_back(gathered, group)
+                    quorum_advice(gathered, group)
                 } else {
                     "a leader should be elected within a second; if not, check the logs of the group's nodes"
                 },
             );
         } else if group.quorum_have < group.quorum_need {
-            say(
+            add(
                 ProblemKind::NoQuorum,
                 None,
                 id,
                 format!("{what}: no quorum; {where_}, {} are needed", group.quorum_need),
-                bring_back(gathered, group),
+                quorum_advice(gathered, group),
             );
         } else if group.under_replicated {
             let current = group
@@ -106,7 +106,7 @@ pub(in crate::control) fn problems(
                 .filter(|r| r.voter && r.state() == ReplicaState::Current)
                 .count();
             let is_waited_for = |r: &v1::ReplicaReport| {
-                r.state() == ReplicaState::Offline && maintained.contains(&NodeId::new(r.node_id))
+                r.state() == ReplicaState::Offline && in_maintenance.contains(&NodeId::new(r.node_id))
             };
             let next = match &group.change {
                 Some(change) if change.waiting_for.is_empty() => {
@@ -122,7 +122,7 @@ pub(in crate::control) fn problems(
                     rebuilt elsewhere"
                 }
             };
-            say(
+            add(
                 ProblemKind::UnderReplicated,
                 None,
                 id,
@@ -132,15 +132,15 @@ pub(in crate::control) fn problems(
         }
     }
     for (kind, text, next) in spare.problems() {
-        say(kind, None, None, text, next);
+        add(kind, None, None, text, next);
     }
     found.truncate(PROBLEMS_MAX);
     found
 }
 
 /// Returns the next step for a group without a quorum.
-fn bring_back(gathered: &Gathered, group: &v1::GroupReport) -> &'static str {
-    let is_known = |node| gathered.reports.contains_key(&node) || gathered.silent.contains_key(&node);
+fn quorum_advice(gathered: &NodeReports, group: &v1::GroupReport) -> &'static str {
+    let is_known = |node| gathered.reports.contains_key(&node) || gathered.unresponsive.contains_key(&node);
     let voters = group.replicas.iter().filter(|r| r.voter);
     let left = voters.filter(|r| is_known(NodeId::new(r.node_id))).count();
     match left < group.quorum_need as usize {
@@ -154,34 +154,34 @@ fn bring_back(gathered: &Gathered, group: &v1::GroupReport) -> &'static str {
 
 /// Unhealthy groups that have no shards. No client depends on them, but new streams may be placed in them.
 #[derive(Default)]
-struct Spare {
-    unled: Vec<GroupId>,
-    thin: Vec<GroupId>,
+struct EmptyGroups {
+    unavailable: Vec<GroupId>,
+    under_replicated: Vec<GroupId>,
 }
 
-impl Spare {
-    fn see(&mut self, group: &v1::GroupReport) {
+impl EmptyGroups {
+    fn add(&mut self, group: &v1::GroupReport) {
         let id = GroupId::new(group.group_id);
         if group.leaderless || group.quorum_have < group.quorum_need {
-            self.unled.push(id);
+            self.unavailable.push(id);
         } else if group.under_replicated {
-            self.thin.push(id);
+            self.under_replicated.push(id);
         }
     }
 
     /// Returns one problem per kind rather than per group, because there may be many groups.
     fn problems(&self) -> Vec<(ProblemKind, String, &'static str)> {
         let mut found = Vec::new();
-        if !self.unled.is_empty() {
-            let (count, groups) = (self.unled.len(), abbreviate_list(self.unled.iter(), NAMED_MAX));
+        if !self.unavailable.is_empty() {
+            let (count, groups) = (self.unavailable.len(), abbreviate_list(self.unavailable.iter(), NAMED_MAX));
             found.push((
                 ProblemKind::NoQuorum,
                 format!("{count} groups without shards have no leader or no quorum: {groups}"),
                 "restart the nodes that host their other replicas",
             ));
         }
-        if !self.thin.is_empty() {
-            let (count, groups) = (self.thin.len(), abbreviate_list(self.thin.iter(), NAMED_MAX));
+        if !self.under_replicated.is_empty() {
+            let (count, groups) = (self.under_replicated.len(), abbreviate_list(self.under_replicated.iter(), NAMED_MAX));
             found.push((
                 ProblemKind::UnderReplicated,
                 format!("{count} groups without shards are under-replicated: {groups}"),

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::Gathered;
+use super::NodeReports;
 use crate::control::view::StreamView;
 use crate::wire::internal::CopyRole;
 use crate::wire::v1;
 
 /// Returns at most one problem per fenced stream or stalled mirror, and one per stalled source.
-pub(in crate::control) fn problems(gathered: &Gathered, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
+pub(in crate::control) fn problems(gathered: &NodeReports, streams: &[Arc<StreamView>]) -> Vec<v1::Problem> {
     let mut stalled_mirrors: HashMap<&str, &str> = HashMap::new();
     let mut stalled_sources: HashMap<(&str, &str), Vec<&v1::GatheredSource>> = HashMap::new();
     for report in gathered.reports.values() {

@@ -16,7 +16,7 @@ use crate::raft::{ChangeError, Groups};
 use crate::wire::internal as pb;
 
 /// Upper limit for the timeout of a requested leadership transfer.
-pub(in crate::control) const HAND_OVER_MAX: Duration = Duration::from_secs(30);
+pub(in crate::control) const MAX_TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The peer methods that `ReportService` handles.
 pub(in crate::control) const METHODS: [PeerMethod; 2] = [PeerMethod::NodeReport, PeerMethod::GroupAdmin];
@@ -58,7 +58,7 @@ impl PeerService for ReportService {
                     "this node's version does not support the requested group operation",
                 ));
             };
-            hand_over(&reporter.groups, id, &transfer)
+            transfer_leadership(&reporter.groups, id, &transfer)
                 .await
                 .map(|answer| answer.encode_to_vec().into())
                 .map_err(|e| failure(e.retry_class(), e))
@@ -68,7 +68,7 @@ impl PeerService for ReportService {
 }
 
 /// Transfers leadership of a group. Fails unless this node is the leader.
-pub(in crate::control) async fn hand_over(
+pub(in crate::control) async fn transfer_leadership(
     groups: &Groups,
     id: GroupId,
     transfer: &pb::TransferLeader,
@@ -84,7 +84,7 @@ pub(in crate::control) async fn hand_over(
             leader: status.leader,
         });
     }
-    let timeout = Duration::from_micros(transfer.timeout_us).min(HAND_OVER_MAX);
+    let timeout = Duration::from_micros(transfer.timeout_us).min(MAX_TRANSFER_TIMEOUT);
     match transfer.to_replica {
         Some(replica) => group.transfer_leader(ReplicaId::new(replica), timeout).await?,
         None => group.step_down(timeout).await?,

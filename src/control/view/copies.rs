@@ -43,7 +43,7 @@ impl View {
     }
 
     /// Returns the streams that have sources.
-    pub fn gathering(&self) -> Vec<Arc<StreamView>> {
+    pub fn streams_with_sources(&self) -> Vec<Arc<StreamView>> {
         self.dependent(|stream| !stream.spec.sources.is_empty())
     }
 

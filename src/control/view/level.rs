@@ -14,7 +14,7 @@ impl View {
             .cluster
             .as_ref()
             .map_or(1, |cluster| cluster.cluster_version);
-        feature_level_of(version).max(self.level_elsewhere.load(Ordering::Acquire))
+        feature_level_of(version).max(self.peer_feature_level.load(Ordering::Acquire))
     }
 
     /// Records a feature level that is active according to another node's catalog. The level never decreases.
@@ -22,7 +22,7 @@ impl View {
     /// The local catalog may be behind. An entry written at a lower level would be applied without fields that the
     /// other node has accepted, such as a publish condition or the sequence of a single-message purge.
     pub fn learn_level(&self, level: u32) {
-        self.level_elsewhere
+        self.peer_feature_level
             .fetch_max(level.min(FEATURE_LEVEL), Ordering::AcqRel);
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mainstem::control::takeover::{self, HandOver};
+use mainstem::control::takeover::{self, PromotionDecision};
 use mainstem::machine::shard::PurgesSent;
 use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRefusal};
 use mainstem::model::{Sequence, StreamId};
@@ -167,7 +167,7 @@ impl World {
                     let own = self.clusters[at].copy();
                     if own.hand_over == mark {
                         self.trace(at, format_args!("is rejected by {}", CLUSTERS[from]));
-                        self.change(at, takeover::stop_asking(&own, "no".into()));
+                        self.change(at, takeover::cancel_promotion(&own, "no".into()));
                     }
                 }
                 Message::Sealed { .. } | Message::Refused { .. } => {}
@@ -282,7 +282,7 @@ impl World {
     fn hear(&mut self, at: usize, from: usize, theirs: &pb::CopyState) {
         let own = self.clusters[at].copy();
         let may_follow = |writer: &str| self.links.joins(at, number_of(writer));
-        if let Some(copy) = takeover::hear(&own, CLUSTERS[from], theirs, may_follow) {
+        if let Some(copy) = takeover::on_remote_state(&own, CLUSTERS[from], theirs, may_follow) {
             let (role, epoch) = (theirs.role(), takeover::epoch_of(theirs.epoch).number);
             let (from, named) = (CLUSTERS[from], &theirs.cluster);
             self.trace(
@@ -331,22 +331,22 @@ impl World {
             ends,
         } = request;
         let cluster = &self.clusters[at];
-        match takeover::asked(&cluster.copy(), CLUSTERS[from], mark, epoch) {
-            HandOver::NotYet => {}
-            HandOver::Seal(copy) => {
+        match takeover::on_promotion_request(&cluster.copy(), CLUSTERS[from], mark, epoch) {
+            PromotionDecision::EpochMismatch => {}
+            PromotionDecision::Seal(copy) => {
                 self.change(at, *copy);
                 // The origin responds after its shards have had time to stop.
                 self.deliver();
                 self.asked(at, from, request);
             }
-            HandOver::Sealed if !cluster.is_settled() => self.reconcile(at),
-            HandOver::Sealed => match (ends, cluster.ends()) {
+            PromotionDecision::Sealed if !cluster.is_settled() => self.reconcile(at),
+            PromotionDecision::Sealed => match (ends, cluster.ends()) {
                 (None, ends) => self.send(at, from, Message::Sealed { call, ends }),
                 (Some(theirs), ends) if theirs == ends => self.send(at, at, Message::Grant { to: from, request }),
                 (Some(_), _) => {}
             },
-            HandOver::Granted(epoch) => self.send(at, from, Message::Granted(epoch)),
-            HandOver::Refused(_) => self.send(at, from, Message::Refused { call, mark }),
+            PromotionDecision::Granted(epoch) => self.send(at, from, Message::Granted(epoch)),
+            PromotionDecision::Rejected(_) => self.send(at, from, Message::Refused { call, mark }),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Injected bugs that show that the search can detect protocol errors. Each bug removes one safeguard.
 
-use mainstem::control::takeover::{self, HandOver};
+use mainstem::control::takeover::{self, PromotionDecision};
 use mainstem::machine::{Epochs, ShardMachine};
 use mainstem::wire::internal::v1::{self as pb, CopyRole};
 
@@ -44,21 +44,21 @@ impl World {
     pub fn forced_mark(&mut self, own: &pb::StreamCopy) -> u64 {
         let mark = self.rng.next();
         match self.planted {
-            Some(Planted::NoMark) => takeover::epoch_of(takeover::force(own, mark).unwrap().epoch).number,
+            Some(Planted::NoMark) => takeover::epoch_of(takeover::force_promotion(own, mark).unwrap().epoch).number,
             _ => mark,
         }
     }
 
     pub fn accept(&self, own: &pb::StreamCopy, granted: pb::WriterEpoch) -> Option<pb::StreamCopy> {
         match self.planted {
-            Some(Planted::LateGrant) => takeover::accept(
+            Some(Planted::LateGrant) => takeover::accept_grant(
                 &pb::StreamCopy {
                     epoch: None,
                     ..own.clone()
                 },
                 granted,
             ),
-            _ => takeover::accept(own, granted),
+            _ => takeover::accept_grant(own, granted),
         }
     }
 
@@ -75,7 +75,7 @@ impl World {
                 ..own
             });
         }
-        (takeover::asked(&own, cluster, mark, epoch) == HandOver::Sealed).then_some(own)
+        (takeover::on_promotion_request(&own, cluster, mark, epoch) == PromotionDecision::Sealed).then_some(own)
     }
 }
 

@@ -242,7 +242,7 @@ impl World {
         if own.hand_over == 0 {
             let mark = self.rng.next();
             self.ledger.mint(at, mark);
-            self.change(at, takeover::ask(&own, mark).unwrap());
+            self.change(at, takeover::request_promotion(&own, mark).unwrap());
         }
         self.ask_for(at, false);
     }
@@ -251,13 +251,13 @@ impl World {
         let own = self.clusters[at].copy();
         let mark = self.forced_mark(&own);
         self.ledger.mint(at, mark);
-        self.change(at, takeover::force(&own, mark).unwrap());
+        self.change(at, takeover::force_promotion(&own, mark).unwrap());
         self.saw("forced");
     }
 
     /// Reopens the stream after a failover has timed out.
     pub fn reopen(&mut self, at: usize) {
-        if let Some(copy) = takeover::reopen(&self.clusters[at].copy()) {
+        if let Some(copy) = takeover::abort_failover(&self.clusters[at].copy()) {
             self.change(at, copy);
             self.saw("reopened");
         }

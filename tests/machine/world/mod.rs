@@ -7,7 +7,7 @@ mod twin;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mainstem::control::placement::{Action, GroupReport, LIVE_FOR_US, NodeReport, Reports, Step, plan};
+use mainstem::control::placement::{Action, GroupReport, LIVENESS_TIMEOUT_US, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::MoveShape;
 use mainstem::machine::{MetaMachine, MetaOutcome, MetaRefusal};
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, StreamId, TimeUs};
@@ -338,7 +338,7 @@ impl World {
                 if let Some(away) = record.replicas.iter().find(|replica| !self.can_seal(replica)) {
                     // The node's death has not been detected yet, so the request goes unanswered.
                     let seen = self.seen.get(&NodeId::new(away.node_id)).copied().unwrap_or(0);
-                    return match self.now - seen <= LIVE_FOR_US {
+                    return match self.now - seen <= LIVENESS_TIMEOUT_US {
                         true => Ok(()),
                         false => Err(format!("{action}: r{} cannot seal", away.replica_id)),
                     };
