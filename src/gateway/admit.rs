@@ -21,7 +21,7 @@ use crate::wire::{CLUSTER_HEADER, PASSED_ON_HEADER, internal as pb, v1};
 
 /// Prefix of the certificate URI that identifies a cluster.
 pub const CLUSTER_URI: &str = "mainstem://";
-const HELLO: &str = "/mainstem.internal.v1.Gateway/Hello";
+const HELLO_PATH: &str = "/mainstem.internal.v1.Gateway/Hello";
 
 /// Request extension with the name of the authorised calling cluster.
 #[derive(Debug, Clone)]
@@ -29,10 +29,10 @@ pub(super) struct Caller(pub String);
 
 /// The cluster names in a caller's certificate. `None` if the listener does not require client certificates.
 #[derive(Debug, Clone)]
-struct Named(Option<Vec<String>>);
+struct CertifiedNames(Option<Vec<String>>);
 
-impl Named {
-    fn of(principal: Option<&Principal>) -> Self {
+impl CertifiedNames {
+    fn from_principal(principal: Option<&Principal>) -> Self {
         let Some(Principal::Certificate { names, .. }) = principal else {
             return Self(None);
         };
@@ -41,7 +41,7 @@ impl Named {
     }
 
     /// Checks that the caller is entitled to identify itself as `cluster`.
-    fn is(&self, cluster: &str) -> Result<(), String> {
+    fn check(&self, cluster: &str) -> Result<(), String> {
         match &self.0 {
             Some(names) if !names.iter().any(|name| name == cluster) => Err(format!(
                 "the caller claims to be cluster {cluster:?}, but its certificate names {}: the certificate needs \
@@ -57,7 +57,7 @@ impl Named {
 }
 
 /// Returns the right that a gRPC method requires.
-fn needed(path: &str) -> RemoteRight {
+fn required_right(path: &str) -> RemoteRight {
     let mut parts = path.trim_start_matches('/').split('/');
     let (service, method) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     match (service.rsplit('.').next().unwrap_or_default(), method) {
@@ -83,8 +83,8 @@ fn name_of(right: RemoteRight) -> &'static str {
 
 /// Middleware that rejects calls for which the calling cluster does not have the right.
 pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> HttpResponse {
-    let named = Named::of(request.extensions().get::<Principal>());
-    if request.uri().path() == HELLO {
+    let named = CertifiedNames::from_principal(request.extensions().get::<Principal>());
+    if request.uri().path() == HELLO_PATH {
         request.extensions_mut().insert(named);
         return next.run(request).await;
     }
@@ -104,8 +104,8 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
     let admitted = match caller {
         None => Err("this port is for other clusters; clients must use the `--listen` address".to_owned()),
         Some(caller) => named
-            .is(&caller)
-            .and_then(|()| gateway.admit(&caller, needed(request.uri().path()))),
+            .check(&caller)
+            .and_then(|()| gateway.admit(&caller, required_right(request.uri().path()))),
     };
     let guest = match admitted {
         Ok(guest) => guest,
@@ -131,9 +131,9 @@ pub async fn admit(State(gateway): State<Arc<Gateway>>, mut request: Request, ne
 
 impl Gateway {
     /// Checks that `caller` has been granted `right`. Returns a token that is cancelled when its calls must end.
-    fn admit(&self, caller: &str, right: RemoteRight) -> Result<CancellationToken, String> {
+    fn authorize(&self, caller: &str, right: RemoteRight) -> Result<CancellationToken, String> {
         // Lock before reading the rights, so that a revocation after the check still cancels the token.
-        let mut guests = self.guests.lock();
+        let mut guests = self.inbound_calls.lock();
         let own = self.cluster();
         let rights = &self.linked(&own, caller)?.rights;
         // The mirror right implies the read right.
@@ -176,13 +176,13 @@ impl Gateway {
         }
     }
 
-    fn welcome(&self, hello: &pb::GatewayHello, named: &Named) -> pb::GatewayWelcome {
+    fn welcome(&self, hello: &pb::GatewayHello, named: &CertifiedNames) -> pb::GatewayWelcome {
         let own = self.cluster();
-        let refused = self.refuses(&own, hello, named).err().unwrap_or_default();
+        let refused = self.check_hello(&own, hello, named).err().unwrap_or_default();
         if !refused.is_empty() {
-            self.note_refused(&hello.cluster_name, &refused);
+            self.record_rejected_caller(&hello.cluster_name, &refused);
         } else if hello.begins {
-            self.refused
+            self.rejected_callers
                 .lock()
                 .retain(|caller| caller.cluster != hello.cluster_name);
             if let Some(link) = self.links.read().get(&hello.cluster_name) {
@@ -209,7 +209,7 @@ impl Gateway {
         }
     }
 
-    fn refuses(&self, own: &pb::ClusterRecord, hello: &pb::GatewayHello, named: &Named) -> Result<(), String> {
+    fn check_hello(&self, own: &pb::ClusterRecord, hello: &pb::GatewayHello, named: &CertifiedNames) -> Result<(), String> {
         let (name, caller) = (&self.cluster_name, &hello.cluster_name);
         if own.cluster_id.is_empty() {
             return Err(format!("this node of {name:?} has not loaded its catalog yet"));
@@ -218,7 +218,7 @@ impl Gateway {
             return Err("that address belongs to this cluster itself".into());
         }
         version::check((name, caller), (hello.oldest_version, hello.version))?;
-        named.is(caller)?;
+        named.check(caller)?;
         let meant = &hello.callee_name;
         if !meant.is_empty() && meant != name {
             return Err(format!(
@@ -244,13 +244,13 @@ impl Gateway {
 }
 
 /// The internal gRPC service that nodes of other clusters call.
-pub struct Greeter(pub Arc<Gateway>);
+pub struct LinkService(pub Arc<Gateway>);
 
 #[tonic::async_trait]
-impl gateway_server::Gateway for Greeter {
+impl gateway_server::Gateway for LinkService {
     async fn hello(&self, request: Call<pb::GatewayHello>) -> Result<Response<pb::GatewayWelcome>, Status> {
-        let named = request.extensions().get::<Named>().cloned();
-        let named = named.unwrap_or(Named(Some(Vec::new())));
+        let named = request.extensions().get::<CertifiedNames>().cloned();
+        let named = named.unwrap_or(CertifiedNames(Some(Vec::new())));
         Ok(Response::new(self.0.welcome(request.get_ref(), &named)))
     }
 
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_call_needs_its_right() {
+    fn each_method_requires_its_right() {
         for (path, right) in [
             ("/mainstem.v1.PublishService/Publish", RemoteRight::Publish),
             ("/mainstem.v1.PublishService/PublishSession", RemoteRight::Publish),
@@ -316,12 +316,12 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_speaks_for_the_clusters_that_it_names() {
+    fn certificate_authorizes_only_the_clusters_it_names() {
         let certificate = |names: &[&str]| Principal::Certificate {
             subject: "x".into(),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let eu = Named::of(Some(&certificate(&["eu1.example", "mainstem://eu"])));
+        let eu = CertifiedNames::from_principal(Some(&certificate(&["eu1.example", "mainstem://eu"])));
         assert!(eu.is("eu").is_ok() && eu.is("us").is_err());
         assert!(Named::of(Some(&certificate(&["eu"]))).is("eu").is_err());
         assert!(

@@ -23,15 +23,15 @@ use crate::service::{Refusal, drained};
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which an idle feed sends its positions, so that the follower knows it is caught up.
-const NEWS_EVERY: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of batches whose deleted records are listed in one frame.
-const DELETED_BATCHES: usize = 64;
+const MAX_DELETED_BATCHES: usize = 64;
 
 /// Deletions that are withheld until the follower has received everything below `tail`.
 ///
 /// A deleted message may have been superseded by a later one. A follower that was promoted after receiving only the
 /// deletion would have neither message.
-struct Removed {
+struct PendingDeletions {
     floor: Sequence,
     deleted: Vec<pb::DeletedRecords>,
     tail: Sequence,
@@ -48,7 +48,7 @@ struct Feed {
     sent: Sequence,
     /// The floor that was last sent.
     floor: Sequence,
-    removed: Option<Removed>,
+    removed: Option<PendingDeletions>,
     /// The most recent `Positions::last_deletion` that the feed has seen.
     seen_deletion: u64,
     /// The batch at which the running scan for deletions continues.
@@ -70,9 +70,9 @@ pub(super) async fn follow(
     request: pb::FollowRequest,
 ) -> Result<BoxStream<'static, Result<pb::FollowFrame, Status>>, Refusal> {
     let broker = gateway.broker.clone();
-    let stream = gateway.stream_here(&request.stream_id).await?;
+    let stream = gateway.active_stream(&request.stream_id).await?;
     if !request.gathers {
-        may_be_mirrored(&stream)?;
+        check_mirrorable(&stream)?;
     }
     if !request.gathers && request.from <= 1 && stream.rescued_revision != 0 {
         // A new mirror would use the catalog's limits, which may retain less than the limits that the shards enforce.
@@ -89,7 +89,7 @@ pub(super) async fn follow(
     let common = Epochs::of(request.epochs).common(from, &part.epochs, tail.max(part.at.tail));
     let is_over = common != Some(from) && !request.gathers;
     if !is_over && from == part.at.tail {
-        check_not_taken_over(&stream)?;
+        check_not_fenced(&stream)?;
     }
     // A mirror may hold more than it reports, because entries from its previous feed may still be in flight.
     let may_have_some = from > part.at.floor || !request.gathers;
@@ -130,7 +130,7 @@ pub(super) async fn follow(
 }
 
 /// Rejects mirroring of a detached stream. Clusters exchange neither its settings nor its writer.
-fn may_be_mirrored(stream: &StreamView) -> Result<(), Refusal> {
+fn check_mirrorable(stream: &StreamView) -> Result<(), Refusal> {
     if !stream.copy.as_ref().is_some_and(|copy| copy.detached) {
         return Ok(());
     }
@@ -144,7 +144,7 @@ fn may_be_mirrored(stream: &StreamView) -> Result<(), Refusal> {
 
 /// Rejects a follower that has reached the tail of a fenced copy. A heartbeat would wrongly indicate that it is up to
 /// date.
-fn check_not_taken_over(stream: &StreamView) -> Result<(), Refusal> {
+fn check_not_fenced(stream: &StreamView) -> Result<(), Refusal> {
     let Some(writer) = stream.taken_over_by() else {
         return Ok(());
     };
@@ -162,7 +162,7 @@ impl Feed {
             expired_marker,
         } = part;
         if self.removed.is_none() && (at.floor > self.floor || !deleted.is_empty()) {
-            self.removed = Some(Removed {
+            self.removed = Some(PendingDeletions {
                 floor: at.floor,
                 deleted,
                 tail: at.tail,
@@ -213,7 +213,7 @@ impl Feed {
             return Ok(Vec::new());
         };
         let mut deleted = self.broker.deleted(&self.access, from).await?;
-        deleted.truncate(DELETED_BATCHES);
+        deleted.truncate(MAX_DELETED_BATCHES);
         // An empty page ends the scan.
         self.deleted_from = deleted.last().map(|last| Sequence::new(last.base + 1));
         Ok(deleted)
@@ -253,18 +253,18 @@ impl Feed {
             if self.purges.is_some()
                 && let Some(stream) = self.broker.view().stream_of(self.access.place.shard)
             {
-                may_be_mirrored(&stream)?;
+                check_mirrorable(&stream)?;
             }
             if has_trimmed || !frame.batches.is_empty() || !frame.deleted.is_empty() || frame.ids.is_some() {
                 return Ok(Some(frame));
             }
             if let Some(stream) = self.broker.view().stream_of(self.access.place.shard) {
-                check_not_taken_over(&stream)?;
+                check_not_fenced(&stream)?;
             }
             tokio::select! {
                 () = self.parts.changed() => {}
                 () = self.removal.cancelled() => {}
-                () = tokio::time::sleep(NEWS_EVERY) => return match self.broker.may_be_old(&self.access) {
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => return match self.broker.may_be_old(&self.access) {
                     // The replica may be stale, so it must not claim that there are no new messages.
                     true => Err(Refusal::new(reason::NOT_READY, "the origin node has lost contact with the shard's leader")),
                     false => Ok(Some(frame)),
@@ -277,7 +277,7 @@ impl Feed {
 
 impl Gateway {
     /// Returns an active local stream by id. A miss is confirmed with a read barrier.
-    pub(super) async fn stream_here(&self, id: &str) -> Result<Arc<StreamView>, Refusal> {
+    pub(super) async fn active_stream(&self, id: &str) -> Result<Arc<StreamView>, Refusal> {
         let view = self.control.view();
         let find = || view.stream_by_id(StreamId::parse(id)?);
         let found = match find() {

@@ -11,15 +11,15 @@ use crate::model::{BatchBuilder, BatchView, Codec};
 use crate::wire::internal::MirroredBatch;
 
 /// Header that lists the ids of the streams a message has passed through. It prevents loops between sources.
-const VIA: &str = "mainstem-via";
+const VIA_HEADER: &str = "mainstem-via";
 /// Header that preserves the message id that the source stream used for deduplication.
-const MESSAGE_ID: &str = "mainstem-message-id";
+const MESSAGE_ID_HEADER: &str = "mainstem-message-id";
 /// Maximum size of an output batch.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// A batch of source messages for one destination shard.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Gathered {
+pub(super) struct SourceBatch {
     pub shard: usize,
     /// Empty if no message in `from..upto` belongs to this shard.
     pub batch: Bytes,
@@ -48,7 +48,7 @@ pub(super) struct Distributor<'a> {
     /// For each destination shard: the open batch, the start of its source range, and the source sequences of its
     /// messages.
     batches: Vec<(BatchBuilder, u64, Vec<u64>)>,
-    full: Vec<Gathered>,
+    full: Vec<SourceBatch>,
     pub skipped: Vec<Skipped>,
 }
 
@@ -85,14 +85,14 @@ impl<'a> Distributor<'a> {
             if is_deleted || sequence < floor {
                 continue;
             }
-            if let Err(why) = self.take(sequence, &record) {
+            if let Err(why) = self.route(sequence, &record) {
                 self.skipped.push(Skipped { sequence, why });
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), String> {
+    fn route(&mut self, sequence: u64, record: &RecordView<'_>) -> Result<(), String> {
         if waits(record.headers) {
             // A scheduled message is copied when the source delivers it.
             return Ok(());
@@ -105,7 +105,7 @@ impl<'a> Distributor<'a> {
         let own_id = self.stream.id.to_string();
         let before = record
             .headers
-            .get(VIA)
+            .get(VIA_HEADER)
             .and_then(|via| std::str::from_utf8(via).ok())
             .unwrap_or_default();
         if before.split(' ').any(|id| id == own_id) {
@@ -117,9 +117,9 @@ impl<'a> Distributor<'a> {
             return Ok(());
         }
         let via = format!("{before} {}", self.source);
-        let mut headers: Vec<_> = record.headers.into_iter().filter(|(name, _)| *name != VIA).collect();
-        headers.push((VIA, via.trim_start().as_bytes()));
-        headers.extend(record.message_id.map(|id| (MESSAGE_ID, id.as_bytes())));
+        let mut headers: Vec<_> = record.headers.into_iter().filter(|(name, _)| *name != VIA_HEADER).collect();
+        headers.push((VIA_HEADER, via.trim_start().as_bytes()));
+        headers.extend(record.message_id.map(|id| (MESSAGE_ID_HEADER, id.as_bytes())));
         let fields = RecordFields {
             subject: &subject,
             key: record.key,
@@ -146,7 +146,7 @@ impl<'a> Distributor<'a> {
                 let (first, upto) = (*from, sequence);
                 *from = sequence;
                 let again = builder.push(&fields);
-                self.full.push(Gathered {
+                self.full.push(SourceBatch {
                     shard,
                     batch,
                     sequences: std::mem::replace(sequences, vec![sequence]),
@@ -162,12 +162,12 @@ impl<'a> Distributor<'a> {
     ///
     /// A shard without new messages gets an empty batch only if its position lags by more than `idle_max`. The position
     /// matters only when a new leader resumes reading the source.
-    pub(super) fn finish(self, upto: u64, idle_max: u64) -> (Vec<Gathered>, Vec<Skipped>) {
+    pub(super) fn finish(self, upto: u64, idle_max: u64) -> (Vec<SourceBatch>, Vec<Skipped>) {
         let mut all = self.full;
         for (shard, (mut builder, from, sequences)) in self.batches.into_iter().enumerate() {
             let batch = builder.build(Codec::None).unwrap_or_default();
             if upto > from && (!batch.is_empty() || upto - from > idle_max) {
-                all.push(Gathered {
+                all.push(SourceBatch {
                     shard,
                     batch,
                     sequences,

@@ -25,23 +25,23 @@ use crate::wire::v1::LinkState;
 use crate::wire::{internal as pb, v1};
 
 /// Timeout for a connection attempt and for the response to `Hello`.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for recording new remote addresses in the catalog. The next `Hello` retries.
-const RECORD: Duration = Duration::from_millis(500);
+const RECORD_ADDRESSES_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval between health checks while the link is up.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Backoff between reconnection attempts while no node is reachable.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(250);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Backoff after a rejection. It starts short, because the other cluster may be about to add its side of the link.
-const REFUSED_PAUSE_MIN: Duration = Duration::from_secs(1);
-const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(60);
+const MIN_REJECTED_DELAY: Duration = Duration::from_secs(1);
+const MAX_REJECTED_DELAY: Duration = Duration::from_secs(60);
 /// Time after which a link that is connected to a fallback address tries its preferred address again.
-const BACK_AFTER: Duration = Duration::from_secs(60);
+const PREFERRED_ADDRESS_DELAY: Duration = Duration::from_secs(60);
 /// The link looks for another remote node after this many consecutive checks in which its node reports a partition from
 /// its own cluster. It repeats the search every `PARTITIONED_RETRY_CHECKS` checks.
-const CUT_OFF: u32 = 2;
-const CUT_OFF_LOOKS: u32 = 12;
+const PARTITIONED_CHECKS: u32 = 2;
+const PARTITIONED_RETRY_CHECKS: u32 = 12;
 /// Maximum number of calls in flight over a link. Each may have [`STREAM_WINDOW`] unread bytes.
 pub const CALLS_MAX: usize = 128;
 const STREAM_WINDOW: u32 = 1 << 20;
@@ -63,11 +63,11 @@ const MIRRORS_WINDOW: u32 = 64 << 20;
 const MIRROR_MESSAGE_MAX: usize = 32 << 20;
 
 /// The reason why a link is not connected.
-enum Trouble {
+enum ConnectError {
     /// Another address, or a later attempt, may succeed.
     Down(String),
     /// An operator must change the configuration first.
-    Refused(String),
+    Rejected(String),
 }
 
 /// The remote node's response to `Hello`.
@@ -75,11 +75,11 @@ struct Welcome {
     round_trip: Duration,
     addresses: Vec<String>,
     /// The remote node is partitioned from its own cluster.
-    cut_off: bool,
+    partitioned: bool,
 }
 
 /// An established connection to a remote node.
-struct Up {
+struct Connection {
     address: String,
     /// Used only for `Hello`, so that unread responses to other calls cannot block health checks.
     hello: GatewayClient<Channel>,
@@ -116,8 +116,8 @@ pub struct Link {
     broken: Notify,
     /// Notified when reconnecting may succeed, because the other cluster has just called or the links in the catalog
     /// have changed.
-    again: Notify,
-    pub(super) room: Arc<Semaphore>,
+    retry_now: Notify,
+    pub(super) call_permits: Arc<Semaphore>,
     wide_sessions: Arc<Semaphore>,
     calls: AtomicU64,
     /// When a feed last received bulk data.
@@ -138,9 +138,9 @@ impl Link {
                 learned: Vec::new(),
             }),
             ended: CancellationToken::new(),
-            again: Notify::new(),
+            retry_now: Notify::new(),
             broken: Notify::new(),
-            room: Arc::new(Semaphore::new(CALLS_MAX)),
+            call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
             wide_sessions: Arc::new(Semaphore::new(WIDE_SESSIONS_MAX)),
             calls: AtomicU64::new(0),
             last_bulk: LastReceived::default(),
@@ -149,7 +149,7 @@ impl Link {
 
     /// Returns true if the link's configuration matches `remote`. Pinning the cluster id on first contact is not a
     /// change.
-    pub(super) fn is_of(&self, remote: &v1::Remote) -> bool {
+    pub(super) fn matches(&self, remote: &v1::Remote) -> bool {
         let known = &self.remote;
         let is_pinned = known.cluster_id.is_empty() || known.cluster_id == remote.cluster_id;
         is_pinned
@@ -159,12 +159,12 @@ impl Link {
     /// Interrupts the backoff delay if the link is down.
     pub(super) fn try_again(&self) {
         if self.state.lock().up.is_none() {
-            self.again.notify_one();
+            self.retry_now.notify_one();
         }
     }
 
     /// Reports that a call failed to connect although the link appeared to be up. The link then reconnects.
-    pub(super) fn broken(&self) {
+    pub(super) fn report_broken(&self) {
         self.broken.notify_one();
     }
 
@@ -188,7 +188,7 @@ impl Link {
             since_us: state.since_us,
             connects: state.connects,
             calls: self.calls.load(Ordering::Relaxed),
-            open_calls: u32::try_from(CALLS_MAX - self.room.available_permits()).unwrap_or(0),
+            open_calls: u32::try_from(CALLS_MAX - self.call_permits.available_permits()).unwrap_or(0),
             remote_nodes: u32::try_from(state.learned.len()).unwrap_or(u32::MAX),
         }
     }
@@ -239,7 +239,7 @@ impl Link {
         })
     }
 
-    fn turn(&self, gateway: &Gateway, state: LinkState, reason: String) {
+    fn set_state(&self, gateway: &Gateway, state: LinkState, reason: String) {
         let mut now = self.state.lock();
         if now.state != state || now.since_us == 0 {
             now.since_us = gateway.clock.now_us();
@@ -254,7 +254,7 @@ impl Link {
         now.state = state;
         now.reason = reason;
         if state == LinkState::Up {
-            gateway.reached.send_replace(());
+            gateway.link_up.send_replace(());
         } else {
             now.up = None;
         }
@@ -266,7 +266,7 @@ impl Link {
         ended.run_until_cancelled(self.keep(&gateway)).await;
     }
 
-    async fn keep(&self, gateway: &Arc<Gateway>) {
+    async fn maintain(&self, gateway: &Arc<Gateway>) {
         let idle = match (self.remote.paused, self.remote.addresses.is_empty()) {
             (true, _) => Some((
                 LinkState::Paused,
@@ -279,42 +279,42 @@ impl Link {
             (false, false) => None,
         };
         if let Some((state, reason)) = idle {
-            self.turn(gateway, state, reason.to_owned());
+            self.set_state(gateway, state, reason.to_owned());
             return std::future::pending().await;
         }
-        let (mut pause, mut refused_pause) = (PAUSE_MIN, REFUSED_PAUSE_MIN);
+        let (mut pause, mut refused_pause) = (MIN_RECONNECT_DELAY, MIN_REJECTED_DELAY);
         loop {
-            let mut trouble = None;
+            let mut failure = None;
             for address in self.addresses(gateway) {
                 match self.connect(gateway, &address).await {
                     Ok(up) => {
-                        (pause, refused_pause) = (PAUSE_MIN, REFUSED_PAUSE_MIN);
-                        trouble = Some(self.stay(gateway, up).await);
+                        (pause, refused_pause) = (MIN_RECONNECT_DELAY, MIN_REJECTED_DELAY);
+                        failure = Some(self.monitor(gateway, up).await);
                         break;
                     }
                     // Keep a rejection, which is more informative than a later connection failure.
-                    Err(Trouble::Down(_)) if matches!(trouble, Some(Trouble::Refused(_))) => {}
-                    Err(why) => trouble = Some(why),
+                    Err(ConnectError::Down(_)) if matches!(trouble, Some(Trouble::Refused(_))) => {}
+                    Err(why) => failure = Some(why),
                 }
             }
-            let wait = match trouble {
-                Some(Trouble::Refused(reason)) => {
-                    self.turn(gateway, LinkState::Refused, reason);
+            let wait = match failure {
+                Some(ConnectError::Rejected(reason)) => {
+                    self.set_state(gateway, LinkState::Refused, reason);
                     let wait = refused_pause;
-                    refused_pause = (refused_pause * 2).min(REFUSED_PAUSE_MAX);
+                    refused_pause = (refused_pause * 2).min(MAX_REJECTED_DELAY);
                     wait
                 }
-                Some(Trouble::Down(reason)) => {
-                    self.turn(gateway, LinkState::Down, reason);
+                Some(ConnectError::Down(reason)) => {
+                    self.set_state(gateway, LinkState::Down, reason);
                     let wait = pause;
-                    pause = (pause * 2).min(PAUSE_MAX);
+                    pause = (pause * 2).min(MAX_RECONNECT_DELAY);
                     wait
                 }
-                None => PAUSE_MAX,
+                None => MAX_RECONNECT_DELAY,
             };
             let wait = wait.mul_f64(rand::random_range(0.75..1.25));
             // Stop waiting early if a new attempt may succeed.
-            let _ = tokio::time::timeout(wait, self.again.notified()).await;
+            let _ = tokio::time::timeout(wait, self.retry_now.notified()).await;
         }
     }
 
@@ -342,7 +342,7 @@ impl Link {
     }
 
     /// Health-checks a connection until it fails. Switches to the preferred address when that becomes available again.
-    async fn stay(&self, gateway: &Arc<Gateway>, mut up: Up) -> Trouble {
+    async fn monitor(&self, gateway: &Arc<Gateway>, mut up: Connection) -> ConnectError {
         let began = Instant::now();
         let mut times_cut_off = 0;
         {
@@ -350,7 +350,7 @@ impl Link {
             state.up = Some((up.address.clone(), up.channels.clone()));
             state.connects += 1;
         }
-        self.turn(gateway, LinkState::Up, String::new());
+        self.set_state(gateway, LinkState::Up, String::new());
         loop {
             {
                 let mut state = self.state.lock();
@@ -359,38 +359,38 @@ impl Link {
                     state.learned = std::mem::take(&mut up.welcome.addresses);
                 }
             }
-            if tokio::time::timeout(ASK_EVERY, self.broken.notified()).await.is_ok() {
-                return Trouble::Down(format!("{}: cannot open another connection", up.address));
+            if tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.broken.notified()).await.is_ok() {
+                return ConnectError::Down(format!("{}: cannot open another connection", up.address));
             }
             let first = self.addresses(gateway).into_iter().next();
-            if let Some(first) = first.filter(|first| *first != up.address && began.elapsed() >= BACK_AFTER)
+            if let Some(first) = first.filter(|first| *first != up.address && began.elapsed() >= PREFERRED_ADDRESS_DELAY)
                 && let Ok(better) = self.connect(gateway, &first).await
                 && !better.welcome.cut_off
             {
-                up = self.go_over_to(better);
+                up = self.switch_to(better);
                 continue;
             }
             up.welcome = match self.hello(gateway, &mut up.hello, false).await {
                 Ok(welcome) => welcome,
                 Err(trouble) => return trouble,
             };
-            times_cut_off = if up.welcome.cut_off { times_cut_off + 1 } else { 0 };
-            if times_cut_off % CUT_OFF_LOOKS == CUT_OFF
-                && let Some(better) = self.better_than(gateway, &up.address).await
+            times_cut_off = if up.welcome.partitioned { times_cut_off + 1 } else { 0 };
+            if times_cut_off % PARTITIONED_RETRY_CHECKS == PARTITIONED_CHECKS
+                && let Some(better) = self.connect_to_alternative(gateway, &up.address).await
             {
-                up = self.go_over_to(better);
+                up = self.switch_to(better);
             }
         }
     }
 
     /// Routes new calls to this connection. In-flight calls continue on the previous one.
-    fn go_over_to(&self, up: Up) -> Up {
+    fn switch_to(&self, up: Connection) -> Connection {
         self.state.lock().up = Some((up.address.clone(), up.channels.clone()));
         up
     }
 
     /// Connects to another remote node that is not partitioned from its cluster.
-    async fn better_than(&self, gateway: &Arc<Gateway>, address: &str) -> Option<Up> {
+    async fn connect_to_alternative(&self, gateway: &Arc<Gateway>, address: &str) -> Option<Connection> {
         for other in self.addresses(gateway) {
             if other != address
                 && let Ok(up) = self.connect(gateway, &other).await
@@ -402,8 +402,8 @@ impl Link {
         None
     }
 
-    async fn connect(&self, gateway: &Arc<Gateway>, address: &str) -> Result<Up, Trouble> {
-        let down = |what: String| Trouble::Down(format!("{address}: {what}"));
+    async fn connect(&self, gateway: &Arc<Gateway>, address: &str) -> Result<Connection, ConnectError> {
+        let down = |what: String| ConnectError::Down(format!("{address}: {what}"));
         let endpoint = endpoint(address).map_err(&down)?;
         let dial = gateway.dial.clone().map(|dial| {
             let (address, cluster) = (address.to_owned(), self.remote.name.clone());
@@ -416,11 +416,11 @@ impl Link {
                     Some(dial) => endpoint.connect_with_connector(dial).await,
                 }
             };
-            tokio::time::timeout(ANSWER, connecting)
+            tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
                 .await
                 .map_err(|_| down(format!("no connection within {ANSWER:?}")))?
-                .map_err(|error| match is_of_handshake(&error) {
-                    true => Trouble::Refused(format!("{address}: {}", with_advice(error_chain(&error)))),
+                .map_err(|error| match is_tls_failure(&error) {
+                    true => ConnectError::Rejected(format!("{address}: {}", with_advice(error_chain(&error)))),
                     false => down(error_chain(&error)),
                 })
         };
@@ -435,7 +435,7 @@ impl Link {
         };
         let mut hello = GatewayClient::new(connect().await?);
         let welcome = self.hello(gateway, &mut hello, true).await?;
-        Ok(Up {
+        Ok(Connection {
             address: address.to_owned(),
             hello,
             channels: Channels {
@@ -454,7 +454,7 @@ impl Link {
         gateway: &Arc<Gateway>,
         client: &mut GatewayClient<Channel>,
         begins: bool,
-    ) -> Result<Welcome, Trouble> {
+    ) -> Result<Welcome, ConnectError> {
         let own = gateway.cluster();
         let known = own.remotes.iter().find(|remote| remote.name == self.remote.name);
         let pinned = known.map(|remote| remote.cluster_id.clone()).unwrap_or_default();
@@ -469,18 +469,18 @@ impl Link {
             callee_id: pinned.clone(),
         };
         let asked = Instant::now();
-        let answer = tokio::time::timeout(ANSWER, client.hello(hello)).await;
-        let answer = answer.map_err(|_| Trouble::Down(format!("no response within {ANSWER:?}")))?;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hello(hello)).await;
+        let answer = answer.map_err(|_| ConnectError::Down(format!("no response within {ANSWER:?}")))?;
         let answer = answer
-            .map_err(|status| Trouble::Down(status.message().to_owned()))?
+            .map_err(|status| ConnectError::Down(status.message().to_owned()))?
             .into_inner();
         let round_trip = asked.elapsed();
         if !answer.refused.is_empty() {
-            return Err(Trouble::Refused(answer.refused));
+            return Err(ConnectError::Rejected(answer.refused));
         }
-        check(&self.remote.name, &own, &answer).map_err(Trouble::Refused)?;
+        check_identity(&self.remote.name, &own, &answer).map_err(ConnectError::Rejected)?;
         let clusters = (gateway.cluster_name.as_str(), self.remote.name.as_str());
-        version::check(clusters, (answer.oldest_version, answer.version)).map_err(Trouble::Refused)?;
+        version::check(clusters, (answer.oldest_version, answer.version)).map_err(ConnectError::Rejected)?;
         let pin = pb::PinRemote {
             name: self.remote.name.clone(),
             cluster_id: answer.cluster_id.clone(),
@@ -490,24 +490,24 @@ impl Link {
             // If the catalog is unavailable, the next `Hello` records the id.
             let _ = gateway.control.pin_remote(pin).await;
             // Another node may have pinned a different cluster id first.
-            check(&self.remote.name, &gateway.cluster(), &answer).map_err(Trouble::Refused)?;
+            check_identity(&self.remote.name, &gateway.cluster(), &answer).map_err(ConnectError::Rejected)?;
         } else if !pin.addresses.is_empty() && pin.addresses != self.recorded(&own) {
-            let _ = tokio::time::timeout(RECORD, gateway.control.pin_remote(pin)).await;
+            let _ = tokio::time::timeout(RECORD_ADDRESSES_TIMEOUT, gateway.control.pin_remote(pin)).await;
         }
         Ok(Welcome {
             round_trip,
             addresses: answer.addresses,
-            cut_off: answer.cut_off,
+            partitioned: answer.cut_off,
         })
     }
 }
 
 /// Checks that the responding cluster is the one that is linked as `name`.
-fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Result<(), String> {
-    if answer.cluster_id == own.cluster_id {
+fn check_identity(name: &str, own: &pb::ClusterRecord, welcome: &pb::GatewayWelcome) -> Result<(), String> {
+    if welcome.cluster_id == own.cluster_id {
         return Err("that address belongs to this cluster itself".into());
     }
-    if answer.cluster_name != name {
+    if welcome.cluster_name != name {
         return Err(format!(
             "the cluster at that address is called {:?}, not {name:?}: link it under its own name",
             answer.cluster_name
@@ -516,13 +516,13 @@ fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Re
     let twin = own
         .remotes
         .iter()
-        .find(|other| other.name != name && other.cluster_id == answer.cluster_id);
+        .find(|other| other.name != name && other.cluster_id == welcome.cluster_id);
     if let Some(twin) = twin {
         return Err(format!("that cluster is already linked as {:?}", twin.name));
     }
     let known = own.remotes.iter().find(|other| other.name == name);
     match known.map(|known| known.cluster_id.as_str()) {
-        Some(id) if !id.is_empty() && id != answer.cluster_id => Err(format!(
+        Some(id) if !id.is_empty() && id != welcome.cluster_id => Err(format!(
             "that is not the {name:?} that was originally linked, but another cluster with the same name; if it was \
              rebuilt, run `mainstem gateway add {name} --renew`"
         )),
@@ -531,7 +531,7 @@ fn check(name: &str, own: &pb::ClusterRecord, answer: &pb::GatewayWelcome) -> Re
 }
 
 /// Returns true if the TLS handshake failed, because a certificate was rejected or the peer does not use TLS.
-fn is_of_handshake(error: &(dyn Error + 'static)) -> bool {
+fn is_tls_failure(error: &(dyn Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     let mut failures = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
     failures.any(|failure| failure.kind() == io::ErrorKind::InvalidData)
@@ -552,11 +552,11 @@ fn with_advice(reason: String) -> String {
 fn endpoint(address: &str) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     Ok(endpoint
-        .connect_timeout(ANSWER)
+        .connect_timeout(RESPONSE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keep_alive_interval(ASK_EVERY)
-        .keep_alive_timeout(ANSWER)
+        .http2_keep_alive_interval(HEALTH_CHECK_INTERVAL)
+        .keep_alive_timeout(RESPONSE_TIMEOUT)
         .keep_alive_while_idle(true)
         .tcp_nodelay(true))
 }
@@ -566,7 +566,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_cluster_that_is_meant_is_taken() {
+    fn only_the_intended_cluster_is_accepted() {
         let remote = |name: &str, id: &str| v1::Remote {
             name: name.into(),
             cluster_id: id.into(),
@@ -583,7 +583,7 @@ mod tests {
                 cluster_id: id.into(),
                 ..pb::GatewayWelcome::default()
             };
-            check(name, &own, &answer)
+            check_identity(name, &own, &answer)
         };
         assert_eq!(answers("us", "us", "2"), Ok(()));
         assert_eq!(answers("ap", "ap", "3"), Ok(()));

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
 use self::frames::Frames;
-pub(super) use self::pipeline::AHEAD_MAX;
+pub(super) use self::pipeline::NODE_IN_FLIGHT_MAX;
 use self::pipeline::Pipeline;
 use super::Gateway;
 use super::liveness::{RemoteFeed, SILENCE_TIMEOUT};
@@ -30,10 +30,10 @@ use crate::raft::{Group, Positions, ShardHandle};
 use crate::wire::{PASSED_ON_HEADER, internal as pb, v1};
 
 /// Interval at which a node checks which shards it must mirror, in addition to reacting to changes.
-const LOOK: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A mirror reports permanently missing messages if it has reached its origin's tail but holds fewer messages for this
 /// many consecutive frames.
-const LACKING: u32 = 3;
+const MISSING_MESSAGES_FRAMES: u32 = 3;
 /// Maximum size of a log entry, unless a single batch is larger.
 const ENTRY_BYTES: usize = 1 << 20;
 
@@ -46,7 +46,7 @@ struct Origin {
     /// The origin's writer epoch, as far as this cluster knows.
     epoch: Option<pb::WriterEpoch>,
     /// The quarantined stream that this mirror replaced. It may hold a prefix of the origin's messages.
-    aside: Option<StreamId>,
+    quarantined: Option<StreamId>,
 }
 
 impl Origin {
@@ -59,7 +59,7 @@ impl Origin {
             index,
             cluster: copy.cluster.clone(),
             epoch: copy.epoch,
-            aside: StreamId::parse(&copy.aside_id),
+            quarantined: StreamId::parse(&copy.aside_id),
         })
     }
 }
@@ -72,23 +72,23 @@ struct Progress {
     origin_time: u64,
     /// Average message size at the origin.
     message_bytes: u64,
-    heard: Option<Instant>,
+    last_frame: Option<Instant>,
     problem: String,
 }
 
 /// A running replication task for one shard.
-pub(super) struct Followed {
+pub(super) struct MirrorTask {
     origin: Origin,
     progress: Mutex<Progress>,
     ended: CancellationToken,
 }
 
 /// The shards that this node is mirroring.
-pub(super) type Following = Mutex<BTreeMap<ShardId, Arc<Followed>>>;
+pub(super) type MirrorTasks = Mutex<BTreeMap<ShardId, Arc<MirrorTask>>>;
 
 impl Gateway {
     /// Runs a replication task for every mirrored shard that this node leads, until cancelled.
-    pub async fn mirror(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+    pub async fn run_mirrors(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut events = self.broker.groups().events();
         loop {
@@ -98,7 +98,7 @@ impl Gateway {
                 () = token.cancelled() => break,
                 _ = changes.changed() => {}
                 _ = events.recv() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(SCAN_INTERVAL) => {}
             }
         }
         self.following
@@ -107,7 +107,7 @@ impl Gateway {
             .for_each(|followed| followed.ended.cancel());
     }
 
-    fn to_follow(&self) -> BTreeMap<ShardId, Origin> {
+    fn wanted_mirrors(&self) -> BTreeMap<ShardId, Origin> {
         let mut wanted = BTreeMap::new();
         for stream in self.control.view().copies() {
             for place in &stream.shards {
@@ -121,7 +121,7 @@ impl Gateway {
         wanted
     }
 
-    fn follow_those(self: &Arc<Self>, wanted: BTreeMap<ShardId, Origin>, tasks: &Tasks, token: &CancellationToken) {
+    fn sync_mirror_tasks(self: &Arc<Self>, wanted: BTreeMap<ShardId, Origin>, tasks: &Tasks, token: &CancellationToken) {
         let mut following = self.following.lock();
         following.retain(|shard, followed| {
             let stays = wanted.get(shard) == Some(&followed.origin);
@@ -132,7 +132,7 @@ impl Gateway {
         });
         for (shard, origin) in wanted {
             following.entry(shard).or_insert_with(|| {
-                let followed = Arc::new(Followed {
+                let followed = Arc::new(MirrorTask {
                     origin,
                     progress: Mutex::default(),
                     ended: token.child_token(),
@@ -144,7 +144,7 @@ impl Gateway {
         }
     }
 
-    async fn follow_shard(self: Arc<Self>, shard: ShardId, followed: Arc<Followed>) {
+    async fn follow_shard(self: Arc<Self>, shard: ShardId, followed: Arc<MirrorTask>) {
         let failed = |problem| {
             tracing::debug!(%shard, problem, "mirroring was interrupted; retrying");
             followed.progress.lock().problem = problem;
@@ -154,22 +154,22 @@ impl Gateway {
     }
 
     /// Replicates a shard until an error occurs.
-    async fn follow_once(&self, shard: ShardId, followed: &Followed) -> Result<(), String> {
+    async fn follow_once(&self, shard: ShardId, followed: &MirrorTask) -> Result<(), String> {
         let not_led = || "this node no longer leads the shard".to_owned();
         let (group, shared) = self.broker.led_here(shard).ok_or_else(not_led)?;
         // A new leader may not have applied all committed entries yet.
         group.read_barrier().await.map_err(|error| error.to_string())?;
         let origin = &followed.origin;
         // Wait until the shard has applied its mirror settings. Until then it may still accept publishes.
-        self.settings(&shared, origin).await?;
-        if let Some(aside) = origin.aside
-            && let Err(problem) = self.take_from_aside(aside, origin, (&group, &shared)).await
+        self.wait_for_settings(&shared, origin).await?;
+        if let Some(aside) = origin.quarantined
+            && let Err(problem) = self.seed_from_quarantined(aside, origin, (&group, &shared)).await
         {
             // Not fatal: the origin has all these messages.
             tracing::debug!(%shard, problem, "cannot reuse messages from the quarantined stream");
         }
         let (epochs, tail) = shared.epochs();
-        let request = from_copy(origin.stream, origin.index, (tail, &epochs));
+        let request = follow_request(origin.stream, origin.index, (tail, &epochs));
         let mut frames = Frames::new(self.open_feed(&origin.cluster, request).await?);
         let mut rounds_lacking = 0;
         let mut pipeline = Pipeline::new(self, (&group, &shared), origin);
@@ -201,7 +201,7 @@ impl Gateway {
                 progress.origin_tail = Some(frame.tail);
                 progress.origin_time = frame.last_time_us;
                 progress.message_bytes = frame.bytes / frame.messages.max(1);
-                progress.heard = Some(Instant::now());
+                progress.last_frame = Some(Instant::now());
                 progress.problem.clear();
             }
             let theirs = (frame.batches.is_empty() && frame.deleted.is_empty()).then_some((frame.tail, frame.messages));
@@ -211,7 +211,7 @@ impl Gateway {
                 .filter(|(tail, _)| *tail == at.tail.get())
                 .map_or(0, |(_, messages)| messages.saturating_sub(at.messages));
             rounds_lacking = if lacks > 0 { rounds_lacking + 1 } else { 0 };
-            if rounds_lacking >= LACKING {
+            if rounds_lacking >= MISSING_MESSAGES_FRAMES {
                 followed.progress.lock().problem = format!(
                     "this copy is missing {lacks} messages that the copy in {:?} has: they were acknowledged or \
                      deleted here while that cluster was unreachable. To restore them, remove this copy and create \
@@ -235,14 +235,14 @@ impl Gateway {
 
     /// Returns the sequence up to which a local shard equals its copy in `cluster`, or `None` if they have nothing in
     /// common.
-    pub(super) async fn common_with(
+    pub(super) async fn common_prefix(
         &self,
         cluster: &str,
         stream: StreamId,
         shard: u32,
         copy: (Sequence, &Epochs),
     ) -> Result<Option<Sequence>, String> {
-        let first = self.first_frame(cluster, from_copy(stream, shard, copy)).await?;
+        let first = self.first_frame(cluster, follow_request(stream, shard, copy)).await?;
         Ok(match first.diverged {
             Some(diverged) => diverged.common.map(Sequence::new),
             None => Some(copy.0),
@@ -250,7 +250,7 @@ impl Gateway {
     }
 
     /// Copies the prefix that the quarantined stream shares with the origin, so that it does not cross the link again.
-    async fn take_from_aside(
+    async fn seed_from_quarantined(
         &self,
         aside: StreamId,
         origin: &Origin,
@@ -264,16 +264,16 @@ impl Gateway {
             .broker
             .shard(&stream, origin.index)
             .map_err(|error| error.to_string())?;
-        let (epochs, at) = self.ends_of(&access).await?;
+        let (epochs, at) = self.committed_state(&access).await?;
         let tail = at.tail;
         if tail <= shared.positions().tail {
             return Ok(());
         }
         let common = self
-            .common_with(&origin.cluster, origin.stream, origin.index, (tail, &epochs))
+            .common_prefix(&origin.cluster, origin.stream, origin.index, (tail, &epochs))
             .await?;
         let common = common.unwrap_or(Sequence::FIRST);
-        let empty = from_copy(origin.stream, origin.index, (Sequence::FIRST, &Epochs::default()));
+        let empty = follow_request(origin.stream, origin.index, (Sequence::FIRST, &Epochs::default()));
         let their_floor = Sequence::new(self.first_frame(&origin.cluster, empty).await?.floor);
         let mut parts = self.broker.parts(&access, shared.positions().tail);
         while shared.positions().tail < common {
@@ -306,7 +306,7 @@ impl Gateway {
     }
 
     /// Returns a shard's committed epochs and positions.
-    pub(super) async fn ends_of(&self, access: &ShardAccess) -> Result<(Epochs, Positions), String> {
+    pub(super) async fn committed_state(&self, access: &ShardAccess) -> Result<(Epochs, Positions), String> {
         let text = |error: crate::broker::error::ReadError| error.to_string();
         let ready = self
             .broker
@@ -327,9 +327,9 @@ impl Gateway {
     }
 
     /// Returns the status of the shards that this node is mirroring.
-    pub(super) fn mirrored_here(&self) -> Vec<pb::MirroredShard> {
+    pub(super) fn mirror_status(&self) -> Vec<pb::MirroredShard> {
         let following = self.following.lock();
-        let state = |(shard, followed): (&ShardId, &Arc<Followed>)| {
+        let state = |(shard, followed): (&ShardId, &Arc<MirrorTask>)| {
             let progress = followed.progress.lock().clone();
             let at = self.broker.led_here(*shard).map(|(_, shared)| shared.positions());
             let own_time = at.and_then(|at| at.last_time).map_or(0, |time| time.get());
@@ -367,7 +367,7 @@ impl Gateway {
 }
 
 /// Builds a request for a feed that continues a copy with this tail and these epochs.
-fn from_copy(stream: StreamId, shard: u32, (tail, epochs): (Sequence, &Epochs)) -> pb::FollowRequest {
+fn follow_request(stream: StreamId, shard: u32, (tail, epochs): (Sequence, &Epochs)) -> pb::FollowRequest {
     pb::FollowRequest {
         stream_id: stream.to_string(),
         shard,

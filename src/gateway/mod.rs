@@ -42,15 +42,15 @@ use crate::raft::transport::PeerStream;
 use crate::wire::v1::stream_service_client::StreamServiceClient;
 use crate::wire::{internal as pb, v1};
 
-pub use admit::{CLUSTER_URI, Greeter, admit};
+pub use admit::{CLUSTER_URI, LinkService, admit};
 use link::Link;
-use mirror::Following;
+use mirror::MirrorTasks;
 use names::KnownNames;
-pub use pass::pass_on;
-use source::Gathering;
+pub use pass::forward;
+use source::SourceTasks;
 
 /// Maximum number of rejected callers that a node remembers for its status report.
-const REFUSED_MAX: usize = 32;
+const MAX_REJECTED_CALLERS: usize = 32;
 
 /// Connects to nodes of other clusters over TLS, and verifies which cluster they belong to.
 pub trait Dial: Send + Sync + 'static {
@@ -69,22 +69,22 @@ pub struct Gateway {
     dial: Option<Arc<dyn Dial>>,
     links: RwLock<BTreeMap<String, Arc<Link>>>,
     /// Notified whenever a link comes up.
-    reached: watch::Sender<()>,
-    refused: Mutex<VecDeque<v1::RefusedCaller>>,
+    link_up: watch::Sender<()>,
+    rejected_callers: Mutex<VecDeque<v1::RefusedCaller>>,
     /// A token for each calling cluster. It is cancelled to end that cluster's calls when it loses a right.
-    guests: Mutex<BTreeMap<String, CancellationToken>>,
+    inbound_calls: Mutex<BTreeMap<String, CancellationToken>>,
     /// Becomes true when the node shuts down, which ends forwarded sessions just like local ones.
     draining: watch::Receiver<bool>,
-    following: Following,
+    following: MirrorTasks,
     /// Limits the number of mirror entries in flight on this node.
-    mirrors_ahead: Semaphore,
-    gathering: Gathering,
+    mirror_permits: Semaphore,
+    sources: SourceTasks,
     /// For each pending promotion, the token of the last request that may have been granted.
     granting: Mutex<HashMap<StreamId, u64>>,
     names: KnownNames,
-    heard_at_start: returning::HeardAtStart,
+    uncommitted_failovers: returning::UncommittedFailovers,
     /// Set once [`check_failovers_at_start`](Self::check_failovers_at_start) has finished.
-    has_asked: AtomicBool,
+    startup_check_done: AtomicBool,
 }
 
 impl Gateway {
@@ -104,17 +104,17 @@ impl Gateway {
             node_name,
             dial,
             links: RwLock::default(),
-            reached: watch::Sender::default(),
-            refused: Mutex::default(),
-            guests: Mutex::default(),
+            link_up: watch::Sender::default(),
+            rejected_callers: Mutex::default(),
+            inbound_calls: Mutex::default(),
             draining,
-            following: Following::default(),
-            mirrors_ahead: Semaphore::new(mirror::AHEAD_MAX),
-            gathering: Gathering::default(),
+            following: MirrorTasks::default(),
+            mirror_permits: Semaphore::new(mirror::NODE_IN_FLIGHT_MAX),
+            sources: SourceTasks::default(),
             granting: Mutex::default(),
             names: KnownNames::default(),
-            heard_at_start: RwLock::default(),
-            has_asked: AtomicBool::new(false),
+            uncommitted_failovers: RwLock::default(),
+            startup_check_done: AtomicBool::new(false),
         })
     }
 
@@ -158,8 +158,8 @@ impl Gateway {
     }
 
     /// Cancels in-flight calls from clusters that were removed, were paused, or have lost a right.
-    fn end_guests(&self, before: &[v1::Remote], now: &[v1::Remote]) {
-        let mut guests = self.guests.lock();
+    fn revoke_inbound_calls(&self, before: &[v1::Remote], now: &[v1::Remote]) {
+        let mut guests = self.inbound_calls.lock();
         for former in before {
             let keeps = |now: &v1::Remote| {
                 let keeps_rights = former.rights.iter().all(|right| now.rights.contains(right));
@@ -174,7 +174,7 @@ impl Gateway {
     }
 
     /// Stops links that were removed or changed, and starts new ones.
-    fn keep(self: &Arc<Self>, remotes: &[v1::Remote], tasks: &Tasks) {
+    fn sync_links(self: &Arc<Self>, remotes: &[v1::Remote], tasks: &Tasks) {
         let mut links = self.links.write();
         links.retain(|name, link| {
             let stays = remotes.iter().any(|remote| remote.name == *name && link.is_of(remote));
@@ -205,11 +205,11 @@ impl Gateway {
     }
 
     /// Records a rejected caller for the link status report.
-    pub fn note_refused(&self, cluster: &str, reason: &str) {
-        let mut refused = self.refused.lock();
+    pub fn record_rejected_caller(&self, cluster: &str, reason: &str) {
+        let mut refused = self.rejected_callers.lock();
         // Repeated rejections of a cluster for the same reason are listed once.
         refused.retain(|known| known.cluster != cluster || known.reason != reason);
-        refused.truncate(REFUSED_MAX - 1);
+        refused.truncate(MAX_REJECTED_CALLERS - 1);
         refused.push_front(v1::RefusedCaller {
             cluster: cluster.chars().take(64).collect(),
             reason: reason.to_owned(),
@@ -226,19 +226,19 @@ impl Links for Gateway {
             let node = self.node_name.clone();
             (name.clone(), v1::GatewayLink { node, ..link.status() })
         });
-        (status.collect(), self.refused.lock().iter().cloned().collect())
+        (status.collect(), self.rejected_callers.lock().iter().cloned().collect())
     }
 
     fn mirrored(&self) -> Vec<pb::MirroredShard> {
-        self.mirrored_here()
+        self.mirror_status()
     }
 
     fn sources(&self) -> Vec<v1::GatheredSource> {
-        self.gathered_here()
+        self.source_status()
     }
 
     fn taken_over_by(&self, stream: &crate::control::view::StreamView) -> Option<String> {
-        self.heard_writer(stream)
+        self.uncommitted_writer(stream)
     }
 
     fn clusters_with(&self, namespace: &str, name: &str) -> Vec<String> {
@@ -289,9 +289,9 @@ impl Links for Gateway {
             let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
             let mut compared = Vec::with_capacity(shards.len());
             for access in &shards {
-                let (epochs, at) = self.ends_of(access).await?;
+                let (epochs, at) = self.committed_state(access).await?;
                 let tail = at.tail;
-                let common = self.common_with(cluster, stream.id, access.place.index, (tail, &epochs));
+                let common = self.common_prefix(cluster, stream.id, access.place.index, (tail, &epochs));
                 compared.push((tail, common.await?.unwrap_or(Sequence::FIRST)));
             }
             Ok(compared)

@@ -9,12 +9,12 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::Gateway;
-use super::under_way::UnderWay;
+use super::under_way::InFlightCalls;
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which linked clusters are polled for changes.
-const ASK_EVERY: Duration = Duration::from_secs(2);
-const ANSWER: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum total size of one cluster's names. Streams beyond the limit can be reached only with an explicit
 /// `--cluster`.
 const NAMES_BYTES_MAX: usize = 16 << 20;
@@ -31,16 +31,16 @@ pub(super) type KnownNames = Mutex<BTreeMap<String, Names>>;
 impl Gateway {
     /// Polls linked clusters for their stream names until cancelled.
     pub async fn learn_names(self: Arc<Self>, token: CancellationToken) {
-        let (this, mut calls) = (&*self, UnderWay::new());
+        let (this, mut calls) = (&*self, InFlightCalls::new());
         while token
-            .run_until_cancelled(calls.during(tokio::time::sleep(ASK_EVERY)))
+            .run_until_cancelled(calls.drive_until(tokio::time::sleep(POLL_INTERVAL)))
             .await
             .is_some()
         {
             let links = this.linked_names();
             this.names.lock().retain(|cluster, _| links.contains(cluster));
             for cluster in links {
-                calls.begin(cluster.clone(), async move { this.learn_from(&cluster).await });
+                calls.start(cluster.clone(), async move { this.learn_from(&cluster).await });
             }
         }
     }
@@ -53,7 +53,7 @@ impl Gateway {
         let request = self.as_cluster(pb::ListNamesRequest {
             version: known.unwrap_or_default(),
         });
-        let Ok(Ok(answer)) = tokio::time::timeout(ANSWER, client.list_names(request)).await else {
+        let Ok(Ok(answer)) = tokio::time::timeout(RESPONSE_TIMEOUT, client.list_names(request)).await else {
             return;
         };
         let answer = answer.into_inner();

@@ -18,7 +18,7 @@ use crate::service::{Refusal, drained};
 use crate::wire::{CLUSTER_HEADER, CLUSTER_ID_HEADER, PASSED_ON_HEADER};
 
 /// Middleware that forwards requests addressed to another cluster and handles all others locally.
-pub async fn pass_on(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
+pub async fn forward(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
     let Some(cluster) = request.headers().get(CLUSTER_HEADER) else {
         return next.run(request).await;
     };
@@ -33,7 +33,7 @@ pub async fn pass_on(State(gateway): State<Arc<Gateway>>, request: Request, next
 }
 
 impl Gateway {
-    async fn pass(&self, cluster: &str, mut request: Request) -> Result<Response, Refusal> {
+    async fn forward_to(&self, cluster: &str, mut request: Request) -> Result<Response, Refusal> {
         let link = self.links.read().get(cluster).cloned();
         let Some(link) = link else {
             let known: Vec<_> = self.links.read().keys().cloned().collect();
@@ -51,7 +51,7 @@ impl Gateway {
             let message = format!("cluster {cluster:?} is unreachable: {why}; the request was not sent");
             Refusal::new(reason::CLUSTER_UNREACHABLE, message)
         };
-        let room = link.room.clone().try_acquire_owned().map_err(|_| {
+        let permit = link.room.clone().try_acquire_owned().map_err(|_| {
             let message =
                 format!("too many requests to cluster {cluster:?} are in flight; the request was not sent; try again");
             Refusal::new(reason::OVERLOADED, message)
@@ -73,9 +73,9 @@ impl Gateway {
             .map_err(|error| unreachable(error_chain(&error)))?;
         let over = CancellationToken::new();
         let ends_request = over.clone().drop_guard();
-        let answer = channel.call(request.map(|body| RequestBody::until(over, body))).await;
+        let response = channel.call(request.map(|body| RequestBody::until(over, body))).await;
         // A connect error proves that the request was not sent.
-        let answer = answer.map_err(|error| match cause::<tonic::ConnectError>(&error).is_some() {
+        let response = response.map_err(|error| match cause::<tonic::ConnectError>(&error).is_some() {
             true => {
                 link.broken();
                 unreachable(error_chain(&error))
@@ -104,6 +104,6 @@ impl Gateway {
                 ),
             }
         };
-        Ok(answer.map(|body| ResponseBody::until(end, (room, wide_window, ends_request), body)))
+        Ok(response.map(|body| ResponseBody::until(end, (permit, wide_window, ends_request), body)))
     }
 }

@@ -55,7 +55,7 @@ impl Gateway {
         let first = shards.first().ok_or("the stream has no shards")?;
         let remote = self.remote_consumers(stream, origin).await?;
         let local = self.local_consumers(first).await?;
-        let ends = try_join_all(shards.iter().map(|access| self.ends_of(access))).await?;
+        let ends = try_join_all(shards.iter().map(|access| self.committed_state(access))).await?;
         let floors: Vec<u64> = ends.iter().map(|(_, positions)| positions.floor.get()).collect();
         let mut conflicts = Vec::new();
         for theirs in &remote {

@@ -21,27 +21,27 @@ use crate::wire::v1::RemoteRight;
 use crate::wire::{internal as pb, v1};
 
 /// Maximum time by which an unreachable cluster delays startup.
-const ASKING_MAX: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(10);
-const COMMIT_AGAIN: Duration = Duration::from_millis(250);
+const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(10);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Failovers detected at startup that are not in the catalog yet, for example because it has no quorum. Maps each
 /// stream to the reporting cluster and the state that it reported.
-pub(super) type HeardAtStart = RwLock<HashMap<StreamId, (String, pb::CopyState)>>;
+pub(super) type UncommittedFailovers = RwLock<HashMap<StreamId, (String, pb::CopyState)>>;
 
 impl Gateway {
     /// Asks linked clusters whether any of this cluster's streams has failed over.
-    pub async fn ask_at_start(&self) {
+    pub async fn check_failovers_at_start(&self) {
         let may_have = |remote: &&v1::Remote| {
             !remote.paused && !remote.addresses.is_empty() && remote.rights.contains(&RemoteRight::TakeOver.into())
         };
         let remotes = self.cluster().remotes;
-        let asked = remotes.iter().filter(may_have).map(|remote| self.ask_one(&remote.name));
-        let _ = tokio::time::timeout(ASKING_MAX, join_all(asked)).await;
-        self.has_asked.store(true, Ordering::Release);
+        let asked = remotes.iter().filter(may_have).map(|remote| self.query_failovers(&remote.name));
+        let _ = tokio::time::timeout(STARTUP_CHECK_TIMEOUT, join_all(asked)).await;
+        self.startup_check_done.store(true, Ordering::Release);
     }
 
-    async fn ask_one(&self, cluster: &str) {
+    async fn query_failovers(&self, cluster: &str) {
         let answer = loop {
             if let Ok(mut client) = self.link_to(cluster).and_then(|link| link.mirrors()) {
                 let request = self.as_cluster(pb::CompareCopiesRequest::default());
@@ -51,12 +51,12 @@ impl Gateway {
                     Err(_) => {}
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(QUERY_RETRY_DELAY).await;
         };
         for theirs in answer.into_inner().copies {
             let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
-            if let Some(stream) = stream.filter(|stream| self.stopped_by(stream, cluster, &theirs).is_some()) {
-                self.heard_at_start
+            if let Some(stream) = stream.filter(|stream| self.fenced_by(stream, cluster, &theirs).is_some()) {
+                self.uncommitted_failovers
                     .write()
                     .insert(stream.id, (cluster.to_owned(), theirs));
             }
@@ -64,7 +64,7 @@ impl Gateway {
     }
 
     /// Returns the new writer if the state reported by `cluster` fences the local copy.
-    fn stopped_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
+    fn fenced_by(&self, stream: &StreamView, cluster: &str, theirs: &pb::CopyState) -> Option<String> {
         let own = stream.copy.clone().unwrap_or_default();
         let writes = matches!(own.role(), pb::CopyRole::Writer | pb::CopyRole::HandingOver);
         let next = takeover::on_remote_state(&own, cluster, theirs, |_| false).filter(|_| writes)?;
@@ -72,20 +72,20 @@ impl Gateway {
     }
 
     /// Returns the stream's new writer if this node detected a failover that is not in the catalog yet.
-    pub(super) fn heard_writer(&self, stream: &StreamView) -> Option<String> {
-        let (cluster, theirs) = self.heard_at_start.read().get(&stream.id).cloned()?;
-        self.stopped_by(stream, &cluster, &theirs)
+    pub(super) fn uncommitted_writer(&self, stream: &StreamView) -> Option<String> {
+        let (cluster, theirs) = self.uncommitted_failovers.read().get(&stream.id).cloned()?;
+        self.fenced_by(stream, &cluster, &theirs)
     }
 
     /// Commits the failovers detected at startup to the catalog, retrying until all are committed.
-    pub async fn commit_heard(self: Arc<Self>, token: CancellationToken) {
+    pub async fn commit_detected_failovers(self: Arc<Self>, token: CancellationToken) {
         let work = async {
             loop {
-                let heard = self.heard_at_start.read().clone();
-                if heard.is_empty() {
+                let detected = self.heard_at_start.read().clone();
+                if detected.is_empty() {
                     return;
                 }
-                for (id, (cluster, theirs)) in heard {
+                for (id, (cluster, theirs)) in detected {
                     let stream = self.control.view().stream_by_id(id);
                     let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
                     match stream.and_then(|stream| self.heard_writer(&stream)) {
@@ -93,7 +93,7 @@ impl Gateway {
                         None => drop(self.heard_at_start.write().remove(&id)),
                     }
                 }
-                tokio::time::sleep(COMMIT_AGAIN).await;
+                tokio::time::sleep(COMMIT_RETRY_DELAY).await;
             }
         };
         token.run_until_cancelled(work).await.unwrap_or(())

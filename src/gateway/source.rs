@@ -32,19 +32,19 @@ use crate::model::{Revision, Sequence, StreamId};
 use crate::wire::{internal as pb, v1};
 
 /// Interval at which a node checks which sources it must read, in addition to reacting to changes.
-const LOOK: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// A destination shard's position is advanced with an empty batch after this many source messages that were not routed
 /// to it.
-const IDLE_MAX: u64 = 100_000;
+const MAX_IDLE_LAG: u64 = 100_000;
 /// A sequence beyond any tail. A feed that starts there returns only the source's epochs.
-const BEYOND: u64 = 1 << 62;
+const BEYOND_TAIL: u64 = 1 << 62;
 
 /// Identifies a source by its index in one revision of the destination stream's settings.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key {
+pub(super) struct SourceKey {
     stream: StreamId,
     revision: Revision,
-    place: usize,
+    index: usize,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ struct Progress {
 }
 
 /// A running task that reads one source.
-pub(super) struct Reading {
+pub(super) struct SourceTask {
     stream: Arc<StreamView>,
     source: v1::StreamSource,
     progress: Mutex<Progress>,
@@ -64,13 +64,13 @@ pub(super) struct Reading {
 }
 
 /// The sources that this node is reading.
-pub(super) type Gathering = Mutex<BTreeMap<Key, Arc<Reading>>>;
+pub(super) type SourceTasks = Mutex<BTreeMap<SourceKey, Arc<SourceTask>>>;
 
 /// A writer epoch of a source shard that has not been read to its end.
 struct Epoch {
     epoch: pb::EpochStart,
     /// The key under which destination shards store their position in this epoch.
-    mark: u64,
+    position_key: u64,
     /// The next source sequence that each destination shard expects.
     next: Vec<u64>,
 }
@@ -86,20 +86,20 @@ struct Part {
 /// A reader of a local or remote source shard.
 enum Feed {
     /// The token is cancelled when the source stream is removed or quarantined.
-    Here(ChunkReader, CancellationToken),
-    There(RemoteFeed),
+    Local(ChunkReader, CancellationToken),
+    Remote(RemoteFeed),
 }
 
 impl Feed {
     async fn next(&mut self) -> Result<Part, String> {
         match self {
-            Feed::Here(parts, removal) => {
+            Feed::Local(parts, removal) => {
                 let next = removal.run_until_cancelled(parts.next()).await;
                 let part = next
                     .ok_or("the source stream was removed")?
                     .map_err(|error| error.to_string())?;
                 if part.batches.is_empty() {
-                    let changed = tokio::time::timeout(LOOK, parts.changed());
+                    let changed = tokio::time::timeout(SCAN_INTERVAL, parts.changed());
                     let _ = removal
                         .run_until_cancelled(changed)
                         .await
@@ -112,7 +112,7 @@ impl Feed {
                     tail: part.at.tail.get(),
                 })
             }
-            Feed::There(feed) => {
+            Feed::Remote(feed) => {
                 let frame = feed.next().await.map_err(|error| error.to_string())?;
                 Ok(Part {
                     batches: frame.batches,
@@ -125,10 +125,10 @@ impl Feed {
     }
 }
 
-impl Reading {
+impl SourceTask {
     /// Logs that a source shard deleted messages before they were read. Ignores messages deleted before reading first
     /// started.
-    fn note_gap(&self, shard: u32, next: &[u64], gap: Range<u64>) {
+    fn log_gap(&self, shard: u32, next: &[u64], gap: Range<u64>) {
         let read = next.iter().copied().max().unwrap_or_default();
         let has_begun = read > 0 || self.progress.lock().missing.contains_key(&shard);
         if has_begun && gap.end > read {
@@ -143,7 +143,7 @@ impl Reading {
         }
     }
 
-    fn note(&self, shard: u32, missing: u64, skipped: &[Skipped]) {
+    fn record_progress(&self, shard: u32, missing: u64, skipped: &[Skipped]) {
         let mut progress = self.progress.lock();
         progress.problem.clear();
         progress.missing.insert(shard, missing);
@@ -164,7 +164,7 @@ impl Reading {
 
 impl Gateway {
     /// Reads the sources of every stream whose first shard this node leads, until cancelled.
-    pub async fn gather(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
+    pub async fn run_sources(self: Arc<Self>, tasks: Tasks, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut events = self.broker.groups().events();
         loop {
@@ -174,12 +174,12 @@ impl Gateway {
                 () = token.cancelled() => break,
                 _ = changes.changed() => {}
                 _ = events.recv() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(SCAN_INTERVAL) => {}
             }
         }
     }
 
-    fn to_gather(&self) -> BTreeMap<Key, (Arc<StreamView>, v1::StreamSource)> {
+    fn wanted_sources(&self) -> BTreeMap<SourceKey, (Arc<StreamView>, v1::StreamSource)> {
         let mut wanted = BTreeMap::new();
         for stream in self.control.view().gathering() {
             let is_written_here = stream.state == v1::StreamState::Active && stream.written_elsewhere().is_none();
@@ -188,10 +188,10 @@ impl Gateway {
                 continue;
             }
             for (place, source) in stream.spec.sources.iter().enumerate() {
-                let key = Key {
+                let key = SourceKey {
                     stream: stream.id,
                     revision: stream.revision,
-                    place,
+                    index: place,
                 };
                 wanted.insert(key, (stream.clone(), source.clone()));
             }
@@ -199,9 +199,9 @@ impl Gateway {
         wanted
     }
 
-    fn gather_those(
+    fn sync_source_tasks(
         self: &Arc<Self>,
-        wanted: BTreeMap<Key, (Arc<StreamView>, v1::StreamSource)>,
+        wanted: BTreeMap<SourceKey, (Arc<StreamView>, v1::StreamSource)>,
         tasks: &Tasks,
         token: &CancellationToken,
     ) {
@@ -215,7 +215,7 @@ impl Gateway {
         });
         for (key, (stream, source)) in wanted {
             gathering.entry(key).or_insert_with(|| {
-                let reading = Arc::new(Reading {
+                let reading = Arc::new(SourceTask {
                     stream,
                     source,
                     progress: Mutex::default(),
@@ -228,7 +228,7 @@ impl Gateway {
         }
     }
 
-    async fn read_source(self: Arc<Self>, reading: Arc<Reading>) {
+    async fn read_source(self: Arc<Self>, reading: Arc<SourceTask>) {
         let failed = |problem| {
             tracing::debug!(
                 stream = reading.stream.spec.name,
@@ -243,7 +243,7 @@ impl Gateway {
     }
 
     /// Reads all shards of a source until one fails.
-    async fn read_all(&self, reading: &Reading) -> Result<(), String> {
+    async fn read_all(&self, reading: &SourceTask) -> Result<(), String> {
         let (id, shards) = self.find_source(reading).await?;
         if id == reading.stream.id.to_string() {
             return Err("a stream cannot be its own source".into());
@@ -253,14 +253,14 @@ impl Gateway {
             .map(drop)
     }
 
-    fn is_elsewhere(&self, source: &v1::StreamSource) -> bool {
+    fn is_remote(&self, source: &v1::StreamSource) -> bool {
         !source.cluster.is_empty() && source.cluster != self.cluster_name
     }
 
     /// Returns a source's stream id and shard count.
-    async fn find_source(&self, reading: &Reading) -> Result<(String, u32), String> {
+    async fn find_source(&self, reading: &SourceTask) -> Result<(String, u32), String> {
         let (source, namespace) = (&reading.source, &reading.stream.spec.namespace);
-        if self.is_elsewhere(source) {
+        if self.is_remote(source) {
             let found = self.describe(&source.cluster, namespace, &source.stream).await?;
             return Ok((found.stream_id, found.spec.unwrap_or_default().shards));
         }
@@ -271,9 +271,9 @@ impl Gateway {
         Ok((found.id.to_string(), found.spec.shards))
     }
 
-    async fn open_source(&self, reading: &Reading, id: &str, shard: u32, from: u64) -> Result<Feed, String> {
+    async fn open_source(&self, reading: &SourceTask, id: &str, shard: u32, from: u64) -> Result<Feed, String> {
         let source = &reading.source;
-        if self.is_elsewhere(source) {
+        if self.is_remote(source) {
             let request = pb::FollowRequest {
                 stream_id: id.to_owned(),
                 shard,
@@ -281,32 +281,32 @@ impl Gateway {
                 gathers: true,
                 ..pb::FollowRequest::default()
             };
-            return self.open_feed(&source.cluster, request).await.map(Feed::There);
+            return self.open_feed(&source.cluster, request).await.map(Feed::Remote);
         }
         // Look up by id, because the name may now refer to another stream.
-        let stream = self.stream_here(id).await.map_err(|refusal| refusal.message)?;
+        let stream = self.active_stream(id).await.map_err(|refusal| refusal.message)?;
         let access = self.broker.shard(&stream, shard);
         let access = access.map_err(|error| error.to_string())?;
         let ready = self.broker.ready(&access, Consistency::Linearizable).await;
         let ready = ready.map_err(|error| error.to_string())?;
         let parts = self.broker.parts(&ready, Sequence::new(from.max(1)));
-        Ok(Feed::Here(parts, stream.removal.clone()))
+        Ok(Feed::Local(parts, stream.removal.clone()))
     }
 
     /// Reads one source shard, one writer epoch at a time. After a forced failover, the same sequence can refer to
     /// different messages in different epochs.
-    async fn read_shard(&self, reading: &Reading, id: &str, shard: u32) -> Result<(), String> {
+    async fn read_shard(&self, reading: &SourceTask, id: &str, shard: u32) -> Result<(), String> {
         let accesses = self.broker.shards_of(&reading.stream, &[]);
         let accesses = accesses.map_err(|error| error.to_string())?;
         let mut epochs = self.source_epochs(reading, id, shard).await?;
         loop {
             let mut unread = None;
             for epoch in epochs.starts() {
-                let mark = mark_of(id, shard, &reading.source, epoch.mark);
+                let mark = position_key(id, shard, &reading.source, epoch.mark);
                 let next = positions(&self.broker, &reading.stream, &accesses, mark).await?;
                 let end = epochs.end(epoch.mark);
                 if end.is_none_or(|end| next.iter().any(|next| *next < end)) {
-                    unread = Some(Epoch { epoch, mark, next });
+                    unread = Some(Epoch { epoch, position_key: mark, next });
                     break;
                 }
             }
@@ -316,22 +316,22 @@ impl Gateway {
         }
     }
 
-    async fn source_epochs(&self, reading: &Reading, id: &str, shard: u32) -> Result<Epochs, String> {
-        let mut feed = self.open_source(reading, id, shard, BEYOND).await?;
+    async fn source_epochs(&self, reading: &SourceTask, id: &str, shard: u32) -> Result<Epochs, String> {
+        let mut feed = self.open_source(reading, id, shard, BEYOND_TAIL).await?;
         Ok(feed.next().await?.epochs)
     }
 
     /// Reads an epoch to its end, and returns the source's epochs at that time.
     async fn read_epoch(
         &self,
-        reading: &Reading,
+        reading: &SourceTask,
         (id, shard): (&str, u32),
         accesses: &[ShardAccess],
         epoch: Epoch,
     ) -> Result<Epochs, String> {
         let (stream, source) = (&*reading.stream, &reading.source);
         let transform = Transform::new(&source.filter, &source.subject).map_err(|error| error.to_string())?;
-        let Epoch { epoch, mark, mut next } = epoch;
+        let Epoch { epoch, position_key: mark, mut next } = epoch;
         let mut at = next.iter().copied().min().unwrap_or_default().max(epoch.start);
         let mut feed = self.open_source(reading, id, shard, at).await?;
         loop {
@@ -345,7 +345,7 @@ impl Gateway {
             let floor = part.floor.min(end.unwrap_or(u64::MAX));
             let has_gap = floor > at;
             if has_gap {
-                reading.note_gap(shard, &next, at..floor);
+                reading.log_gap(shard, &next, at..floor);
                 at = floor;
             }
             let mut distributor = Distributor::new(stream, id.to_owned(), &transform, &next);
@@ -358,11 +358,11 @@ impl Gateway {
             let (upto, idle_max) = match end.filter(|_| is_over) {
                 Some(end) => (end, 0),
                 None if has_gap => (at, 0),
-                None => (at, IDLE_MAX),
+                None => (at, MAX_IDLE_LAG),
             };
             let (gathered, mut skipped) = distributor.finish(upto, idle_max);
             skipped.extend(store(&self.broker, stream, accesses, mark, gathered, &mut next).await?);
-            reading.note(shard, part.tail.saturating_sub(upto), &skipped);
+            reading.record_progress(shard, part.tail.saturating_sub(upto), &skipped);
             if is_over {
                 return Ok(part.epochs);
             }
@@ -370,9 +370,9 @@ impl Gateway {
     }
 
     /// Returns the status of the sources that this node is reading.
-    pub(super) fn gathered_here(&self) -> Vec<v1::GatheredSource> {
-        let gathering = self.gathering.lock();
-        let state = |reading: &Arc<Reading>| {
+    pub(super) fn source_status(&self) -> Vec<v1::GatheredSource> {
+        let gathering = self.sources.lock();
+        let state = |reading: &Arc<SourceTask>| {
             let progress = reading.progress.lock();
             v1::GatheredSource {
                 namespace: reading.stream.spec.namespace.clone(),
@@ -391,7 +391,7 @@ impl Gateway {
 
 /// Returns the key under which a destination shard stores its position in one epoch of a source shard. A different
 /// filter or subject transform counts as a different source.
-fn mark_of(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
+fn position_key(id: &str, shard: u32, source: &v1::StreamSource, epoch: u64) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(id.as_bytes());
     hash.update(&shard.to_le_bytes());

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
-use super::under_way::UnderWay;
+use super::under_way::InFlightCalls;
 use crate::base::reason;
 use crate::control::AdminError;
 use crate::control::takeover::{self, PromotionDecision};
@@ -23,19 +23,19 @@ use crate::wire::{internal as pb, v1};
 use pb::hand_over_response::Result as HandOverResult;
 
 /// Interval at which clusters exchange copy states.
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay between the steps of a planned promotion.
-const STEP: Duration = Duration::from_millis(50);
+const STEP_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for a response from another cluster.
-const ANSWER: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that one step waits for a precondition, such as shards catching up, before it is retried.
-const MOMENT: Duration = Duration::from_secs(1);
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a writer aborts an incomplete planned failover and resumes writing.
-const REOPEN: Duration = Duration::from_secs(10);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time spent applying another cluster's copy states before responding to it.
-const HEARD: Duration = Duration::from_secs(3);
+const APPLY_STATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of remote copy states that are applied concurrently.
-const HEARD_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_APPLIES: usize = 16;
 /// Maximum number of copy states in one request.
 const COPIES_MAX: usize = 1_000;
 
@@ -51,30 +51,30 @@ impl Gateway {
     }
 
     /// Exchanges copy states with all linked clusters periodically, until cancelled.
-    pub async fn compare(self: Arc<Self>, token: CancellationToken) {
-        let (this, mut calls) = (&*self, UnderWay::new());
+    pub async fn run_state_exchange(self: Arc<Self>, token: CancellationToken) {
+        let (this, mut calls) = (&*self, InFlightCalls::new());
         let work = async {
             loop {
                 // Exchange even without local copies. A stream has no copy state until it first fails over to another
                 // cluster.
                 if this.control.leads_meta() {
                     for cluster in this.linked_names() {
-                        calls.begin(cluster.clone(), async move {
+                        calls.start(cluster.clone(), async move {
                             this.compare_with(&cluster, &this.own_copies()).await
                         });
                     }
                 }
-                calls.during(tokio::time::sleep(COMPARE_EVERY)).await;
+                calls.drive_until(tokio::time::sleep(EXCHANGE_INTERVAL)).await;
             }
         };
         token.run_until_cancelled(work).await.unwrap_or(())
     }
 
     /// Drives planned promotions until cancelled. An unresponsive cluster delays only the promotions that involve it.
-    pub async fn take_over(self: Arc<Self>, token: CancellationToken) {
+    pub async fn run_promotions(self: Arc<Self>, token: CancellationToken) {
         let mut changes = self.control.view().watch();
         let mut sealed: HashMap<(StreamId, u64), Instant> = HashMap::new();
-        let (this, mut calls) = (&*self, UnderWay::new());
+        let (this, mut calls) = (&*self, InFlightCalls::new());
         let is_asking = |copy: &pb::StreamCopy| copy.role() == pb::CopyRole::Mirror && copy.hand_over != 0;
         let work = async {
             let mut has_led = false;
@@ -82,7 +82,7 @@ impl Gateway {
                 changes.borrow_and_update();
                 let leads = this.control.leads_meta();
                 let copies = this.own_copies();
-                let mut pause = COMPARE_EVERY;
+                let mut pause = EXCHANGE_INTERVAL;
                 for stream in copies
                     .iter()
                     .filter(|s| s.copy.as_ref().is_some_and(is_asking))
@@ -92,23 +92,23 @@ impl Gateway {
                         // The previous catalog leader may already have requested the grant.
                         this.granting.lock().insert(stream.id, copy.hand_over);
                     }
-                    calls.begin(stream.id, async move { this.ask_for(&stream).await });
-                    pause = STEP;
+                    calls.start(stream.id, async move { this.ask_for(&stream).await });
+                    pause = STEP_DELAY;
                 }
                 has_led = leads;
                 let until_next = async {
                     this.reopen(&copies, &mut sealed).await;
                     if tokio::time::timeout(pause, changes.changed()).await.is_ok() {
-                        tokio::time::sleep(STEP).await;
+                        tokio::time::sleep(STEP_DELAY).await;
                     }
                 };
-                calls.during(until_next).await;
+                calls.drive_until(until_next).await;
             }
         };
         token.run_until_cancelled(work).await.unwrap_or(())
     }
 
-    async fn compare_with(&self, cluster: &str, copies: &[Arc<StreamView>]) {
+    async fn exchange_states(&self, cluster: &str, copies: &[Arc<StreamView>]) {
         let own: Vec<_> = copies
             .iter()
             .map(|stream| takeover::copy_state(&stream.id.to_string(), stream.copy.as_ref()))
@@ -123,7 +123,7 @@ impl Gateway {
                 return;
             };
             let request = self.as_cluster(pb::CompareCopiesRequest { copies: some.to_vec() });
-            let answer = match tokio::time::timeout(ANSWER, client.compare_copies(request)).await {
+            let answer = match tokio::time::timeout(RESPONSE_TIMEOUT, client.compare_copies(request)).await {
                 Ok(Ok(answer)) => answer.into_inner(),
                 Ok(Err(status)) => {
                     tracing::debug!(cluster, "cannot exchange copy states: {}", status.message());
@@ -131,22 +131,22 @@ impl Gateway {
                 }
                 Err(_) => return,
             };
-            self.hear_all(cluster, &answer.copies).await;
+            self.apply_remote_states(cluster, &answer.copies).await;
         }
     }
 
     /// Applies another cluster's copy states concurrently, so that one slow stream does not block the others.
-    async fn hear_all(&self, cluster: &str, copies: &[pb::CopyState]) {
+    async fn apply_remote_states(&self, cluster: &str, copies: &[pb::CopyState]) {
         // Start at a random position, so that the timeout does not always skip the same streams.
         let (last, first) = copies.split_at(rand::random_range(0..=copies.len()));
         let all = futures_util::stream::iter(first.iter().chain(last));
-        let all = all.for_each_concurrent(HEARD_AT_ONCE, |theirs| self.heard(cluster, theirs));
+        let all = all.for_each_concurrent(MAX_CONCURRENT_APPLIES, |theirs| self.apply_remote_state(cluster, theirs));
         // The next exchange covers any that time out.
-        let _ = tokio::time::timeout(HEARD, all).await;
+        let _ = tokio::time::timeout(APPLY_STATE_TIMEOUT, all).await;
     }
 
     /// Applies another cluster's state for one stream, and updates a mirror's settings.
-    pub(super) async fn heard(&self, cluster: &str, theirs: &pb::CopyState) {
+    pub(super) async fn apply_remote_state(&self, cluster: &str, theirs: &pb::CopyState) {
         let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
         let Some(stream) = stream.filter(|stream| stream.state != v1::StreamState::Removed) else {
             return;
@@ -224,10 +224,10 @@ impl Gateway {
         // Send settings only after a barrier. A partitioned node may have older settings than the mirror, and a
         // promotion would enforce them.
         let is_current = async {
-            let current = || tokio::time::timeout(MOMENT, self.control.catch_up());
+            let current = || tokio::time::timeout(STEP_TIMEOUT, self.control.catch_up());
             !announced.is_empty() && matches!(current().await, Ok(Ok(())))
         };
-        let (is_current, ()) = tokio::join!(is_current, self.hear_all(caller, announced));
+        let (is_current, ()) = tokio::join!(is_current, self.apply_remote_states(caller, announced));
         for theirs in announced {
             let stream = StreamId::parse(&theirs.stream_id).and_then(|id| self.control.view().stream_by_id(id));
             let stream = stream.filter(|stream| stream.state == v1::StreamState::Active);
@@ -243,13 +243,13 @@ impl Gateway {
                 },
             });
         }
-        copies.extend(self.others_than(&request.copies));
+        copies.extend(self.unlisted_copies(&request.copies));
         pb::CompareCopiesResponse { copies }
     }
 
     /// Returns the copy states that the caller did not list. It may be the original writer of those streams, which has
     /// no copy state. If there are too many, returns a random subset.
-    fn others_than(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
+    fn unlisted_copies(&self, named: &[pb::CopyState]) -> Vec<pb::CopyState> {
         let named: HashSet<&str> = named.iter().map(|copy| copy.stream_id.as_str()).collect();
         let copies = self.control.view().copies();
         let active = copies.iter().filter(|stream| stream.state == v1::StreamState::Active);
@@ -266,16 +266,16 @@ impl Gateway {
     }
 
     /// Runs one step of a planned promotion against the current writer.
-    async fn ask_for(&self, stream: &StreamView) {
+    async fn advance_promotion(&self, stream: &StreamView) {
         let copy = stream.copy.clone().unwrap_or_default();
-        let mut asked = self.ask_once(stream, &copy, None).await;
+        let mut asked = self.send_promotion_request(stream, &copy, None).await;
         if let Ok(Some(HandOverResult::Sealed(sealed))) = &asked {
             let spec = sealed.spec.clone().unwrap_or_default();
             let clusters = (copy.cluster.as_str(), self.cluster_name.as_str());
             let settings = self.control.follow_spec(stream, &spec, clusters).await;
             asked = match settings {
                 // The mirror has caught up with the sealed tails.
-                Ok(()) if self.reaches(stream, &sealed.ends).await => self.ask_for_grant(stream, &copy, spec).await,
+                Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => self.request_grant(stream, &copy, spec).await,
                 // The mirror is still catching up, or its settings have just changed. Retry in the next step.
                 Ok(()) | Err(AdminError::Refused(MetaRefusal::RevisionMismatch { .. })) => return,
                 Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
@@ -315,7 +315,7 @@ impl Gateway {
     ///
     /// The consumers are compared again first, because they may have changed since the promotion started. That check is
     /// skipped once a request may have been granted, because the promotion can then no longer be cancelled.
-    async fn ask_for_grant(
+    async fn request_grant(
         &self,
         stream: &StreamView,
         copy: &pb::StreamCopy,
@@ -325,11 +325,11 @@ impl Gateway {
         if !may_be_granted && let Some(conflict) = self.retention_conflict(stream, &copy.cluster).await? {
             return Ok(Some(HandOverResult::Refused(conflict)));
         }
-        self.ask_once(stream, copy, Some(spec)).await
+        self.send_promotion_request(stream, copy, Some(spec)).await
     }
 
     /// Sends a promotion request with the local shard tails and, if given, the settings that this cluster has adopted.
-    async fn ask_once(
+    async fn send_promotion_request(
         &self,
         stream: &StreamView,
         copy: &pb::StreamCopy,
@@ -347,7 +347,7 @@ impl Gateway {
             ends: self.own_ends(stream).await?,
         };
         let mut client = self.link_to(&copy.cluster)?.mirrors()?;
-        let answer = tokio::time::timeout(ANSWER, client.hand_over(self.as_cluster(request))).await;
+        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, client.hand_over(self.as_cluster(request))).await;
         let may_be_granted = || self.granting.lock().get(&stream.id) == Some(&copy.hand_over);
         match answer.map_err(|_| "the request timed out".to_owned())? {
             Ok(answer) => Ok(answer.into_inner().result),
@@ -360,7 +360,7 @@ impl Gateway {
     }
 
     /// Waits up to `STEP_TIMEOUT` for the local shards to reach these tails. Returns true if they do.
-    async fn reaches(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
+    async fn wait_for_tails(&self, stream: &StreamView, ends: &[pb::ShardEnd]) -> bool {
         let Ok(shards) = self.broker.shards_of(stream, &[]) else {
             return false;
         };
@@ -368,13 +368,13 @@ impl Gateway {
             .iter()
             .zip(ends)
             .map(|(access, end)| self.broker.reaches(access, Sequence::new(end.tail)));
-        tokio::time::timeout(MOMENT, join_all(arrive)).await.is_ok()
+        tokio::time::timeout(STEP_TIMEOUT, join_all(arrive)).await.is_ok()
     }
 
     /// Waits up to `STEP_TIMEOUT` for every shard to apply the stream's current role. Returns true if they do.
-    async fn settles(&self, stream: StreamId) -> bool {
+    async fn wait_for_role_applied(&self, stream: StreamId) -> bool {
         let view = self.control.view();
-        let stream = view.stream_when(stream, MOMENT, StreamView::is_copy_settled).await;
+        let stream = view.stream_when(stream, STEP_TIMEOUT, StreamView::is_copy_settled).await;
         stream.is_some_and(|stream| stream.is_copy_settled())
     }
 
@@ -391,7 +391,7 @@ impl Gateway {
     /// Returns the committed end of each local shard.
     async fn own_ends(&self, stream: &StreamView) -> Result<Vec<pb::ShardEnd>, String> {
         let shards = self.broker.shards_of(stream, &[]).map_err(|error| error.to_string())?;
-        let ends = join_all(shards.iter().map(|access| self.ends_of(access))).await;
+        let ends = join_all(shards.iter().map(|access| self.committed_state(access))).await;
         ends.into_iter()
             .map(|end| {
                 let (epochs, at) = end?;
@@ -406,7 +406,7 @@ impl Gateway {
     }
 
     /// Handles `HandOver`, another cluster's request to become a stream's writer.
-    pub(super) async fn hand_over(
+    pub(super) async fn handle_promotion_request(
         &self,
         caller: &str,
         request: pb::HandOverRequest,
@@ -414,7 +414,7 @@ impl Gateway {
         let answer = |result| Ok(pb::HandOverResponse { result: Some(result) });
         let refused = |why: String| answer(HandOverResult::Refused(why));
         self.control.catch_up().await?;
-        let mut stream = self.stream_here(&request.stream_id).await?;
+        let mut stream = self.active_stream(&request.stream_id).await?;
         let asked = |stream: &StreamView| {
             let own = stream.copy.clone().unwrap_or_default();
             takeover::on_promotion_request(&own, caller, request.mark, request.epoch)
@@ -442,13 +442,13 @@ impl Gateway {
             if let Err(why) = self.control.change_copy(stream.id, seal).await? {
                 return refused(why);
             }
-            stream = self.stream_here(&request.stream_id).await?;
+            stream = self.active_stream(&request.stream_id).await?;
         }
         match asked(&stream) {
             PromotionDecision::Granted(epoch) => answer(HandOverResult::Granted(epoch)),
             PromotionDecision::Rejected(why) => refused(why),
             PromotionDecision::Seal(_) | PromotionDecision::EpochMismatch => answer(HandOverResult::Preparing(pb::Preparing {})),
-            PromotionDecision::Sealed if !self.settles(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
+            PromotionDecision::Sealed if !self.wait_for_role_applied(stream.id).await => answer(HandOverResult::Preparing(pb::Preparing {})),
             PromotionDecision::Sealed => {
                 let unread = |why: String| Refusal::new(reason::NOT_READY, why);
                 let ends = self.own_ends(&stream).await.map_err(unread)?;
@@ -467,7 +467,7 @@ impl Gateway {
                 if let Err(why) = self.control.change_copy(stream.id, grant).await? {
                     return refused(why);
                 }
-                let now = self.stream_here(&request.stream_id).await?;
+                let now = self.active_stream(&request.stream_id).await?;
                 let granted = now.copy.as_ref().and_then(|copy| copy.granted);
                 match granted.filter(|epoch| epoch.mark == request.mark) {
                     Some(epoch) => answer(HandOverResult::Granted(epoch)),
@@ -478,7 +478,7 @@ impl Gateway {
     }
 
     /// Aborts planned failovers that have not completed within `FAILOVER_TIMEOUT`, and resumes writing.
-    async fn reopen(&self, copies: &[Arc<StreamView>], sealed: &mut HashMap<(StreamId, u64), Instant>) {
+    async fn abort_expired_failovers(&self, copies: &[Arc<StreamView>], sealed: &mut HashMap<(StreamId, u64), Instant>) {
         let mut handing = HashMap::new();
         for stream in copies {
             let copy = stream
@@ -489,7 +489,7 @@ impl Gateway {
             let key = (stream.id, copy.hand_over);
             let since = sealed.get(&key).copied().unwrap_or_else(Instant::now);
             handing.insert(key, since);
-            if since.elapsed() < REOPEN {
+            if since.elapsed() < FAILOVER_TIMEOUT {
                 continue;
             }
             let mark = copy.hand_over;

@@ -9,12 +9,12 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 
 /// A set of concurrent calls, with at most one per key.
-pub(super) struct UnderWay<'a, K> {
+pub(super) struct InFlightCalls<'a, K> {
     keys: HashSet<K>,
     calls: FuturesUnordered<BoxFuture<'a, K>>,
 }
 
-impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
+impl<'a, K: Clone + Eq + Hash + Send + 'a> InFlightCalls<'a, K> {
     pub fn new() -> Self {
         Self {
             keys: HashSet::new(),
@@ -23,7 +23,7 @@ impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
     }
 
     /// Starts a call, unless one with the same key is still in flight.
-    pub fn begin(&mut self, key: K, call: impl Future<Output = ()> + Send + 'a) {
+    pub fn start(&mut self, key: K, call: impl Future<Output = ()> + Send + 'a) {
         if self.keys.insert(key.clone()) {
             self.calls.push(Box::pin(async move {
                 call.await;
@@ -33,7 +33,7 @@ impl<'a, K: Clone + Eq + Hash + Send + 'a> UnderWay<'a, K> {
     }
 
     /// Drives the calls until `other` completes.
-    pub async fn during(&mut self, other: impl Future<Output = ()>) {
+    pub async fn drive_until(&mut self, other: impl Future<Output = ()>) {
         let mut other = pin!(other);
         loop {
             tokio::select! {
@@ -52,18 +52,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_hangs_holds_up_no_other() {
+    async fn hanging_call_does_not_block_others() {
         let begun = [AtomicU32::new(0), AtomicU32::new(0)];
-        let mut calls = UnderWay::new();
+        let mut calls = InFlightCalls::new();
         for _ in 0..10 {
             for (key, takes_ms) in [(0, 100), (1, 4_500)] {
                 let begun = &begun[key];
-                calls.begin(key, async move {
+                calls.start(key, async move {
                     begun.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(takes_ms)).await;
                 });
             }
-            calls.during(tokio::time::sleep(Duration::from_secs(1))).await;
+            calls.drive_until(tokio::time::sleep(Duration::from_secs(1))).await;
         }
         drop(calls);
         assert_eq!(begun.map(AtomicU32::into_inner), [10, 2]);

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cluster_that_is_too_old_is_named() {
+    fn error_names_the_outdated_cluster() {
         let with = |versions| check(("eu", "us"), versions);
         assert_eq!((with((0, NEWEST)), with((NEWEST, NEWEST + 3))), (Ok(()), Ok(())));
         assert!(with((0, OLDEST - 1)).is_err_and(|why| why.ends_with("upgrade \"us\"")));

@@ -23,7 +23,7 @@ use crate::base::{Alarms, Tasks, error_chain, metric_names as names};
 use crate::control::Control;
 use crate::control::operations::Links as _;
 use crate::control::view::{StreamView, View};
-use crate::gateway::{CLUSTER_URI, Dial, Gateway, Greeter, admit, pass_on};
+use crate::gateway::{CLUSTER_URI, Dial, Gateway, LinkService, admit, forward};
 use crate::model::StreamId;
 use crate::monitor::{CopyReport, LinkReport};
 use crate::raft::transport::PeerStream;
@@ -98,7 +98,7 @@ pub fn serve(
     stop: CancellationToken,
 ) {
     let acceptor = certificates.and_then(|all| all.acceptor(Callers::Clients));
-    let routes = routes.add_service(GatewayServer::new(Greeter(gateway.clone())));
+    let routes = routes.add_service(GatewayServer::new(LinkService(gateway.clone())));
     let admitted = routes
         .into_axum_router()
         .layer(from_fn_with_state(gateway.clone(), admit));
@@ -189,7 +189,7 @@ pub async fn link_configured(control: Arc<Control>, remotes: Vec<v1::Remote>) {
 
 /// Wraps the client listener's services so that calls addressed to other clusters are forwarded.
 pub fn with_other_clusters(routes: Routes, gateway: Arc<Gateway>) -> Routes {
-    Routes::from(routes.into_axum_router().layer(from_fn_with_state(gateway, pass_on)))
+    Routes::from(routes.into_axum_router().layer(from_fn_with_state(gateway, forward)))
 }
 
 /// Reports the lag of the node's mirrors and sources to the monitor. A mirror's lag is that of its slowest shard.

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn only_messages_that_follow_each_other_are_stored_together() {
+    fn only_contiguous_appends_are_merged() {
         let (one, next) = (frame(&[(1, 5), (6, 2)], 8), frame(&[(8, 1)], 9));
         assert!(continues(&one, &next));
         let all = join(one.clone(), next.clone());

@@ -19,7 +19,7 @@ use crate::wire::internal as pb;
 /// Maximum number of entries in flight per shard.
 const IN_FLIGHT_MAX: usize = 8;
 /// Maximum number of entries in flight per node, not counting the first entry of each shard.
-pub const AHEAD_MAX: usize = 64;
+pub const NODE_IN_FLIGHT_MAX: usize = 64;
 
 /// The entries of one shard that are proposed and not yet applied.
 pub(super) struct Pipeline<'a> {
@@ -65,10 +65,10 @@ impl<'a> Pipeline<'a> {
                 batches: next_entry(&mut batches, stream.as_deref(), frame.has_schedules),
                 ..frame.clone()
             };
-            let room = self.room().await?;
+            let permit = self.reserve().await?;
             let mirror = pb::Mirror {
                 shard_id: shared.shard.get(),
-                revision: self.gateway.settings(shared, self.origin).await?.get(),
+                revision: self.gateway.wait_for_settings(shared, self.origin).await?.get(),
                 epochs: part.epochs.clone(),
                 clock_us: part.last_time_us,
                 floor: part.floor,
@@ -78,16 +78,16 @@ impl<'a> Pipeline<'a> {
             };
             let proposed = self.gateway.broker.propose_copy(group, mirror).await;
             self.in_flight
-                .push_back((proposed.map_err(|error| error.to_string())?, part, room));
+                .push_back((proposed.map_err(|error| error.to_string())?, part, permit));
         }
         Ok(())
     }
 
     /// Waits until another entry may be proposed.
-    async fn room(&mut self) -> Result<Option<SemaphorePermit<'a>>, String> {
+    async fn reserve(&mut self) -> Result<Option<SemaphorePermit<'a>>, String> {
         let gateway = self.gateway;
         while !self.is_empty() {
-            match gateway.mirrors_ahead.try_acquire() {
+            match gateway.mirror_permits.try_acquire() {
                 Ok(room) if self.in_flight.len() < IN_FLIGHT_MAX => return Ok(Some(room)),
                 Ok(_) | Err(_) => {}
             }

@@ -94,7 +94,7 @@ impl Gateway {
         mirror: pb::Mirror,
     ) -> Result<MirrorOutcome, String> {
         loop {
-            let revision = self.settings(shared, origin).await?;
+            let revision = self.wait_for_settings(shared, origin).await?;
             let mirror = pb::Mirror {
                 revision: revision.get(),
                 ..mirror.clone()
@@ -109,7 +109,7 @@ impl Gateway {
 
     /// Waits until the shard has applied the stream's current settings, and returns their revision. Fails if the stream
     /// no longer follows `origin`.
-    pub(super) async fn settings(&self, shared: &ShardHandle, origin: &Origin) -> Result<Revision, String> {
+    pub(super) async fn wait_for_settings(&self, shared: &ShardHandle, origin: &Origin) -> Result<Revision, String> {
         let view = self.control.view();
         let (mut changes, mut positions) = (view.watch(), shared.watch());
         loop {

@@ -10,13 +10,13 @@ use crate::broker::ingest::{Item, ReplyTo, BatchOptions};
 use crate::broker::instructions::for_accepted_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
-use crate::gateway::gather::{Gathered, Skipped};
+use crate::gateway::gather::{SourceBatch, Skipped};
 use crate::machine::{ItemOutcome, Refusal};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
 
 /// A position that never matches. A shard rejects a write at this position with its actual position.
-const ASK: u64 = u64::MAX;
+const PROBE_POSITION: u64 = u64::MAX;
 
 /// Submits batches to their shards and waits for all outcomes.
 async fn submit(
@@ -73,8 +73,8 @@ pub(super) async fn positions(
 ) -> Result<Vec<u64>, String> {
     let stamp = SourceStamp {
         source,
-        from: ASK,
-        upto: ASK,
+        from: PROBE_POSITION,
+        upto: PROBE_POSITION,
     };
     let asked = (0..accesses.len()).map(|shard| (shard, Bytes::new(), stamp)).collect();
     let answers = submit(broker, stream, accesses, asked).await?;
@@ -94,10 +94,10 @@ pub(super) async fn store(
     stream: &StreamView,
     accesses: &[ShardAccess],
     source: u64,
-    gathered: Vec<Gathered>,
+    gathered: Vec<SourceBatch>,
     next: &mut [u64],
 ) -> Result<Vec<Skipped>, String> {
-    let item = |part: &Gathered| {
+    let item = |part: &SourceBatch| {
         let stamp = SourceStamp {
             source,
             from: part.from,
@@ -114,7 +114,7 @@ pub(super) async fn store(
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
             ItemOutcome::Refused(refusal) if refusal.retry() == RetryClass::CannotWork => {
                 let (shard, upto) = (part.shard, part.upto);
-                skipped.extend(one_by_one(broker, stream, accesses, source, part).await?);
+                skipped.extend(store_individually(broker, stream, accesses, source, part).await?);
                 next[shard] = upto;
             }
             ItemOutcome::Refused(refusal) => return Err(refusal.to_string()),
@@ -124,12 +124,12 @@ pub(super) async fn store(
 }
 
 /// Stores a permanently rejected batch one message at a time, and skips the messages that are rejected on their own.
-async fn one_by_one(
+async fn store_individually(
     broker: &Broker,
     stream: &StreamView,
     accesses: &[ShardAccess],
     source: u64,
-    part: Gathered,
+    part: SourceBatch,
 ) -> Result<Vec<Skipped>, String> {
     let view = BatchView::trusted(part.batch).map_err(|error| error.to_string())?;
     let singles = view.divide(1..view.len()).map_err(|error| error.to_string())?;
