@@ -58,7 +58,7 @@ impl BrokerMetrics {
                 self.published_bytes.increment(bytes as u64);
             }
             Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => self.duplicate.increment(1),
-            Ok(ItemOutcome::Refused(refusal)) => self.record_rejection(refusal.reason().word),
+            Ok(ItemOutcome::Rejected(refusal)) => self.record_rejection(refusal.reason().word),
             Err(e) => self.record_rejection(e.reason().word),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
 use crate::machine::shard::WILDCARD_SUBJECTS_MAX;
-use crate::machine::{PurgeRefusal, Refusal};
+use crate::machine::{PurgeRejection, PublishRejection};
 use crate::model::{GroupId, Sequence};
 use crate::raft::ProposeError;
 
@@ -119,13 +119,13 @@ pub enum PublishError {
     DiskLow { free: u64, needed: u64 },
     /// The shard's state machine rejected the batch.
     #[error("{0}")]
-    Refused(Refusal),
+    Refused(PublishRejection),
     /// The state machine rejected this attempt, but an earlier attempt was forwarded without a response and may still
     /// be stored.
     #[error("{0}; an earlier attempt of this batch may still be stored: resend it with the same producer sequence")]
-    Undecided(Refusal),
+    Undecided(PublishRejection),
     #[error("{0}")]
-    PurgeRefused(PurgeRefusal),
+    PurgeRefused(PurgeRejection),
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// Timed out waiting for a reachable leader.
@@ -218,11 +218,11 @@ impl PublishError {
         let (PublishError::Refused(refusal) | PublishError::Undecided(refusal)) = self else {
             return None;
         };
-        if let Refusal::OutOfOrder { expected } = refusal {
+        if let PublishRejection::OutOfOrder { expected } = refusal {
             return Some(expected.saturating_sub(1));
         }
         match (self, refusal) {
-            (PublishError::Refused(_), Refusal::Fenced { epoch }) => Some(*epoch),
+            (PublishError::Refused(_), PublishRejection::Fenced { epoch }) => Some(*epoch),
             (_, refusal) => refusal.actual().map(Sequence::get),
         }
     }

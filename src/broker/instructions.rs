@@ -12,7 +12,7 @@ use super::replacing::Rollups;
 use super::schedules::{check_no_target, check_schedule, parse_schedule};
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
-use crate::machine::Wait;
+use crate::machine::Timing;
 use crate::model::batch::{BatchView, RecordView};
 use crate::model::instruction::{TTL, may_ask, span_text, span_us};
 use crate::model::limits::MAX_AGE_MIN_US;
@@ -25,7 +25,7 @@ pub struct InstructionsBuilder {
     /// Runs of record positions, by TTL. See [`pb::TimeToLive`].
     ttls: BTreeMap<u64, Vec<u32>>,
     /// Runs of record positions, by schedule.
-    waits: BTreeMap<Wait, Vec<u32>>,
+    waits: BTreeMap<Timing, Vec<u32>>,
     rollups: Rollups,
 }
 
@@ -95,12 +95,12 @@ impl InstructionsBuilder {
         Ok(())
     }
 
-    fn push(&mut self, ttl: Option<u64>, wait: Option<Wait>, position: u32) {
+    fn push(&mut self, ttl: Option<u64>, wait: Option<Timing>, position: u32) {
         let runs = match (ttl, wait) {
             // The TTL of a scheduled message starts at its delivery.
             (ttl, Some(wait)) => {
                 let ttl_us = ttl.unwrap_or(0);
-                self.waits.entry(Wait { ttl_us, ..wait }).or_default()
+                self.waits.entry(Timing { ttl_us, ..wait }).or_default()
             }
             (Some(ttl), None) => self.ttls.entry(ttl).or_default(),
             (None, None) => return,

@@ -11,7 +11,7 @@ use super::relay::{CallResult, encoded, malformed, rejected};
 use super::route::Route;
 use super::{Broker, ShardAccess};
 use crate::base::RetryClass;
-use crate::machine::{GroupOutcome, PurgeRefusal};
+use crate::machine::{GroupOutcome, PurgeRejection};
 use crate::model::{GroupId, ShardId};
 use crate::raft::transport::{CallFailure, PeerMethod};
 use crate::raft::{Applied, Group, ProposeError};
@@ -147,19 +147,19 @@ fn denial_from_pb(denied: i32) -> Option<PublishError> {
         match pb::RelayPurgeDenied::try_from(denied).ok()? {
             pb::RelayPurgeDenied::Unspecified => return None,
             pb::RelayPurgeDenied::Removed => return Some(PublishError::Removed),
-            pb::RelayPurgeDenied::Sealed => PurgeRefusal::Sealed,
-            pb::RelayPurgeDenied::Purge => PurgeRefusal::PurgeDenied,
-            pb::RelayPurgeDenied::Delete => PurgeRefusal::DeleteDenied,
+            pb::RelayPurgeDenied::Sealed => PurgeRejection::Sealed,
+            pb::RelayPurgeDenied::Purge => PurgeRejection::PurgeDenied,
+            pb::RelayPurgeDenied::Delete => PurgeRejection::DeleteDenied,
         },
     ))
 }
 
-fn rejection_to_pb(refusal: &PurgeRefusal) -> Reply {
+fn rejection_to_pb(refusal: &PurgeRejection) -> Reply {
     let denied = match refusal {
-        PurgeRefusal::Filter(error) => return Reply::Refused(error.to_string()),
-        PurgeRefusal::Sealed => pb::RelayPurgeDenied::Sealed,
-        PurgeRefusal::PurgeDenied => pb::RelayPurgeDenied::Purge,
-        PurgeRefusal::DeleteDenied => pb::RelayPurgeDenied::Delete,
+        PurgeRejection::Filter(error) => return Reply::Refused(error.to_string()),
+        PurgeRejection::Sealed => pb::RelayPurgeDenied::Sealed,
+        PurgeRejection::PurgeDenied => pb::RelayPurgeDenied::Purge,
+        PurgeRejection::DeleteDenied => pb::RelayPurgeDenied::Delete,
     };
     Reply::Denied(denied.into())
 }

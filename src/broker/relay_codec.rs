@@ -3,7 +3,7 @@
 
 use super::error::{PublishError, Reachability};
 use super::ingest::Outcome;
-use crate::machine::{Due, Duplicate, DuplicateItem, ItemOutcome, Refusal, StoredItem};
+use crate::machine::{ExpiryDeadlines, Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::model::{GroupId, ProducerNumber, ReplicaId, Revision, Sequence, Term, TimeUs};
 use crate::raft::{Positions, ProposeError};
 use crate::wire::internal as pb;
@@ -29,44 +29,44 @@ fn duplicates_from_pb(duplicates: Vec<pb::RelayDuplicate>) -> Vec<Duplicate> {
         .collect()
 }
 
-fn rejection_to_pb(refusal: Refusal) -> pb::RelayRefused {
+fn rejection_to_pb(refusal: PublishRejection) -> pb::RelayRefused {
     use pb::RelayRefusal as W;
-    let index = if let Refusal::OneOfSubjects { index, .. } = refusal {
+    let index = if let PublishRejection::OneOfSubjects { index, .. } = refusal {
         index
     } else {
         0
     };
     let (refusal, value) = match refusal {
-        Refusal::BadBatch => (W::BadBatch, 0),
-        Refusal::MessageTooLarge { max } => (W::MessageTooLarge, max),
-        Refusal::LargerThanStream => (W::LargerThanStream, 0),
-        Refusal::TooManyIds { max } => (W::TooManyIds, u64::from(max)),
-        Refusal::SubjectExpectationUnsupported => (W::SubjectExpectationUnsupported, 0),
-        Refusal::LastSequence { actual } => (W::LastSequence, actual.get()),
-        Refusal::SubjectLastSequence { actual } => (W::SubjectLastSequence, actual.get()),
-        Refusal::ProducerSequenceZero => (W::ProducerSequenceZero, 0),
-        Refusal::Fenced { epoch } => (W::Fenced, epoch),
-        Refusal::OutOfOrder { expected } => (W::OutOfOrder, expected),
-        Refusal::UnknownProducer => (W::UnknownProducer, 0),
-        Refusal::AnswerForgotten { oldest } => (W::AnswerForgotten, oldest),
-        Refusal::ProducerSequenceReused => (W::ProducerSequenceReused, 0),
-        Refusal::TooManyProducers { max } => (W::TooManyProducers, u64::from(max)),
-        Refusal::StreamFull => (W::StreamFull, 0),
-        Refusal::IdsFull { max } => (W::IdsFull, u64::from(max)),
-        Refusal::StreamChanged { revision } => (W::StreamChanged, revision),
-        Refusal::SourceAt { next } => (W::SourceAt, next),
-        Refusal::Sealed => (W::Sealed, 0),
-        Refusal::SubjectFull { position, divisible } => {
+        PublishRejection::BadBatch => (W::BadBatch, 0),
+        PublishRejection::MessageTooLarge { max } => (W::MessageTooLarge, max),
+        PublishRejection::LargerThanStream => (W::LargerThanStream, 0),
+        PublishRejection::TooManyIds { max } => (W::TooManyIds, u64::from(max)),
+        PublishRejection::SubjectExpectationUnsupported => (W::SubjectExpectationUnsupported, 0),
+        PublishRejection::LastSequence { actual } => (W::LastSequence, actual.get()),
+        PublishRejection::SubjectLastSequence { actual } => (W::SubjectLastSequence, actual.get()),
+        PublishRejection::ProducerSequenceZero => (W::ProducerSequenceZero, 0),
+        PublishRejection::Fenced { epoch } => (W::Fenced, epoch),
+        PublishRejection::OutOfOrder { expected } => (W::OutOfOrder, expected),
+        PublishRejection::UnknownProducer => (W::UnknownProducer, 0),
+        PublishRejection::ResponseEvicted { oldest } => (W::AnswerForgotten, oldest),
+        PublishRejection::ProducerSequenceReused => (W::ProducerSequenceReused, 0),
+        PublishRejection::TooManyProducers { max } => (W::TooManyProducers, u64::from(max)),
+        PublishRejection::StreamFull => (W::StreamFull, 0),
+        PublishRejection::IdsFull { max } => (W::IdsFull, u64::from(max)),
+        PublishRejection::StreamChanged { revision } => (W::StreamChanged, revision),
+        PublishRejection::SourceAt { next } => (W::SourceAt, next),
+        PublishRejection::Sealed => (W::Sealed, 0),
+        PublishRejection::SubjectFull { position, divisible } => {
             (W::SubjectFull, u64::from(position) * 2 + u64::from(divisible))
         }
-        Refusal::RollupTooLarge { position, divisible } => {
+        PublishRejection::RollupTooLarge { position, divisible } => {
             (W::RollupTooLarge, u64::from(position) * 2 + u64::from(divisible))
         }
-        Refusal::PartlyKnown { position } => (W::PartlyKnown, u64::from(position)),
-        Refusal::CounterFull { position, divisible } => {
+        PublishRejection::PartlyDuplicate { position } => (W::PartlyKnown, u64::from(position)),
+        PublishRejection::CounterFull { position, divisible } => {
             (W::CounterFull, u64::from(position) * 2 + u64::from(divisible))
         }
-        Refusal::OneOfSubjects { actual, .. } => (W::OneOfSubjects, actual.get()),
+        PublishRejection::OneOfSubjects { actual, .. } => (W::OneOfSubjects, actual.get()),
     };
     pb::RelayRefused {
         refusal: refusal.into(),
@@ -76,49 +76,49 @@ fn rejection_to_pb(refusal: Refusal) -> pb::RelayRefused {
 }
 
 /// Returns `None` for a rejection that this version does not know.
-fn rejection_from_pb(refused: pb::RelayRefused) -> Option<Refusal> {
+fn rejection_from_pb(refused: pb::RelayRefused) -> Option<PublishRejection> {
     use pb::RelayRefusal as W;
     let value = refused.figure;
     let small = || u32::try_from(value).ok();
     Some(match refused.refusal() {
         W::Unspecified => return None,
-        W::BadBatch => Refusal::BadBatch,
-        W::MessageTooLarge => Refusal::MessageTooLarge { max: value },
-        W::LargerThanStream => Refusal::LargerThanStream,
-        W::TooManyIds => Refusal::TooManyIds { max: small()? },
-        W::SubjectExpectationUnsupported => Refusal::SubjectExpectationUnsupported,
-        W::LastSequence => Refusal::LastSequence {
+        W::BadBatch => PublishRejection::BadBatch,
+        W::MessageTooLarge => PublishRejection::MessageTooLarge { max: value },
+        W::LargerThanStream => PublishRejection::LargerThanStream,
+        W::TooManyIds => PublishRejection::TooManyIds { max: small()? },
+        W::SubjectExpectationUnsupported => PublishRejection::SubjectExpectationUnsupported,
+        W::LastSequence => PublishRejection::LastSequence {
             actual: Sequence::new(value),
         },
-        W::SubjectLastSequence => Refusal::SubjectLastSequence {
+        W::SubjectLastSequence => PublishRejection::SubjectLastSequence {
             actual: Sequence::new(value),
         },
-        W::ProducerSequenceZero => Refusal::ProducerSequenceZero,
-        W::Fenced => Refusal::Fenced { epoch: value },
-        W::OutOfOrder => Refusal::OutOfOrder { expected: value },
-        W::UnknownProducer => Refusal::UnknownProducer,
-        W::AnswerForgotten => Refusal::AnswerForgotten { oldest: value },
-        W::ProducerSequenceReused => Refusal::ProducerSequenceReused,
-        W::TooManyProducers => Refusal::TooManyProducers { max: small()? },
-        W::StreamFull => Refusal::StreamFull,
-        W::IdsFull => Refusal::IdsFull { max: small()? },
-        W::StreamChanged => Refusal::StreamChanged { revision: value },
-        W::SourceAt => Refusal::SourceAt { next: value },
-        W::Sealed => Refusal::Sealed,
-        W::SubjectFull => Refusal::SubjectFull {
+        W::ProducerSequenceZero => PublishRejection::ProducerSequenceZero,
+        W::Fenced => PublishRejection::Fenced { epoch: value },
+        W::OutOfOrder => PublishRejection::OutOfOrder { expected: value },
+        W::UnknownProducer => PublishRejection::UnknownProducer,
+        W::AnswerForgotten => PublishRejection::ResponseEvicted { oldest: value },
+        W::ProducerSequenceReused => PublishRejection::ProducerSequenceReused,
+        W::TooManyProducers => PublishRejection::TooManyProducers { max: small()? },
+        W::StreamFull => PublishRejection::StreamFull,
+        W::IdsFull => PublishRejection::IdsFull { max: small()? },
+        W::StreamChanged => PublishRejection::StreamChanged { revision: value },
+        W::SourceAt => PublishRejection::SourceAt { next: value },
+        W::Sealed => PublishRejection::Sealed,
+        W::SubjectFull => PublishRejection::SubjectFull {
             position: u32::try_from(value / 2).ok()?,
             divisible: value % 2 == 1,
         },
-        W::RollupTooLarge => Refusal::RollupTooLarge {
+        W::RollupTooLarge => PublishRejection::RollupTooLarge {
             position: u32::try_from(value / 2).ok()?,
             divisible: value % 2 == 1,
         },
-        W::PartlyKnown => Refusal::PartlyKnown { position: small()? },
-        W::CounterFull => Refusal::CounterFull {
+        W::PartlyKnown => PublishRejection::PartlyDuplicate { position: small()? },
+        W::CounterFull => PublishRejection::CounterFull {
             position: u32::try_from(value / 2).ok()?,
             divisible: value % 2 == 1,
         },
-        W::OneOfSubjects => Refusal::OneOfSubjects {
+        W::OneOfSubjects => PublishRejection::OneOfSubjects {
             index: refused.index,
             actual: Sequence::new(value),
         },
@@ -264,7 +264,7 @@ pub(super) fn outcome_to_pb(outcome: &Outcome) -> pb::RelayOutcome {
             whole_duplicate: item.whole_duplicate,
             totals: item.totals.clone(),
         }),
-        Ok(ItemOutcome::Refused(refusal)) | Err(PublishError::Refused(refusal)) => {
+        Ok(ItemOutcome::Rejected(refusal)) | Err(PublishError::Refused(refusal)) => {
             Wire::Refused(rejection_to_pb(*refusal))
         }
         Err(e) => Wire::Failed(failure_to_pb(e)),
@@ -299,7 +299,7 @@ pub(super) fn outcome_from_pb(group: GroupId, outcome: pb::RelayOutcome) -> Outc
             whole_duplicate: item.whole_duplicate,
             totals: item.totals,
         })),
-        Wire::Refused(refused) => rejection_from_pb(refused).map(ItemOutcome::Refused).ok_or_else(unknown),
+        Wire::Refused(refused) => rejection_from_pb(refused).map(ItemOutcome::Rejected).ok_or_else(unknown),
         Wire::Failed(failed) => Err(failure_from_pb(group, failed)),
     }
 }
@@ -342,7 +342,7 @@ pub(super) fn positions_from_pb(at: &pb::RelayPositions) -> Positions {
         first_time: at.first_time_us.map(TimeUs::new),
         last_time: at.last_time_us.map(TimeUs::new),
         revision: Revision::new(at.revision),
-        due: Due::NEVER,
+        due: ExpiryDeadlines::NEVER,
         duplicate_window_us: 0,
         producer_idle_us: 0,
         closed: at.closed,
@@ -385,35 +385,35 @@ mod tests {
         ];
         let actual = Sequence::new(77);
         let refusals = [
-            Refusal::BadBatch,
-            Refusal::MessageTooLarge { max: 3 },
-            Refusal::LargerThanStream,
-            Refusal::TooManyIds { max: 4 },
-            Refusal::SubjectExpectationUnsupported,
-            Refusal::LastSequence { actual },
-            Refusal::SubjectLastSequence { actual },
-            Refusal::ProducerSequenceZero,
-            Refusal::Fenced { epoch: 9 },
-            Refusal::OutOfOrder { expected: 12 },
-            Refusal::UnknownProducer,
-            Refusal::AnswerForgotten { oldest: 6 },
-            Refusal::ProducerSequenceReused,
-            Refusal::TooManyProducers { max: 10 },
-            Refusal::StreamFull,
-            Refusal::IdsFull { max: 11 },
-            Refusal::StreamChanged { revision: 13 },
-            Refusal::Sealed,
-            Refusal::SubjectFull {
+            PublishRejection::BadBatch,
+            PublishRejection::MessageTooLarge { max: 3 },
+            PublishRejection::LargerThanStream,
+            PublishRejection::TooManyIds { max: 4 },
+            PublishRejection::SubjectExpectationUnsupported,
+            PublishRejection::LastSequence { actual },
+            PublishRejection::SubjectLastSequence { actual },
+            PublishRejection::ProducerSequenceZero,
+            PublishRejection::Fenced { epoch: 9 },
+            PublishRejection::OutOfOrder { expected: 12 },
+            PublishRejection::UnknownProducer,
+            PublishRejection::ResponseEvicted { oldest: 6 },
+            PublishRejection::ProducerSequenceReused,
+            PublishRejection::TooManyProducers { max: 10 },
+            PublishRejection::StreamFull,
+            PublishRejection::IdsFull { max: 11 },
+            PublishRejection::StreamChanged { revision: 13 },
+            PublishRejection::Sealed,
+            PublishRejection::SubjectFull {
                 position: 3,
                 divisible: true,
             },
-            Refusal::RollupTooLarge {
+            PublishRejection::RollupTooLarge {
                 position: 4,
                 divisible: false,
             },
-            Refusal::PartlyKnown { position: 5 },
-            Refusal::OneOfSubjects { index: 6, actual },
-            Refusal::CounterFull {
+            PublishRejection::PartlyDuplicate { position: 5 },
+            PublishRejection::OneOfSubjects { index: 6, actual },
+            PublishRejection::CounterFull {
                 position: 7,
                 divisible: true,
             },
@@ -438,7 +438,7 @@ mod tests {
                 totals: vec![],
             }),
         ];
-        for outcome in stored.into_iter().chain(refusals.map(ItemOutcome::Refused)) {
+        for outcome in stored.into_iter().chain(refusals.map(ItemOutcome::Rejected)) {
             assert_eq!(there_and_back(&Ok(outcome.clone())).expect("an outcome"), outcome);
         }
         let failures: [PublishError; 11] = [

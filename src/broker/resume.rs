@@ -14,7 +14,7 @@ use super::error::PublishError;
 use super::ingest::{Item, Outcome, QUERY_SEQUENCE, ReplyTo, BatchOptions};
 use crate::base::RetryClass;
 use crate::control::view::StreamView;
-use crate::machine::{ItemOutcome, Refusal};
+use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::GroupId;
 use crate::wire::internal as pb;
 
@@ -119,11 +119,11 @@ fn last_used(group: GroupId, submitted: Instant, outcome: Outcome) -> Result<Opt
         waited: submitted.elapsed(),
     };
     match outcome {
-        Ok(ItemOutcome::Refused(Refusal::OutOfOrder { expected })) => {
+        Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { expected })) => {
             Ok(expected.checked_sub(1).filter(|last| *last > 0))
         }
-        Ok(ItemOutcome::Refused(Refusal::UnknownProducer)) => Ok(None),
-        Ok(ItemOutcome::Refused(refusal)) => Err(PublishError::Refused(refusal)),
+        Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)) => Ok(None),
+        Ok(ItemOutcome::Rejected(refusal)) => Err(PublishError::Refused(refusal)),
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => Err(no_answer()),
         Err(PublishError::Unconfirmed { group, reach }) => Err(PublishError::NoQuorum { group, reach }),
         Err(e) if e.retry_class() == RetryClass::MayHaveHappened => Err(no_answer()),

@@ -4,7 +4,7 @@ use super::error::PublishError;
 use super::validate::check_subject;
 use crate::base::clock::Clock;
 use crate::control::view::StreamView;
-use crate::machine::Wait;
+use crate::machine::Timing;
 use crate::model::batch::RecordView;
 use crate::model::instruction::span_text;
 use crate::model::rollup::ROLLUP;
@@ -37,7 +37,7 @@ pub(super) fn check_no_target(record: &RecordView<'_>) -> Result<(), PublishErro
 }
 
 /// Parses the schedule of a message. `own` is the subject under which the message is stored.
-pub(super) fn parse_schedule(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Wait>, PublishError> {
+pub(super) fn parse_schedule(stream: &StreamView, record: &RecordView<'_>, own: &str) -> Result<Option<Timing>, PublishError> {
     let Some(value) = value_of(record.headers, SCHEDULE) else {
         return Ok(None);
     };
@@ -74,7 +74,7 @@ pub(super) fn parse_schedule(stream: &StreamView, record: &RecordView<'_>, own: 
         When::Every(us) => (None, us),
         When::EveryFrom { interval_us, start_us } => (Some(start_us), interval_us),
     };
-    Ok(Some(Wait {
+    Ok(Some(Timing {
         at_us,
         after_us,
         repeats: matches!(when, When::Every(_) | When::EveryFrom { .. }),
@@ -89,7 +89,7 @@ pub(super) fn check_schedule(
     stream: &StreamView,
     record: &RecordView<'_>,
     own: &str,
-    wait: &Wait,
+    wait: &Timing,
     clock: &Clock,
 ) -> Result<(), PublishError> {
     if value_of(record.headers, ROLLUP).is_some() {

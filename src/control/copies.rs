@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::view::StreamView;
 use super::{AdminError, Control, unexpected_response, stream_of};
-use crate::machine::{MetaOutcome, MetaRefusal};
+use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::StreamId;
 use crate::wire::internal as pb;
 use crate::wire::v1;
@@ -131,7 +131,7 @@ impl Control {
         clusters: (&str, &str),
     ) -> Result<(), AdminError> {
         if let Some(what) = stream.unconfirmed_mirror() {
-            return Err(AdminError::Refused(MetaRefusal::InFlight { what }));
+            return Err(AdminError::Refused(MetaRejection::InFlight { what }));
         }
         let spec = v1::StreamSpec {
             replicas: stream.spec.replicas,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::machine::{MetaOutcome, MetaRefusal};
+use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{GroupId, Revision};
 use crate::wire::internal as pb;
 use pb::meta_result::Outcome;
@@ -41,7 +41,7 @@ pub(super) fn outcome_to_pb(outcome: &MetaOutcome) -> pb::MetaResult {
             from_group: from.get(),
             to_group: to.get(),
         }),
-        MetaOutcome::Refused(refusal) => Outcome::Refused(refusal_to_pb(refusal)),
+        MetaOutcome::Rejected(refusal) => Outcome::Refused(refusal_to_pb(refusal)),
     };
     pb::MetaResult { outcome: Some(outcome) }
 }
@@ -82,7 +82,7 @@ pub(super) fn outcome_from_pb(result: pb::MetaResult) -> Option<MetaOutcome> {
             from: GroupId::new(moved.from_group),
             to: GroupId::new(moved.to_group),
         },
-        Outcome::Refused(refused) => MetaOutcome::Refused(refusal_from_pb(refused)?),
+        Outcome::Refused(refused) => MetaOutcome::Rejected(refusal_from_pb(refused)?),
     })
 }
 
@@ -262,38 +262,38 @@ mod tests {
             });
         }
         let refusals = [
-            MetaRefusal::NotInitialised,
-            MetaRefusal::RequestsFull,
-            MetaRefusal::SubjectsOverlap {
+            MetaRejection::NotInitialised,
+            MetaRejection::RequestsFull,
+            MetaRejection::SubjectsOverlap {
                 ours: "a".into(),
                 theirs: "b".into(),
                 stream: "c".into(),
             },
-            MetaRefusal::NotEnoughNodes {
+            MetaRejection::NotEnoughNodes {
                 wanted: 3,
                 nodes: 2,
                 live: 1,
                 usable: 0,
             },
-            MetaRefusal::TooMany {
+            MetaRejection::TooMany {
                 what: "nodes",
                 max: 1_000,
             },
-            MetaRefusal::WrongState {
+            MetaRejection::WrongState {
                 name: "x".into(),
                 state: "active",
             },
-            MetaRefusal::WrongState {
+            MetaRejection::WrongState {
                 name: "x".into(),
                 state: crate::machine::LOST,
             },
-            MetaRefusal::RevisionMismatch {
+            MetaRejection::RevisionMismatch {
                 name: "x".into(),
                 actual: Revision::new(9),
             },
         ];
         for refusal in refusals {
-            assert_round_trip(MetaOutcome::Refused(refusal));
+            assert_round_trip(MetaOutcome::Rejected(refusal));
         }
         let newer = pb::MetaRefused {
             kind: "Unheard".into(),

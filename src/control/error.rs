@@ -2,7 +2,7 @@
 
 use crate::base::RetryClass;
 use crate::base::reason::{self, Reason};
-use crate::machine::MetaRefusal;
+use crate::machine::MetaRejection;
 use crate::raft::ProposeError;
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum AdminError {
     )]
     IsMirror { name: String, cluster: String },
     #[error("{0}")]
-    Refused(MetaRefusal),
+    Refused(MetaRejection),
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error("the cluster's metadata is not ready on this node: {0}")]
@@ -70,7 +70,7 @@ impl AdminError {
 
     /// Returns the actual revision after a revision mismatch.
     pub fn actual(&self) -> Option<u64> {
-        let AdminError::Refused(MetaRefusal::RevisionMismatch { actual, .. }) = self else {
+        let AdminError::Refused(MetaRejection::RevisionMismatch { actual, .. }) = self else {
             return None;
         };
         Some(actual.get())

@@ -11,7 +11,7 @@ use prost::Message;
 use super::encode::{outcome_from_pb, outcome_to_pb};
 use super::{AdminError, Control, unexpected_response};
 use crate::base::RetryClass;
-use crate::machine::{GroupOutcome, MetaOutcome, MetaRefusal};
+use crate::machine::{GroupOutcome, MetaOutcome, MetaRejection};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::transport::{CallError, CallFailure, PeerMethod, PeerService, Peers};
 use crate::raft::{Applied, BarrierError, ProposeError};

@@ -30,7 +30,7 @@ use std::time::Duration;
 use crate::base::alarms::Alarms;
 use crate::base::clock::Clock;
 use crate::base::abbreviate_list;
-use crate::machine::{MetaOutcome, MetaRefusal};
+use crate::machine::{MetaOutcome, MetaRejection};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StreamId};
 use crate::raft::transport::Peers;
 use crate::raft::{Applied, Group, Groups, ProposeError};
@@ -113,7 +113,7 @@ fn unexpected_response() -> AdminError {
 }
 
 /// Extracts the stream record from an outcome. Fails with `None` if the outcome is not about a stream.
-fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaRefusal>> {
+fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaRejection>> {
     match outcome {
         MetaOutcome::StreamCreated(stream)
         | MetaOutcome::StreamExisted(stream)
@@ -125,7 +125,7 @@ fn stream_of(outcome: MetaOutcome) -> Result<Arc<pb::StreamRecord>, Option<MetaR
         | MetaOutcome::StreamForgotten(stream)
         | MetaOutcome::ShardMoving(stream)
         | MetaOutcome::ShardMoved { stream, .. } => Ok(stream),
-        MetaOutcome::Refused(refusal) => Err(Some(refusal)),
+        MetaOutcome::Rejected(refusal) => Err(Some(refusal)),
         MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
         | MetaOutcome::NodeChanged(_)
@@ -210,7 +210,7 @@ impl Control {
         }
     }
 
-    fn rejection_error(namespace: &str, name: &str, refusal: MetaRefusal) -> AdminError {
+    fn rejection_error(namespace: &str, name: &str, refusal: MetaRejection) -> AdminError {
         if matches!(refusal, MetaRefusal::NotFound { .. }) {
             return AdminError::NotFound {
                 namespace: namespace.to_owned(),
@@ -414,10 +414,10 @@ impl Control {
         let current = self.find(namespace, &requested.name).await?;
         if !stream_id.is_empty() && stream_id != current.id.to_string() {
             let name = requested.name.clone();
-            return Err(AdminError::Refused(MetaRefusal::NotFound { name }));
+            return Err(AdminError::Refused(MetaRejection::NotFound { name }));
         }
         if expected_revision.is_some_and(|expected| expected != current.revision.get()) {
-            return Err(AdminError::Refused(MetaRefusal::RevisionMismatch {
+            return Err(AdminError::Refused(MetaRejection::RevisionMismatch {
                 name: requested.name.clone(),
                 actual: current.revision,
             }));

@@ -18,7 +18,7 @@ use self::create::{ViewFreshness, create};
 use super::Control;
 use super::meta::QUORUM_TIMEOUT;
 use super::view::{ShardPlace, StreamView};
-use crate::machine::meta::{epoch_mark, takes_messages};
+use crate::machine::meta::{epoch_mark, accepts_publishes};
 use crate::model::{GroupId, LogIndex, ReplicaId, Revision, ShardId, StreamId};
 use crate::raft::{Group, ProposeError, ShardHandle};
 use crate::wire::spec::shard_config;
@@ -163,7 +163,7 @@ fn config_of(stream: &StreamView, place: &ShardPlace) -> pb::ShardConfig {
     pb::ShardConfig {
         closed: stream.state == v1::StreamState::Removed && publish_revision > 0,
         publish_revision,
-        follows: !takes_messages(stream.copy.as_ref()),
+        follows: !accepts_publishes(stream.copy.as_ref()),
         epoch_mark: epoch_mark(stream.copy.as_ref()),
         ..shard_config(&stream.spec, &stream.id.to_string(), stream.epoch.get(), place.index)
     }

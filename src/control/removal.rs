@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::MutexGuard;
 
 use super::{AdminError, Control};
-use crate::machine::MetaRefusal;
+use crate::machine::MetaRejection;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::{GroupId, LogIndex, NodeId, ReplicaId};
 use crate::raft::Group;
@@ -33,7 +33,7 @@ enum QuorumImpact {
     /// Enough other voters respond, but one more failure would lose the quorum until the current voter change
     /// completes.
     Changing,
-    Unsafe(MetaRefusal),
+    Unsafe(MetaRejection),
 }
 
 /// Ping responses, excluding the node that is being removed.
@@ -81,7 +81,7 @@ impl Control {
         loop {
             let left = timeout.saturating_sub(begun.elapsed());
             let Ok(guard) = tokio::time::timeout(left, self.orders.meta_members.lock()).await else {
-                return Err(AdminError::Refused(MetaRefusal::InFlight {
+                return Err(AdminError::Refused(MetaRejection::InFlight {
                     what: "a change of the catalog's voters is in progress".into(),
                 }));
             };
@@ -224,7 +224,7 @@ impl Control {
             Some(_) => "the catalog, whose voters are still being changed,",
         };
         let (live, needed) = short.unwrap_or_default();
-        QuorumImpact::Unsafe(MetaRefusal::WouldBreakQuorum {
+        QuorumImpact::Unsafe(MetaRejection::WouldBreakQuorum {
             what: what.into(),
             live: live as u32,
             needed: needed as u32,

@@ -242,7 +242,7 @@ impl Control {
     /// Registers this node in the catalog. This node must be the catalog leader.
     async fn register_as_leader(&self) -> Result<(), AdminError> {
         let op = pb::meta_command::Op::JoinNode(self.facts.join_node());
-        if let MetaOutcome::Refused(refusal) = self.propose_meta(String::new(), op).await? {
+        if let MetaOutcome::Rejected(refusal) = self.propose_meta(String::new(), op).await? {
             return Err(AdminError::Refused(refusal));
         }
         Ok(())
@@ -356,7 +356,7 @@ async fn register(control: Arc<Control>, token: CancellationToken) {
         let pause = match outcome {
             None => return,
             Some(Ok(MetaOutcome::NodeRegistered { .. })) => return,
-            Some(Ok(MetaOutcome::Refused(refusal))) => {
+            Some(Ok(MetaOutcome::Rejected(refusal))) => {
                 tracing::error!(%refusal, "the cluster rejected this node's registration");
                 REJECTED_RETRY_DELAY
             }

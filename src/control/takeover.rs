@@ -8,7 +8,7 @@
 //! them, then by `mark`, a random token that identifies the promotion. A writer that learns of a later epoch stops
 //! writing. See `docs/internals/regions.md`.
 
-use crate::machine::meta::takes_messages;
+use crate::machine::meta::accepts_publishes;
 use crate::wire::internal::{CopyRole, CopyState, StreamCopy, WriterEpoch};
 
 /// Maximum number of aborted failovers whose tokens are remembered.
@@ -317,7 +317,7 @@ pub fn copy_state(stream_id: &str, copy: Option<&StreamCopy>) -> CopyState {
     CopyState {
         stream_id: stream_id.to_owned(),
         exists: !copy.detached && copy.role() != CopyRole::Aside,
-        role: match takes_messages(Some(&copy)) {
+        role: match accepts_publishes(Some(&copy)) {
             true => CopyRole::Writer.into(),
             false => copy.role,
         },

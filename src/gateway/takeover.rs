@@ -15,7 +15,7 @@ use crate::base::reason;
 use crate::control::AdminError;
 use crate::control::takeover::{self, PromotionDecision};
 use crate::control::view::StreamView;
-use crate::machine::MetaRefusal;
+use crate::machine::MetaRejection;
 use crate::model::{Sequence, StreamId};
 use crate::service::Refusal;
 use crate::wire::v1::RemoteRight;
@@ -277,7 +277,7 @@ impl Gateway {
                 // The mirror has caught up with the sealed tails.
                 Ok(()) if self.wait_for_tails(stream, &sealed.ends).await => self.request_grant(stream, &copy, spec).await,
                 // The mirror is still catching up, or its settings have just changed. Retry in the next step.
-                Ok(()) | Err(AdminError::Refused(MetaRefusal::RevisionMismatch { .. })) => return,
+                Ok(()) | Err(AdminError::Refused(MetaRejection::RevisionMismatch { .. })) => return,
                 Err(AdminError::Refused(refusal)) => Ok(Some(HandOverResult::Refused(format!(
                     "this cluster cannot apply the settings that the stream has in {}: {refusal}",
                     copy.cluster

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::consumer::Consumed;
 use super::meta::{MetaMachine, MetaOutcome};
-use super::outcome::{ExpireOutcome, ItemOutcome, MirrorOutcome, PurgeOutcome, PurgeRefusal, UpdateOutcome};
+use super::outcome::{ExpireOutcome, ItemOutcome, MirrorOutcome, PurgeOutcome, PurgeRejection, UpdateOutcome};
 use super::port::{ShardSink, ShardView, ViewError};
 use super::shard::{ConsumerConflict, ShardMachine};
 use super::{AdoptFault, ApplyError, FEATURE_LEVEL, UnknownFeature};
@@ -29,7 +29,7 @@ pub enum GroupOutcome {
     /// The outcome of an expiry.
     Expired(ExpireOutcome),
     /// The outcome of a purge. A rejected purge changes nothing.
-    Purged(Result<PurgeOutcome, PurgeRefusal>),
+    Purged(Result<PurgeOutcome, PurgeRejection>),
     /// The consumer was created or updated. The first shard returns a conflict instead if another consumer has the same
     /// name or would receive some of the same messages.
     ConsumerSet(Result<(), ConsumerConflict>),
@@ -157,61 +157,61 @@ impl GroupMachine {
         }
         Ok(match op {
             Op::CreateShard(create) => self.create(view, sink, create)?,
-            Op::UpdateShard(update) => match self.owned(update.shard_id) {
+            Op::UpdateShard(update) => match self.open_shard(update.shard_id) {
                 Ok(shard) => {
                     let mut config = update.config.clone().ok_or(UnknownFeature::Command)?;
                     if (1..=shard.revision().get()).contains(&update.rescued_revision) {
-                        config = in_role_of(config, shard.config());
+                        config = with_catalog_role(config, shard.config());
                     }
                     let revision = Revision::new(update.revision);
                     GroupOutcome::Updated(shard.apply_update(view, sink, level, revision, config)?)
                 }
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::RemoveShard(remove) => match self.owned(remove.shard_id) {
+            Op::RemoveShard(remove) => match self.open_shard(remove.shard_id) {
                 Ok(_) => {
                     let shard = self.shards.remove(&ShardId::new(remove.shard_id));
                     shard.expect("it was found").apply_remove(sink);
                     GroupOutcome::Removed { existed: true }
                 }
                 Err(GroupOutcome::NoShard) => GroupOutcome::Removed { existed: false },
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::Publish(publish) => match self.owned(publish.shard_id) {
+            Op::Publish(publish) => match self.open_shard(publish.shard_id) {
                 Ok(shard) => GroupOutcome::Published(shard.apply_publish(view, sink, level, term, publish)?),
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::Expire(expire) => match self.owned(expire.shard_id) {
+            Op::Expire(expire) => match self.open_shard(expire.shard_id) {
                 Ok(shard) => GroupOutcome::Expired(shard.apply_expire(view, sink, level, term, expire)?),
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::Purge(purge) => match self.owned(purge.shard_id) {
+            Op::Purge(purge) => match self.open_shard(purge.shard_id) {
                 // The proposer's view of the catalog is stale. The name may now belong to another stream.
                 Ok(shard) if shard.is_closed() || shard.follows() => GroupOutcome::NoShard,
                 Ok(shard) => GroupOutcome::Purged(shard.apply_purge(view, sink, level, purge)?),
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::Mirror(mirror) => match self.owned(mirror.shard_id) {
+            Op::Mirror(mirror) => match self.open_shard(mirror.shard_id) {
                 Ok(shard) => GroupOutcome::Mirrored(shard.apply_mirror(view, sink, level, mirror)?),
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::SetConsumer(set) => match self.owned(set.shard_id) {
+            Op::SetConsumer(set) => match self.open_shard(set.shard_id) {
                 Ok(shard) => GroupOutcome::ConsumerSet(shard.apply_set_consumer(view, sink, set)?),
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::RemoveConsumer(remove) => match self.owned(remove.shard_id) {
+            Op::RemoveConsumer(remove) => match self.open_shard(remove.shard_id) {
                 Ok(shard) => GroupOutcome::ConsumerRemoved {
                     existed: shard.apply_remove_consumer(view, sink, remove.consumer)?,
                 },
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
-            Op::Consume(consume) => match self.owned(consume.shard_id) {
+            Op::Consume(consume) => match self.open_shard(consume.shard_id) {
                 Ok(shard) if shard.is_closed() => GroupOutcome::NoShard,
                 Ok(shard) => match shard.apply_consume(view, sink, level, consume)? {
                     Some(consumed) => GroupOutcome::Consumed(consumed),
                     None => GroupOutcome::NoConsumer,
                 },
-                Err(answer) => answer,
+                Err(outcome) => outcome,
             },
             Op::SealShard(seal) => self.seal(sink, seal),
             Op::UnsealShard(unseal) => self.unseal(sink, unseal),
@@ -225,7 +225,7 @@ impl GroupMachine {
     }
 
     /// Returns the shard if it is in this group and not sealed. Otherwise returns the outcome for the command.
-    fn owned(&mut self, shard: u64) -> Result<&mut ShardMachine, GroupOutcome> {
+    fn open_shard(&mut self, shard: u64) -> Result<&mut ShardMachine, GroupOutcome> {
         match self.shards.get_mut(&ShardId::new(shard)) {
             None => Err(GroupOutcome::NoShard),
             Some(shard) => match shard.seal() {
@@ -301,7 +301,7 @@ impl GroupMachine {
                 existed: true,
             });
         }
-        if ShardMachine::went_on(view, adopt)? {
+        if ShardMachine::is_superseded(view, adopt)? {
             return Ok(GroupOutcome::NoShard);
         }
         if let Some(shard) = known {
@@ -340,7 +340,7 @@ impl GroupMachine {
 }
 
 /// Returns the shard's `own` settings with the stream's identity and role taken from `catalog`.
-fn in_role_of(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::ShardConfig {
+fn with_catalog_role(catalog: pb::ShardConfig, own: &pb::ShardConfig) -> pb::ShardConfig {
     pb::ShardConfig {
         stream_id: catalog.stream_id,
         epoch: catalog.epoch,

@@ -18,12 +18,12 @@ pub mod shard;
 pub use consumer::{AckTimes, Claimed, Consumed, ConsumerStatus, DEAD_LETTERS_SHOWN, dead_letters_of};
 pub use filter_index::FilterIndex;
 pub use group::{GroupMachine, GroupOutcome, is_adoptable, waits_for};
-pub use meta::{LOST, MetaMachine, MetaOutcome, MetaRefusal};
+pub use meta::{LOST, MetaMachine, MetaOutcome, MetaRejection};
 pub use outcome::{
-    Duplicate, DuplicateItem, ExpireOutcome, ItemOutcome, MirrorOutcome, MirrorRefusal, PurgeOutcome, PurgeRefusal,
-    Refusal, StoredItem, UpdateOutcome,
+    Duplicate, DuplicateItem, ExpireOutcome, ItemOutcome, MirrorOutcome, MirrorRejection, PurgeOutcome, PurgeRejection,
+    PublishRejection, StoredItem, UpdateOutcome,
 };
-pub use shard::{AdoptFault, Due, Epochs, ShardMachine, Wait, batch_digest};
+pub use shard::{AdoptFault, ExpiryDeadlines, Epochs, ShardMachine, Timing, batch_digest};
 
 use port::ViewError;
 
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_level_has_its_version() {
+    fn every_feature_level_has_a_cluster_version() {
         assert_eq!(feature_level_of(0), 1, "version 0 predates cluster versions");
         for pair in LEVELS.windows(2) {
             assert!(pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1, "{pair:?}");

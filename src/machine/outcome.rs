@@ -15,7 +15,7 @@ pub enum ItemOutcome {
     /// Every record had a duplicate message id, so nothing was stored.
     AllDuplicates(DuplicateItem),
     /// The item was rejected and nothing was stored.
-    Refused(Refusal),
+    Rejected(PublishRejection),
 }
 
 /// The position at which an item's records were stored.
@@ -69,7 +69,7 @@ pub struct Duplicate {
 
 /// The reason why a publish item was rejected. None of its records were stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PublishRejection {
     /// The batch is malformed. The leader validates batches, so it should not have proposed this one.
     #[error("the batch is damaged or malformed")]
     BadBatch,
@@ -112,7 +112,7 @@ pub enum Refusal {
         "the producer sequence was already used and its response is no longer stored (the oldest stored response is \
          for {oldest})"
     )]
-    AnswerForgotten { oldest: u64 },
+    ResponseEvicted { oldest: u64 },
     /// The producer sequence was already used for a different batch. Either an earlier session of the producer still
     /// had batches in flight, or the client encoded the batch differently when it retried.
     #[error(
@@ -150,7 +150,7 @@ pub enum Refusal {
         "message {position}: its id is a duplicate, but the rest of the atomic batch was not stored with it; nothing \
          was stored"
     )]
-    PartlyKnown { position: u32 },
+    PartlyDuplicate { position: u32 },
     /// A counter total would overflow 64 bits.
     #[error("message {position}: its counter total would overflow 64 bits")]
     CounterFull {
@@ -181,7 +181,7 @@ pub enum Refusal {
 /// First stored code of `OneOfSubjects`. The code is this value plus the index of the failed expectation.
 const ONE_OF_SUBJECTS: u64 = 1_000;
 
-impl Refusal {
+impl PublishRejection {
     /// Returns whether a retry can succeed.
     pub fn retry(self) -> RetryClass {
         match matches!(
@@ -197,10 +197,10 @@ impl Refusal {
 
     /// Returns the position of the offending record, if the rejection concerns a single record.
     pub fn record(self) -> Option<u32> {
-        let (Refusal::SubjectFull { position, .. }
-        | Refusal::RollupTooLarge { position, .. }
-        | Refusal::PartlyKnown { position }
-        | Refusal::CounterFull { position, .. }) = self
+        let (PublishRejection::SubjectFull { position, .. }
+        | PublishRejection::RollupTooLarge { position, .. }
+        | PublishRejection::PartlyDuplicate { position }
+        | PublishRejection::CounterFull { position, .. }) = self
         else {
             return None;
         };
@@ -209,11 +209,11 @@ impl Refusal {
 
     /// Returns the same rejection with its record position set to `message`.
     #[must_use]
-    pub fn about(mut self, message: u32) -> Self {
-        if let Refusal::SubjectFull { position, .. }
-        | Refusal::RollupTooLarge { position, .. }
-        | Refusal::PartlyKnown { position }
-        | Refusal::CounterFull { position, .. } = &mut self
+    pub fn at_position(mut self, message: u32) -> Self {
+        if let PublishRejection::SubjectFull { position, .. }
+        | PublishRejection::RollupTooLarge { position, .. }
+        | PublishRejection::PartlyDuplicate { position }
+        | PublishRejection::CounterFull { position, .. } = &mut self
         {
             *position = message;
         }
@@ -223,37 +223,37 @@ impl Refusal {
     /// Returns the machine-readable reason code.
     pub fn reason(self) -> Reason {
         match self {
-            Refusal::BadBatch => reason::BAD_BATCH,
-            Refusal::MessageTooLarge { .. } => reason::MESSAGE_TOO_LARGE,
-            Refusal::LargerThanStream => reason::BATCH_LARGER_THAN_STREAM,
-            Refusal::TooManyIds { .. } => reason::TOO_MANY_MESSAGE_IDS,
-            Refusal::SubjectExpectationUnsupported => reason::SUBJECT_EXPECTATION_UNSUPPORTED,
-            Refusal::LastSequence { .. } | Refusal::SubjectLastSequence { .. } | Refusal::OneOfSubjects { .. } => {
+            PublishRejection::BadBatch => reason::BAD_BATCH,
+            PublishRejection::MessageTooLarge { .. } => reason::MESSAGE_TOO_LARGE,
+            PublishRejection::LargerThanStream => reason::BATCH_LARGER_THAN_STREAM,
+            PublishRejection::TooManyIds { .. } => reason::TOO_MANY_MESSAGE_IDS,
+            PublishRejection::SubjectExpectationUnsupported => reason::SUBJECT_EXPECTATION_UNSUPPORTED,
+            PublishRejection::LastSequence { .. } | PublishRejection::SubjectLastSequence { .. } | PublishRejection::OneOfSubjects { .. } => {
                 reason::EXPECTATION_FAILED
             }
-            Refusal::ProducerSequenceZero => reason::BAD_PRODUCER_SEQUENCE,
-            Refusal::Fenced { .. } => reason::PRODUCER_FENCED,
-            Refusal::OutOfOrder { .. } | Refusal::SourceAt { .. } => reason::OUT_OF_ORDER,
-            Refusal::UnknownProducer => reason::UNKNOWN_PRODUCER,
-            Refusal::AnswerForgotten { .. } => reason::ANSWER_FORGOTTEN,
-            Refusal::ProducerSequenceReused => reason::PRODUCER_SEQUENCE_REUSED,
-            Refusal::TooManyProducers { .. } => reason::TOO_MANY_PRODUCERS,
-            Refusal::StreamFull => reason::STREAM_FULL,
-            Refusal::IdsFull { .. } => reason::MESSAGE_IDS_FULL,
-            Refusal::StreamChanged { .. } => reason::STREAM_CHANGED,
-            Refusal::Sealed => reason::STREAM_SEALED,
-            Refusal::SubjectFull { .. } => reason::SUBJECT_FULL,
-            Refusal::RollupTooLarge { .. } => reason::ROLLUP_TOO_LARGE,
-            Refusal::PartlyKnown { .. } => reason::PARTLY_DUPLICATE,
-            Refusal::CounterFull { .. } => reason::COUNTER_FULL,
+            PublishRejection::ProducerSequenceZero => reason::BAD_PRODUCER_SEQUENCE,
+            PublishRejection::Fenced { .. } => reason::PRODUCER_FENCED,
+            PublishRejection::OutOfOrder { .. } | PublishRejection::SourceAt { .. } => reason::OUT_OF_ORDER,
+            PublishRejection::UnknownProducer => reason::UNKNOWN_PRODUCER,
+            PublishRejection::ResponseEvicted { .. } => reason::ANSWER_FORGOTTEN,
+            PublishRejection::ProducerSequenceReused => reason::PRODUCER_SEQUENCE_REUSED,
+            PublishRejection::TooManyProducers { .. } => reason::TOO_MANY_PRODUCERS,
+            PublishRejection::StreamFull => reason::STREAM_FULL,
+            PublishRejection::IdsFull { .. } => reason::MESSAGE_IDS_FULL,
+            PublishRejection::StreamChanged { .. } => reason::STREAM_CHANGED,
+            PublishRejection::Sealed => reason::STREAM_SEALED,
+            PublishRejection::SubjectFull { .. } => reason::SUBJECT_FULL,
+            PublishRejection::RollupTooLarge { .. } => reason::ROLLUP_TOO_LARGE,
+            PublishRejection::PartlyDuplicate { .. } => reason::PARTLY_DUPLICATE,
+            PublishRejection::CounterFull { .. } => reason::COUNTER_FULL,
         }
     }
 
     /// Returns the actual sequence if this is a failed expectation.
     pub fn actual(self) -> Option<Sequence> {
-        let (Refusal::LastSequence { actual }
-        | Refusal::SubjectLastSequence { actual }
-        | Refusal::OneOfSubjects { actual, .. }) = self
+        let (PublishRejection::LastSequence { actual }
+        | PublishRejection::SubjectLastSequence { actual }
+        | PublishRejection::OneOfSubjects { actual, .. }) = self
         else {
             return None;
         };
@@ -266,75 +266,75 @@ impl Refusal {
     /// The codes are part of the disk format and must never be reused.
     pub(super) fn to_stored(self) -> Option<(u64, u64)> {
         match self {
-            Refusal::BadBatch => Some((1, 0)),
-            Refusal::MessageTooLarge { max } => Some((2, max)),
-            Refusal::LargerThanStream => Some((3, 0)),
-            Refusal::TooManyIds { max } => Some((4, u64::from(max))),
-            Refusal::SubjectExpectationUnsupported => Some((5, 0)),
-            Refusal::LastSequence { actual } => Some((6, actual.get())),
-            Refusal::SubjectLastSequence { actual } => Some((7, actual.get())),
-            Refusal::Sealed => Some((20, 0)),
-            Refusal::SubjectFull {
+            PublishRejection::BadBatch => Some((1, 0)),
+            PublishRejection::MessageTooLarge { max } => Some((2, max)),
+            PublishRejection::LargerThanStream => Some((3, 0)),
+            PublishRejection::TooManyIds { max } => Some((4, u64::from(max))),
+            PublishRejection::SubjectExpectationUnsupported => Some((5, 0)),
+            PublishRejection::LastSequence { actual } => Some((6, actual.get())),
+            PublishRejection::SubjectLastSequence { actual } => Some((7, actual.get())),
+            PublishRejection::Sealed => Some((20, 0)),
+            PublishRejection::SubjectFull {
                 position,
                 divisible: false,
             } => Some((21, u64::from(position))),
-            Refusal::PartlyKnown { position } => Some((22, u64::from(position))),
-            Refusal::CounterFull {
+            PublishRejection::PartlyDuplicate { position } => Some((22, u64::from(position))),
+            PublishRejection::CounterFull {
                 position,
                 divisible: false,
             } => Some((23, u64::from(position))),
-            Refusal::RollupTooLarge {
+            PublishRejection::RollupTooLarge {
                 position,
                 divisible: false,
             } => Some((40, u64::from(position))),
-            Refusal::OneOfSubjects { index, actual } => Some((ONE_OF_SUBJECTS + u64::from(index), actual.get())),
-            Refusal::SubjectFull { divisible: true, .. }
-            | Refusal::RollupTooLarge { divisible: true, .. }
-            | Refusal::CounterFull { divisible: true, .. }
-            | Refusal::ProducerSequenceZero
-            | Refusal::Fenced { .. }
-            | Refusal::OutOfOrder { .. }
-            | Refusal::UnknownProducer
-            | Refusal::AnswerForgotten { .. }
-            | Refusal::ProducerSequenceReused
-            | Refusal::TooManyProducers { .. }
-            | Refusal::StreamFull
-            | Refusal::IdsFull { .. }
-            | Refusal::SourceAt { .. }
-            | Refusal::StreamChanged { .. } => None,
+            PublishRejection::OneOfSubjects { index, actual } => Some((ONE_OF_SUBJECTS + u64::from(index), actual.get())),
+            PublishRejection::SubjectFull { divisible: true, .. }
+            | PublishRejection::RollupTooLarge { divisible: true, .. }
+            | PublishRejection::CounterFull { divisible: true, .. }
+            | PublishRejection::ProducerSequenceZero
+            | PublishRejection::Fenced { .. }
+            | PublishRejection::OutOfOrder { .. }
+            | PublishRejection::UnknownProducer
+            | PublishRejection::ResponseEvicted { .. }
+            | PublishRejection::ProducerSequenceReused
+            | PublishRejection::TooManyProducers { .. }
+            | PublishRejection::StreamFull
+            | PublishRejection::IdsFull { .. }
+            | PublishRejection::SourceAt { .. }
+            | PublishRejection::StreamChanged { .. } => None,
         }
     }
 
     /// The inverse of `to_stored`.
-    pub(super) fn from_stored(code: u64, figure: u64) -> Option<Self> {
-        let actual = Sequence::new(figure);
+    pub(super) fn from_stored(code: u64, value: u64) -> Option<Self> {
+        let actual = Sequence::new(value);
         match code {
-            1 => Some(Refusal::BadBatch),
-            2 => Some(Refusal::MessageTooLarge { max: figure }),
-            3 => Some(Refusal::LargerThanStream),
-            4 => Some(Refusal::TooManyIds {
-                max: u32::try_from(figure).ok()?,
+            1 => Some(PublishRejection::BadBatch),
+            2 => Some(PublishRejection::MessageTooLarge { max: value }),
+            3 => Some(PublishRejection::LargerThanStream),
+            4 => Some(PublishRejection::TooManyIds {
+                max: u32::try_from(value).ok()?,
             }),
-            5 => Some(Refusal::SubjectExpectationUnsupported),
-            6 => Some(Refusal::LastSequence { actual }),
-            7 => Some(Refusal::SubjectLastSequence { actual }),
-            20 => Some(Refusal::Sealed),
-            21 => Some(Refusal::SubjectFull {
-                position: u32::try_from(figure).ok()?,
+            5 => Some(PublishRejection::SubjectExpectationUnsupported),
+            6 => Some(PublishRejection::LastSequence { actual }),
+            7 => Some(PublishRejection::SubjectLastSequence { actual }),
+            20 => Some(PublishRejection::Sealed),
+            21 => Some(PublishRejection::SubjectFull {
+                position: u32::try_from(value).ok()?,
                 divisible: false,
             }),
-            22 => Some(Refusal::PartlyKnown {
-                position: u32::try_from(figure).ok()?,
+            22 => Some(PublishRejection::PartlyDuplicate {
+                position: u32::try_from(value).ok()?,
             }),
-            23 => Some(Refusal::CounterFull {
-                position: u32::try_from(figure).ok()?,
+            23 => Some(PublishRejection::CounterFull {
+                position: u32::try_from(value).ok()?,
                 divisible: false,
             }),
-            40 => Some(Refusal::RollupTooLarge {
-                position: u32::try_from(figure).ok()?,
+            40 => Some(PublishRejection::RollupTooLarge {
+                position: u32::try_from(value).ok()?,
                 divisible: false,
             }),
-            ONE_OF_SUBJECTS.. => Some(Refusal::OneOfSubjects {
+            ONE_OF_SUBJECTS.. => Some(PublishRejection::OneOfSubjects {
                 index: u32::try_from(code - ONE_OF_SUBJECTS).ok()?,
                 actual,
             }),
@@ -366,7 +366,7 @@ pub struct PurgeOutcome {
 
 /// The reason why a purge was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PurgeRefusal {
+pub enum PurgeRejection {
     #[error("{0}")]
     Filter(#[from] SubjectError),
     #[error("the stream is sealed: its messages cannot be deleted")]
@@ -377,13 +377,13 @@ pub enum PurgeRefusal {
     DeleteDenied,
 }
 
-impl PurgeRefusal {
+impl PurgeRejection {
     /// Returns the machine-readable reason code.
     pub fn reason(&self) -> Reason {
         match self {
-            PurgeRefusal::Filter(_) => reason::BAD_FILTER,
-            PurgeRefusal::Sealed => reason::STREAM_SEALED,
-            PurgeRefusal::PurgeDenied | PurgeRefusal::DeleteDenied => reason::REMOVAL_DENIED,
+            PurgeRejection::Filter(_) => reason::BAD_FILTER,
+            PurgeRejection::Sealed => reason::STREAM_SEALED,
+            PurgeRejection::PurgeDenied | PurgeRejection::DeleteDenied => reason::REMOVAL_DENIED,
         }
     }
 }
@@ -394,12 +394,12 @@ pub enum MirrorOutcome {
     /// The data was stored. `more` is true if the origin has deleted more messages than one entry may delete here.
     Stored { tail: Sequence, more: bool },
     /// Nothing was changed.
-    Refused(MirrorRefusal),
+    Rejected(MirrorRejection),
 }
 
 /// The reason why mirrored data was rejected. The messages complete a sentence whose subject is the data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum MirrorRefusal {
+pub enum MirrorRejection {
     #[error("was fetched for different shard settings")]
     OtherSettings,
     #[error("does not continue at {tail}")]

@@ -68,7 +68,7 @@ pub trait ShardView {
     }
 
     /// Returns the first entry at or after `(at, first)` in the timer index `kind`.
-    fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError>;
+    fn due_from(&self, shard: ShardId, kind: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError>;
 
     /// Returns the last written state of a shard, regardless of which group owns it. A group reads another group's
     /// shard only to adopt it.
@@ -112,15 +112,15 @@ pub struct Location {
 /// Selects one of a shard's timer indexes. The indexes are separate because a stream can enable TTLs and schedules
 /// independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Awaited {
+pub enum TimerKind {
     /// TTL deadlines. The records are `DueRecord`s.
-    End,
+    Expiry,
     /// Delivery times of scheduled messages. The records are `WaitingRecord`s.
     Delivery,
 }
 
 /// An entry of a timer index: its deadline, the sequence of its first message, and the encoded record.
-pub type DueAt = (TimeUs, Sequence, Bytes);
+pub type TimerEntry = (TimeUs, Sequence, Bytes);
 
 /// The stored state of a shard, except for its messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,7 +168,7 @@ pub trait ShardSink {
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64);
     /// Writes an entry of the timer index `kind`, or deletes the entry if `record` is `None`. The key is the deadline
     /// and the sequence of the first message.
-    fn put_due(&mut self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>);
+    fn put_due(&mut self, shard: ShardId, kind: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>);
     /// Writes an encoded `ShardRecord` and the group that owns the shard.
     fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]);
     /// Releases the batches whose base is in `from..to`.

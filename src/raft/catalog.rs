@@ -102,7 +102,7 @@ fn groups_of(meta: &MetaMachine) -> MetaChange {
 pub(super) fn changes(meta: &MetaMachine, outcome: &MetaOutcome) -> Vec<MetaChange> {
     let mut out: Vec<MetaChange> = meta.cluster().cloned().map(MetaChange::Cluster).into_iter().collect();
     let stream = match outcome {
-        MetaOutcome::Refused(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
+        MetaOutcome::Rejected(_) | MetaOutcome::StreamExisted(_) => return Vec::new(),
         // These outcomes can affect any record. A new cluster version changes which shards a stream waits for, removing
         // a node can lose groups, and a rescue can lose streams.
         MetaOutcome::ClusterInitialised { .. }

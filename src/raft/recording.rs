@@ -1,7 +1,7 @@
 //! Records the changes that an entry makes while it is applied.
 
 use super::catalog::MetaChange;
-use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
+use crate::machine::port::{TimerKind, Location, MetaKind, ShardSink};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::storage::StateBatch;
 use crate::wire::internal as pb;
@@ -94,7 +94,7 @@ impl ShardSink for Recording<'_> {
         self.consumers.push(consumer);
         self.inner.drop_consumer(shard, consumer);
     }
-    fn put_due(&mut self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
+    fn put_due(&mut self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
         self.inner.put_due(shard, what, at, first, record);
     }
     fn put_shard(&mut self, shard: ShardId, group: GroupId, record: &[u8]) {

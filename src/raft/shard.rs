@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::coming::Coming;
 use super::consumer_statuses::ConsumerStatuses;
 use super::subscriptions::Subscriptions;
-use crate::machine::{ConsumerStatus, Due, Epochs, ShardMachine};
+use crate::machine::{ConsumerStatus, ExpiryDeadlines, Epochs, ShardMachine};
 use crate::model::{GroupId, Revision, Sequence, ShardId, StoredBatch, Term, TimeUs};
 use crate::wire::internal::SourceStamp;
 
@@ -37,7 +37,7 @@ pub struct Positions {
     /// Revision of the current configuration.
     pub revision: Revision,
     /// Deadlines at which an expire entry would next remove something.
-    pub due: Due,
+    pub due: ExpiryDeadlines,
     /// Whether the stream is deleted but can still be restored. A closed shard rejects writes and linearizable reads.
     pub closed: bool,
     /// Maximum message age in microseconds.
@@ -70,7 +70,7 @@ impl Positions {
             first_time: None,
             last_time: None,
             revision: Revision::new(0),
-            due: Due::NEVER,
+            due: ExpiryDeadlines::NEVER,
             closed: false,
             max_age_us: None,
             duplicate_window_us: 0,
@@ -291,8 +291,8 @@ impl ShardHandle {
 
     /// Publishes the source positions. The state machine calls this after [`publish`](Self::publish).
     pub(super) fn publish_gathered(&self, machine: &ShardMachine) {
-        if machine.has_gathered() {
-            *self.gathered.lock() = machine.gathered().into();
+        if machine.has_source_positions() {
+            *self.gathered.lock() = machine.source_positions().into();
         }
     }
 

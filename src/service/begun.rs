@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use crate::base::RetryClass;
 use crate::broker::ingest::Outcome;
-use crate::machine::{ItemOutcome, Refusal};
+use crate::machine::{ItemOutcome, PublishRejection};
 
 #[derive(Debug)]
 pub(super) struct Begun {
@@ -28,12 +28,12 @@ impl Begun {
     /// the producer. `is_first` means that all earlier batches to the shard have an outcome.
     pub fn weigh(&mut self, shard: u32, outcome: Outcome, is_first: bool) -> Outcome {
         let retry = match &outcome {
-            Ok(ItemOutcome::Refused(Refusal::UnknownProducer))
+            Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer))
                 if self.is_new && is_first && !self.shards.contains(&shard) =>
             {
-                return Ok(ItemOutcome::Refused(Refusal::OutOfOrder { expected: 1 }));
+                return Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { expected: 1 }));
             }
-            Ok(ItemOutcome::Refused(refusal)) => Some(refusal.retry()),
+            Ok(ItemOutcome::Rejected(refusal)) => Some(refusal.retry()),
             Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => None,
             Err(error) => Some(error.retry_class()),
         };
@@ -48,7 +48,7 @@ impl Begun {
 pub(super) fn uses_up(outcome: &Outcome) -> bool {
     match outcome {
         Ok(ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_)) => true,
-        Ok(ItemOutcome::Refused(refusal)) => refusal.retry() == RetryClass::CannotWork,
+        Ok(ItemOutcome::Rejected(refusal)) => refusal.retry() == RetryClass::CannotWork,
         Err(_) => false,
     }
 }
@@ -65,8 +65,8 @@ mod tests {
     fn answer_after(is_new: bool, before: Outcome) -> (Reason, RetryClass) {
         let mut begun = Begun::new(is_new);
         let _ = begun.weigh(3, before, true);
-        match begun.weigh(3, Ok(ItemOutcome::Refused(Refusal::UnknownProducer)), true) {
-            Ok(ItemOutcome::Refused(refusal)) => (refusal.reason(), refusal.retry()),
+        match begun.weigh(3, Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer)), true) {
+            Ok(ItemOutcome::Rejected(refusal)) => (refusal.reason(), refusal.retry()),
             other => panic!("{other:?}"),
         }
     }
@@ -75,7 +75,7 @@ mod tests {
     fn only_batches_that_were_never_stored_count_as_a_gap() {
         const GAP: (Reason, RetryClass) = (reason::OUT_OF_ORDER, RetryClass::DidNotHappen);
         const FORGOTTEN: (Reason, RetryClass) = (reason::UNKNOWN_PRODUCER, RetryClass::MayHaveHappened);
-        let full = || Ok(ItemOutcome::Refused(Refusal::TooManyProducers { max: 1 }));
+        let full = || Ok(ItemOutcome::Rejected(PublishRejection::TooManyProducers { max: 1 }));
         let group = GroupId::new(1);
         assert_eq!(answer_after(true, full()), GAP);
         assert_eq!(answer_after(true, Err(PublishError::Stopping)), GAP);
@@ -93,7 +93,7 @@ mod tests {
             FORGOTTEN
         );
         let mut begun = Begun::new(true);
-        let unknown = || Ok(ItemOutcome::Refused(Refusal::UnknownProducer));
+        let unknown = || Ok(ItemOutcome::Rejected(PublishRejection::UnknownProducer));
         let is_kept = |outcome| matches!(outcome, Ok(ItemOutcome::Refused(Refusal::UnknownProducer)));
         assert!(
             is_kept(begun.weigh(0, unknown(), false)),

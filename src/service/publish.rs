@@ -329,7 +329,7 @@ pub(super) fn has_new_expectations(expect: Option<&v1::Expectation>) -> bool {
 
 /// Describes which of several subject expectations failed.
 fn missed(expect: &v1::Expectation, error: &PublishError) -> Option<String> {
-    let PublishError::Refused(machine::Refusal::OneOfSubjects { index, actual }) = error else {
+    let PublishError::Refused(machine::PublishRejection::OneOfSubjects { index, actual }) = error else {
         return None;
     };
     let expected = expect.subjects.get(*index as usize)?;
@@ -453,11 +453,11 @@ fn message_acks(shard: u32, places: &[usize], outcome: Outcome) -> Result<Vec<(u
             item.duplicates,
             item.totals,
         ),
-        ItemOutcome::Refused(refusal) => {
+        ItemOutcome::Rejected(refusal) => {
             let place = refusal.record().and_then(|record| places.get(record as usize));
             let place = place.and_then(|place| u32::try_from(*place).ok());
             return Err(PublishError::Refused(
-                place.map_or(refusal, |place| refusal.about(place)),
+                place.map_or(refusal, |place| refusal.at_position(place)),
             ));
         }
     };
@@ -493,7 +493,7 @@ mod tests {
     #[test]
     fn a_part_that_may_be_stored_is_never_reported_as_not_happened() {
         let full = || PublishError::Overloaded { what: "a test" };
-        let wrong = || PublishError::Refused(machine::Refusal::BadBatch);
+        let wrong = || PublishError::Refused(machine::PublishRejection::BadBatch);
         use RetryClass::{CannotWork, DidNotHappen, MayHaveHappened};
         let cases = [
             (vec![full()], false, reason::OVERLOADED, DidNotHappen),

@@ -356,7 +356,7 @@ impl Session {
         }
         let renamed = transform_batch(&self.stream, &batch.batch).map_err(|error| match batch.divisible && has_several {
             // The transform made the batch too large. Ask the client to split it.
-            true => PublishError::Refused(machine::Refusal::StreamFull),
+            true => PublishError::Refused(machine::PublishRejection::StreamFull),
             false => error,
         });
         let renamed = renamed?;
@@ -364,7 +364,7 @@ impl Session {
         let is_too_much_work = || work::is_excessive(&self.stream.spec, stored, instructions.as_ref());
         if batch.divisible && has_several && (is_larger_than_stream(&self.stream, stored) || is_too_much_work()) {
             // Ask the client to split the batch, because a part of it may fit.
-            return Err(PublishError::Refused(machine::Refusal::StreamFull).into());
+            return Err(PublishError::Refused(machine::PublishRejection::StreamFull).into());
         }
         self.renamed = renamed.map(|batch| (batch, expect.map(Cow::into_owned)));
         Ok(instructions)
@@ -492,24 +492,24 @@ impl Session {
             Ok(ItemOutcome::AllDuplicates(item)) => {
                 return Out::Ack(of_duplicates(shard, producer_sequence, &item));
             }
-            Ok(ItemOutcome::Refused(machine)) => match (machine, refused_as_empty) {
-                (machine::Refusal::BadBatch, Some(refusal)) => {
+            Ok(ItemOutcome::Rejected(machine)) => match (machine, refused_as_empty) {
+                (machine::PublishRejection::BadBatch, Some(refusal)) => {
                     return Out::Error(refusal.into_frame(shard, producer_sequence));
                 }
                 // The shard and the view agree that the stream is removed. A shard with a newer revision may have restored it.
-                (machine::Refusal::StreamChanged { revision }, Some(refusal))
+                (machine::PublishRejection::StreamChanged { revision }, Some(refusal))
                     if refusal.reason == reason::STREAM_REMOVED && self.knows(revision) =>
                 {
                     return Out::Error(refusal.into_frame(shard, producer_sequence));
                 }
                 // This batch passed validation, so the shard is repeating its result for an earlier batch with the same
                 // sequence.
-                (machine::Refusal::BadBatch, None) => {
+                (machine::PublishRejection::BadBatch, None) => {
                     let refusal = Refusal {
                         message: "the producer sequence was already used by a rejected batch, and this batch was not \
                             stored: resend it with the next sequence"
                             .into(),
-                        ..PublishError::Refused(machine::Refusal::ProducerSequenceReused).into()
+                        ..PublishError::Refused(machine::PublishRejection::ProducerSequenceReused).into()
                     };
                     return Out::Error(refusal.into_frame(shard, producer_sequence));
                 }

@@ -28,7 +28,7 @@
 //!
 //! `index` is the default column family of `state/`. This table is part of the on-disk format: never reuse a tag.
 
-use crate::machine::port::Awaited;
+use crate::machine::port::TimerKind;
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, TimeUs};
 
 const APPLIED: u8 = 0x01;
@@ -85,10 +85,10 @@ pub enum Key<'a> {
 
 impl<'a> Key<'a> {
     /// Returns the key of a TTL deadline or a scheduled delivery.
-    pub fn awaited(what: Awaited, shard: ShardId, at: TimeUs, first: Sequence) -> Self {
+    pub fn awaited(what: TimerKind, shard: ShardId, at: TimeUs, first: Sequence) -> Self {
         match what {
-            Awaited::End => Key::Due(shard, at, first),
-            Awaited::Delivery => Key::Waiting(shard, at, first),
+            TimerKind::Expiry => Key::Due(shard, at, first),
+            TimerKind::Delivery => Key::Waiting(shard, at, first),
         }
     }
 

@@ -8,7 +8,7 @@ use super::keys::{self, Key, KeyRange};
 use super::offsets;
 use super::record::frame_into;
 use super::state::StateDb;
-use crate::machine::port::{Awaited, Location, MetaKind, ShardSink};
+use crate::machine::port::{TimerKind, Location, MetaKind, ShardSink};
 use crate::model::{GroupId, LogIndex, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// A change to the in-memory state, applied in order once the batch has been written.
@@ -193,7 +193,7 @@ impl ShardSink for StateBatch {
         self.delete_range(keys::parts_of_consumer(shard, consumer));
     }
 
-    fn put_due(&mut self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
+    fn put_due(&mut self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
         let key = Key::awaited(what, shard, at, first);
         match record {
             Some(record) => self.put(&key, |out| out.extend_from_slice(record)),

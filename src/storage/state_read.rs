@@ -12,7 +12,7 @@ use super::offsets;
 use super::record::{corrupt, take_u64, unframe};
 use super::shared::read_error;
 use super::state::StateDb;
-use crate::machine::port::{Awaited, DueAt, MetaKind, Posting, ShardState, ShardView, ViewError};
+use crate::machine::port::{TimerKind, TimerEntry, MetaKind, Posting, ShardState, ShardView, ViewError};
 use crate::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
 
 /// Number of bytes that a `BatchScan` reads at a time.
@@ -472,10 +472,10 @@ impl ShardView for StateDb {
         self.view(self.find_subject_after(shard, prefix, after))
     }
 
-    fn due_from(&self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError> {
+    fn due_from(&self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError> {
         let (_, to) = match what {
-            Awaited::End => keys::due_of(shard),
-            Awaited::Delivery => keys::waiting_of(shard),
+            TimerKind::Expiry => keys::due_of(shard),
+            TimerKind::Delivery => keys::waiting_of(shard),
         };
         let mut found = None;
         let from = Key::awaited(what, shard, at, first).encode();

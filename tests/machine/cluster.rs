@@ -1,6 +1,6 @@
 //! Cluster membership in the catalog: joining, draining and removing nodes, replica changes, and shard moves.
 
-use mainstem::machine::{MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::GroupId;
 use mainstem::wire::internal::v1::{self as pb, MoveStep, NodeState, ReplicaRole, meta_command::Op};
 

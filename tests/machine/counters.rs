@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem::machine::{GroupOutcome, ItemOutcome, Refusal};
+use mainstem::machine::{GroupOutcome, ItemOutcome, PublishRejection};
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem::wire::v1::Limits;
@@ -52,7 +52,7 @@ fn totals(outcome: &ItemOutcome) -> &[i64] {
     match outcome {
         ItemOutcome::Stored(stored) => &stored.totals,
         ItemOutcome::AllDuplicates(known) => &known.totals,
-        ItemOutcome::Refused(refusal) => panic!("{refusal}"),
+        ItemOutcome::Rejected(refusal) => panic!("{refusal}"),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Stream restrictions: sealing, `deny_delete`, `deny_purge`, `discard_new_per_subject`, the first sequence, and atomic
 //! batches.
 
-use mainstem::machine::{GroupOutcome, ItemOutcome, PurgeRefusal, Refusal, UpdateOutcome};
+use mainstem::machine::{GroupOutcome, ItemOutcome, PurgeRejection, PublishRejection, UpdateOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
@@ -32,7 +32,7 @@ fn item(records: &[Record], number: Option<u64>) -> pb::PublishItem {
     }
 }
 
-fn purge(replica: &mut Replica, purge: pb::Purge) -> Result<u64, PurgeRefusal> {
+fn purge(replica: &mut Replica, purge: pb::Purge) -> Result<u64, PurgeRejection> {
     let purge = pb::Purge {
         shard_id: SHARD.get(),
         ..purge
@@ -100,7 +100,7 @@ fn a_sealed_shard_stays_as_it_is() {
             item(&[record("a", Some("x")), record("a", Some("y"))], None),
         ];
         let answers = replica.publish_items(50_000, more);
-        let sealed = ItemOutcome::Refused(Refusal::Sealed);
+        let sealed = ItemOutcome::Rejected(PublishRejection::Sealed);
         assert_eq!(answers[..2], [sealed.clone(), sealed.clone()]);
         let (ItemOutcome::Stored(before), ItemOutcome::Stored(again)) = (&first[0], &answers[2]) else {
             panic!("{answers:?}");
@@ -182,7 +182,7 @@ fn play(seed: u64) {
             });
             let is_free = divisible && count > 1;
             match over {
-                Some(position) => expected.push(ItemOutcome::Refused(Refusal::SubjectFull {
+                Some(position) => expected.push(ItemOutcome::Rejected(PublishRejection::SubjectFull {
                     position: position as u32,
                     divisible: is_free,
                 })),
@@ -258,7 +258,7 @@ fn a_shard_begins_at_its_first_sequence() {
     let items = [1, 0, 0, 5_000].map(expecting).to_vec();
     let outcomes = replica.publish_items(10, items);
     let refused = |actual| {
-        ItemOutcome::Refused(Refusal::LastSequence {
+        ItemOutcome::Rejected(PublishRejection::LastSequence {
             actual: Sequence::new(actual),
         })
     };
@@ -326,7 +326,7 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
         atomic(["1", "2", "single"], &[]),
     ];
     let outcomes = replica.publish_items(10, items);
-    let refused = |refusal| ItemOutcome::Refused(refusal);
+    let refused = |refusal| ItemOutcome::Rejected(refusal);
     let stored = |outcome: &ItemOutcome| match outcome {
         ItemOutcome::Stored(stored) => (stored.first.get(), stored.last.get()),
         other => panic!("{other:?}"),
@@ -335,7 +335,7 @@ fn an_atomic_item_is_stored_whole_or_not_at_all() {
     let actual = Sequence::new(3);
     assert_eq!(outcomes[2], refused(Refusal::OneOfSubjects { index: 1, actual }));
     assert!(matches!(&outcomes[4], ItemOutcome::AllDuplicates(known) if known.duplicates.len() == 3));
-    let parts = [1, 2, 1, 2].map(|position| refused(Refusal::PartlyKnown { position }));
+    let parts = [1, 2, 1, 2].map(|position| refused(PublishRejection::PartlyDuplicate { position }));
     assert_eq!(outcomes[5..], parts);
     assert_eq!(replica.shard().tail(), Sequence::new(8));
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mainstem::machine::meta::remembered;
 use mainstem::machine::port::MetaKind;
-use mainstem::machine::{MetaMachine, MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::limits::REQUEST_MEMORY_US;
 use mainstem::model::{Filter, GroupId, NodeId, StreamId};
 use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
@@ -260,7 +260,7 @@ proptest! {
                             }
                         }
                         MetaOutcome::StreamExisted(stream) => prop_assert_eq!(stream.spec.as_ref(), Some(&*wanted)),
-                        MetaOutcome::Refused(_) => {}
+                        MetaOutcome::Rejected(_) => {}
                         other => prop_assert!(false, "{other:?}"),
                     }
                 }
@@ -438,7 +438,7 @@ fn ten_thousand_streams() {
     println!("{each:?} per create");
     assert!(each.as_millis() < 2, "{each:?} per create");
     let outcome = apply(create(20_000, spec("last", &["orders.777.x"])));
-    let MetaOutcome::Refused(MetaRefusal::SubjectsOverlap { stream, theirs, .. }) = outcome else {
+    let MetaOutcome::Rejected(MetaRejection::SubjectsOverlap { stream, theirs, .. }) = outcome else {
         panic!("{outcome:?}");
     };
     assert_eq!((stream.as_str(), theirs.as_str()), ("s777", "orders.777.>"));

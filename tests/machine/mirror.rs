@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use mainstem::machine::shard::PurgesSent;
-use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, MirrorRefusal};
+use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, Term, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem::wire::v1::{ConsumerSpec, Limits, RetentionPolicy};
@@ -388,7 +388,7 @@ fn only_what_fits_is_mirrored() {
     let mut mirror = Copy::new(config(true, None));
     let all = origin.part(Sequence::FIRST, usize::MAX);
     let refused = |outcome| match outcome {
-        MirrorOutcome::Refused(refusal) => refusal,
+        MirrorOutcome::Rejected(refusal) => refusal,
         MirrorOutcome::Stored { .. } => panic!("it was stored"),
     };
     let mut gap = all.clone();

@@ -4,7 +4,7 @@
 use mainstem::machine::group::{is_adoptable, waits_for};
 use mainstem::machine::port::ShardView as _;
 use mainstem::machine::{
-    AdoptFault, ApplyError, FEATURE_LEVEL, GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRefusal,
+    AdoptFault, ApplyError, FEATURE_LEVEL, GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRejection,
     ShardMachine,
 };
 use mainstem::model::batch::Codec;

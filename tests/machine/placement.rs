@@ -9,7 +9,7 @@ mod maintenance;
 
 use mainstem::control::placement::{Action, GroupReport, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::{ClusterShape, NodeShape, Nodes, Request, place};
-use mainstem::machine::{MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, NodeId, ReplicaId, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, ChangeReason, NodeState, meta_command::Op};
 use proptest::prelude::*;
@@ -416,7 +416,7 @@ fn a_pooled_stream_is_split_out_and_scaled() {
     world.settle().unwrap();
     world.check_rest().unwrap();
     let refused = world.update("s1", |spec| spec.replicas = 5);
-    let MetaOutcome::Refused(MetaRefusal::NotEnoughNodes {
+    let MetaOutcome::Rejected(MetaRejection::NotEnoughNodes {
         wanted,
         nodes,
         live,

@@ -1,7 +1,7 @@
 //! Pooled and dedicated groups: which streams share groups, how pools recover from lost nodes, and the limit on
 //! dedicated groups.
 
-use mainstem::machine::{MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use mainstem::model::{GroupId, StreamId};
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};

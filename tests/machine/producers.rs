@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
 use bytes::Bytes;
-use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, Refusal, batch_digest};
+use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, PublishRejection, batch_digest};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, Term};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
@@ -257,15 +257,15 @@ impl Story {
                     let found = &state.batches[&stored.first].batch;
                     prop_assert_eq!(found, &batch(sent.token), "an ack for another batch: {:?}", sent);
                 }
-                ItemOutcome::Refused(Refusal::ProducerSequenceReused) => drop(self.never.insert(sent.token)),
+                ItemOutcome::Rejected(PublishRejection::ProducerSequenceReused) => drop(self.never.insert(sent.token)),
                 // The sequence was not consumed, so the next batch can reuse it unless a later batch is already in
                 // flight.
-                ItemOutcome::Refused(Refusal::StreamFull)
+                ItemOutcome::Rejected(PublishRejection::StreamFull)
                     if (program.epoch, program.next) == (sent.epoch, sent.number + 1) =>
                 {
                     program.next = sent.number;
                 }
-                ItemOutcome::Refused(_) => {}
+                ItemOutcome::Rejected(_) => {}
                 ItemOutcome::AllDuplicates(item) => panic!("{item:?}"),
             }
         }
@@ -301,7 +301,7 @@ fn describe(outcome: &ItemOutcome) -> String {
     match outcome {
         ItemOutcome::Stored(stored) => format!("{} {}", stored.first, stored.whole_duplicate),
         ItemOutcome::AllDuplicates(_) => "duplicates".into(),
-        ItemOutcome::Refused(refusal) => refusal.reason().to_string(),
+        ItemOutcome::Rejected(refusal) => refusal.reason().to_string(),
     }
 }
 
@@ -389,7 +389,7 @@ fn asking_for_the_last_number_changes_nothing() {
         );
         let ask = |id, epoch| item(id, epoch, u64::MAX, Bytes::new());
         let outcomes = shard.publish(vec![ask(1, 2), ask(1, 1), ask(1, 3), ask(7, 1)]);
-        let refused = |refusal| ItemOutcome::Refused(refusal);
+        let refused = |refusal| ItemOutcome::Rejected(refusal);
         assert_eq!(
             outcomes,
             [

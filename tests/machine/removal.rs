@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem::machine::{MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaOutcome, MetaRejection};
 use mainstem::wire::internal::v1::{self as pb, NodeState, meta_command::Op};
 
 use crate::support::catalog::{Catalog, change, node};
@@ -86,7 +86,7 @@ fn of_four_voters_two_do_not_go_at_once() {
     let first = remove(4, Some(voters.to_pb()));
     voters.catalog.done(first);
     let second = remove(3, Some(voters.to_pb()));
-    let broken = MetaRefusal::WouldBreakQuorum {
+    let broken = MetaRejection::WouldBreakQuorum {
         what: "the catalog".into(),
         live: 2,
         needed: 3,

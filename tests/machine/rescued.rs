@@ -1,6 +1,6 @@
 //! The catalog after a rescue, when lost log entries have already taken effect on the surviving nodes.
 
-use mainstem::machine::MetaRefusal;
+use mainstem::machine::MetaRejection;
 use mainstem::wire::internal::v1::{self as pb, meta_command::Op};
 use mainstem::wire::spec::normalise;
 use mainstem::wire::v1::{Limits, StreamSpec};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRefusal, Refusal};
+use mainstem::machine::{GroupMachine, GroupOutcome, ItemOutcome, MetaOutcome, MetaRejection, PublishRejection};
 use mainstem::model::batch::Codec;
 use mainstem::model::{GroupId, StreamId, Term};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op as ShardOp, meta_command::Op};
@@ -185,7 +185,7 @@ impl World {
 
     fn edit(&mut self, name: &str, subjects: &[&str]) -> MetaOutcome {
         let Some(stream) = self.catalog.machine.stream_by_name("default", name).cloned() else {
-            return MetaOutcome::Refused(MetaRefusal::NotFound { name: name.into() });
+            return MetaOutcome::Rejected(MetaRejection::NotFound { name: name.into() });
         };
         let spec = StreamSpec {
             subjects: subjects.iter().map(|s| (*s).to_owned()).collect(),
@@ -235,7 +235,7 @@ impl World {
         let shard = self.shards.get_mut(&found.stream_id).expect("it was active");
         match shard.publish(found.revision, subject) {
             ItemOutcome::Stored(_) => Some(found.stream_id),
-            ItemOutcome::Refused(Refusal::StreamChanged { .. }) => None,
+            ItemOutcome::Rejected(PublishRejection::StreamChanged { .. }) => None,
             other => panic!("{other:?}"),
         }
     }
@@ -267,7 +267,7 @@ fn a_new_stream_waits_until_the_removed_one_of_its_name_is_closed() {
     assert_eq!(world.publish(0, Some("s"), "x"), Some(old.clone()));
     world.remove("s");
     let new = world.create("s", &["x"]).unwrap();
-    let MetaOutcome::Refused(MetaRefusal::InFlight { what }) = world.activate(&new) else {
+    let MetaOutcome::Rejected(MetaRejection::InFlight { what }) = world.activate(&new) else {
         panic!("the old shard still accepts messages");
     };
     assert!(what.contains(&old) && what.contains("quorum"), "{what}");
@@ -356,7 +356,7 @@ fn a_closed_shard_stays_closed_wherever_it_goes() {
         }),
     }));
     let revision = shard.revision();
-    let refused = ItemOutcome::Refused(Refusal::StreamChanged { revision });
+    let refused = ItemOutcome::Rejected(PublishRejection::StreamChanged { revision });
     assert_eq!(shard.publish(revision, "x"), refused, "even with the current revision");
 }
 

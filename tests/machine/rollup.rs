@@ -1,6 +1,6 @@
 //! Rollups, and their interaction with other deletions. The `shard` tests compare them with the reference model.
 
-use mainstem::machine::{ItemOutcome, Refusal};
+use mainstem::machine::{ItemOutcome, PublishRejection};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
@@ -166,7 +166,7 @@ fn a_message_replaces_no_more_than_one_entry_may_remove() {
         one(&mut replica, &format!("b.{n}"), Nothing);
     }
     let before = retained(&replica);
-    let refused = |divisible, position| ItemOutcome::Refused(Refusal::RollupTooLarge { position, divisible });
+    let refused = |divisible, position| ItemOutcome::Rejected(PublishRejection::RollupTooLarge { position, divisible });
     assert_eq!(one(&mut replica, "a", Subject), refused(false, 0));
     // The rollups would fit separately, so the rejection tells the client where to split the batch.
     let mut many: Vec<_> = (0..=MAX).map(|n| (record(&format!("b.{n}"), None), Subject)).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem::machine::{GroupOutcome, ItemOutcome, MirrorOutcome, Wait};
+use mainstem::machine::{GroupOutcome, ItemOutcome, MirrorOutcome, Timing};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
 use mainstem::wire::v1::{ConsumerSpec, DiscardPolicy, Limits, RetentionPolicy};
@@ -13,7 +13,7 @@ use crate::support::replica::Replica;
 
 mod story;
 
-const AT: Wait = Wait {
+const AT: Timing = Timing {
     at_us: None,
     after_us: 0,
     repeats: false,
@@ -26,11 +26,11 @@ const AT: Wait = Wait {
 struct Sent {
     subject: String,
     payload: String,
-    wait: Option<Wait>,
+    wait: Option<Timing>,
     target: Option<String>,
 }
 
-fn sent(subject: &str, payload: &str, wait: Option<Wait>) -> Sent {
+fn sent(subject: &str, payload: &str, wait: Option<Timing>) -> Sent {
     Sent {
         subject: subject.to_owned(),
         payload: payload.to_owned(),
@@ -39,22 +39,22 @@ fn sent(subject: &str, payload: &str, wait: Option<Wait>) -> Sent {
     }
 }
 
-fn after(after_us: u64) -> Option<Wait> {
-    Some(Wait { after_us, ..AT })
+fn after(after_us: u64) -> Option<Timing> {
+    Some(Timing { after_us, ..AT })
 }
 
 /// Returns a named schedule, which a later schedule with the same name replaces.
-fn named(name: &str, payload: &str, wait: Wait) -> Sent {
+fn named(name: &str, payload: &str, wait: Timing) -> Sent {
     Sent {
         target: Some("target".to_owned()),
-        ..sent(name, payload, Some(Wait { replaces: true, ..wait }))
+        ..sent(name, payload, Some(Timing { replaces: true, ..wait }))
     }
 }
 
 /// Builds a publish item as the receiving node would.
 fn item(messages: &[Sent]) -> pb::PublishItem {
     let mut builder = BatchBuilder::new();
-    let mut schedules: BTreeMap<Wait, Vec<u32>> = BTreeMap::new();
+    let mut schedules: BTreeMap<Timing, Vec<u32>> = BTreeMap::new();
     for (message, position) in messages.iter().zip(0..) {
         let mut headers: Vec<(&str, &[u8])> = vec![("kept", b"yes")];
         if let Some(wait) = message.wait {
@@ -153,7 +153,7 @@ fn a_batch_is_read_once_for_all_that_is_due() {
     let all: Vec<Sent> = (0..3_000)
         .map(|n| {
             let at_us = Some(10_000 - n);
-            sent("s", &n.to_string(), Some(Wait { at_us, ..AT }))
+            sent("s", &n.to_string(), Some(Timing { at_us, ..AT }))
         })
         .collect();
     publish(&mut replica, 1, &all);
@@ -166,7 +166,7 @@ fn a_batch_is_read_once_for_all_that_is_due() {
 #[test]
 fn a_clock_that_was_wrong_does_not_deliver_early() {
     let mut replica = Replica::new(allowing());
-    let at = Some(Wait { at_us: Some(500), ..AT });
+    let at = Some(Timing { at_us: Some(500), ..AT });
     publish(&mut replica, 50, &[sent("a", "after", after(100)), sent("a", "at", at)]);
     let early = [pb::EarlyStamp {
         from_us: 40,
@@ -191,7 +191,7 @@ fn intervals_are_counted_from_the_start_time_at_level_3() {
         (2, 1_250, [1_250, 1_330, 1_430]),
     ] {
         let mut replica = Replica::new(allowing());
-        let wait = Wait {
+        let wait = Timing {
             at_us: Some(start),
             after_us: 100,
             repeats: true,
@@ -225,7 +225,7 @@ fn a_full_stream_has_room_for_what_has_waited_in_it() {
         }),
         ..allowing()
     });
-    let every = Wait {
+    let every = Timing {
         after_us: 10,
         repeats: true,
         ..AT
@@ -253,7 +253,7 @@ fn a_full_stream_has_room_for_what_has_waited_in_it() {
 #[test]
 fn its_time_to_live_begins_when_it_is_delivered() {
     let mut replica = Replica::new(allowing());
-    let wait = Wait {
+    let wait = Timing {
         after_us: 10,
         ttl_us: 5,
         ..AT
@@ -323,7 +323,7 @@ fn a_mirror_goes_on_where_its_origin_has_stopped() {
         follows: true,
         ..allowing()
     });
-    let every = Wait {
+    let every = Timing {
         after_us: 100,
         repeats: true,
         ..AT
@@ -372,7 +372,7 @@ fn a_mirror_delivers_what_its_origin_has_just_not() {
         ..allowing()
     });
     let day = 86_400_000_000;
-    let every = Wait {
+    let every = Timing {
         after_us: day,
         repeats: true,
         ..AT

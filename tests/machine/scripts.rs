@@ -135,7 +135,7 @@ fn outcome_text(outcome: &ItemOutcome) -> String {
             duplicates(&item.duplicates),
             if item.whole_duplicate { ", sent before" } else { "" },
         ),
-        ItemOutcome::Refused(refusal) => {
+        ItemOutcome::Rejected(refusal) => {
             format!("{} ({}): {refusal}", refusal.reason(), refusal.retry().as_str())
         }
     }

@@ -8,7 +8,7 @@ mod steps;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use mainstem::machine::port::ShardSink;
-use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, Refusal, ShardMachine, UpdateOutcome};
+use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, PublishRejection, ShardMachine, UpdateOutcome};
 use mainstem::model::batch::Codec;
 use mainstem::model::{Revision, Sequence, Term, TimeUs};
 use mainstem::wire::internal::v1 as pb;
@@ -556,8 +556,8 @@ proptest! {
         };
         let outcomes = replica.apply(|m, v, s| m.apply_publish(v, s, FEATURE_LEVEL, Term::new(1), &publish).unwrap());
         prop_assert!(matches!(outcomes[1], ItemOutcome::Stored(_)));
-        if let ItemOutcome::Refused(refusal) = &outcomes[0] {
-            prop_assert_eq!(*refusal, Refusal::BadBatch);
+        if let ItemOutcome::Rejected(refusal) = &outcomes[0] {
+            prop_assert_eq!(*refusal, PublishRejection::BadBatch);
             prop_assert_eq!(replica.machine.messages(), 1);
             prop_assert_eq!(replica.machine.ids(), 0);
         }
@@ -910,7 +910,7 @@ fn records_that_do_not_fit_together_are_refused() {
 #[ignore = "benchmark that prints timings"]
 fn how_fast() {
     struct Nowhere;
-    use mainstem::machine::port::{Awaited, MetaKind};
+    use mainstem::machine::port::{TimerKind, MetaKind};
     use mainstem::model::{GroupId, ShardId, StoredBatch};
     impl ShardSink for Nowhere {
         fn put_batch(&mut self, _: ShardId, batch: &StoredBatch) {
@@ -934,7 +934,7 @@ fn how_fast() {
         fn drop_producer(&mut self, _: ShardId, _: u64) {}
         fn put_consumer(&mut self, _: ShardId, _: u64, _: u64, _: Option<&[u8]>) {}
         fn drop_consumer(&mut self, _: ShardId, _: u64) {}
-        fn put_due(&mut self, _: ShardId, _: Awaited, _: TimeUs, _: Sequence, _: Option<&[u8]>) {}
+        fn put_due(&mut self, _: ShardId, _: TimerKind, _: TimeUs, _: Sequence, _: Option<&[u8]>) {}
         fn put_shard(&mut self, _: ShardId, _: GroupId, record: &[u8]) {
             std::hint::black_box(record);
         }

@@ -13,7 +13,7 @@ use mainstem::broker::lookup::{Consistency, Start};
 use mainstem::broker::reader::Step;
 use mainstem::broker::{Broker, ShardAccess};
 use mainstem::control::view::{StreamView, View};
-use mainstem::machine::{CLUSTER_VERSION, ItemOutcome, Refusal};
+use mainstem::machine::{CLUSTER_VERSION, ItemOutcome, PublishRejection};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::subject::FilterSet;
 use mainstem::model::{Sequence, ShardMap};
@@ -367,7 +367,7 @@ async fn session(plane: &Plane, producer: u64, count: u64) -> Vec<u64> {
             answered += 1;
             match outcome {
                 Ok(ItemOutcome::Stored(stored)) if broken.is_none() => sequences.push(stored.first.get()),
-                Ok(ItemOutcome::Refused(Refusal::OutOfOrder { .. } | Refusal::UnknownProducer)) if broken.is_some() => {
+                Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) if broken.is_some() => {
                 }
                 Err(e) => {
                     println!("producer {producer}, number {tag}: {e}");
@@ -526,7 +526,7 @@ async fn who_comes_back_goes_on_behind_what_was_under_way() {
             n += 1;
             match numbered(plane, producer, reported + 1, n).await {
                 ItemOutcome::Stored(stored) => acked.push((stored.first.get(), text(n))),
-                other @ (ItemOutcome::AllDuplicates(_) | ItemOutcome::Refused(_)) => panic!("{other:?}"),
+                other @ (ItemOutcome::AllDuplicates(_) | ItemOutcome::Rejected(_)) => panic!("{other:?}"),
             }
             used = reported + 1;
         }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use mainstem::base::RetryClass;
-use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome, Refusal};
+use mainstem::machine::{FEATURE_LEVEL, GroupOutcome, ItemOutcome, PublishRejection};
 use mainstem::model::batch::{BatchBuilder, Codec, RecordFields};
 use mainstem::model::{GroupId, ReplicaId, Sequence, ShardId};
 use mainstem::raft::Applied;
@@ -318,7 +318,7 @@ impl Client {
                     Ok(true)
                 }
                 // The stream has been deleted, and the client will be notified.
-                [ItemOutcome::Refused(Refusal::StreamChanged { .. })] => Ok(false),
+                [ItemOutcome::Rejected(PublishRejection::StreamChanged { .. })] => Ok(false),
                 other => Err(broken(
                     "no valid request is rejected",
                     format!("{:?}: {other:?}", self.current),

@@ -271,7 +271,7 @@ impl Dispatcher {
     /// Responds directly to calls that only wait for messages to become available.
     fn choose(&mut self, waiting: &mut VecDeque<Call>, status: &ConsumerStatus, supply: &Supply) -> Vec<Call> {
         let behind = supply.until.get().saturating_sub(supply.first.get());
-        let new = if status.has_room { behind } else { 0 };
+        let new = if status.has_capacity { behind } else { 0 };
         let redeliverable = if supply.is_due { status.pending } else { 0 };
         let mut available = match supply.has_any {
             true => (new + redeliverable).saturating_sub(supply.claimed),
@@ -301,7 +301,7 @@ impl Dispatcher {
                 continue;
             }
             let has_acks = !call.consume.settled.is_empty();
-            let is_repeated = call.consume.claim.is_some_and(|claim| status.has_answered(&claim));
+            let is_repeated = call.consume.claim.is_some_and(|claim| status.has_applied(&claim));
             let mut claims = call.consume.claim.map_or(0, |claim| claim.max);
             let allowed = match &call.consume.claim {
                 // The session would only have to return the messages.

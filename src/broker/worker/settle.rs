@@ -6,7 +6,7 @@ use super::{LEADER_TIMEOUT, NO_QUORUM_TIMEOUT, RETRY_DELAY_MIN, RELAY_TIMEOUT, P
 use crate::base::RetryClass;
 use crate::broker::error::{PublishError, Reachability};
 use crate::broker::ingest::{Outcome, send_outcome};
-use crate::machine::{ItemOutcome, Refusal};
+use crate::machine::{ItemOutcome, PublishRejection};
 use crate::raft::ProposeError;
 
 impl Worker {
@@ -102,8 +102,8 @@ impl Worker {
         };
         let outcome = match outcome {
             // A rejection of the last attempt may say nothing about earlier attempts.
-            Ok(ItemOutcome::Refused(refusal)) if waiting.uncertain => match finality(refusal, waiting.may_be_in_transit) {
-                Finality::Final => Ok(ItemOutcome::Refused(refusal)),
+            Ok(ItemOutcome::Rejected(refusal)) if waiting.uncertain => match finality(refusal, waiting.may_be_in_transit) {
+                Finality::Final => Ok(ItemOutcome::Rejected(refusal)),
                 Finality::Provisional => Err(PublishError::Undecided(refusal)),
                 Finality::Inconclusive => unknown(),
             },
@@ -153,48 +153,48 @@ enum Finality {
 }
 
 /// Classifies a rejection. `may_be_in_transit` means that an attempt may still be queued on another node.
-fn finality(refusal: Refusal, may_be_in_transit: bool) -> Finality {
+fn finality(refusal: PublishRejection, may_be_in_transit: bool) -> Finality {
     match refusal {
         // The sequence is used up, if only by this rejection, so any later attempt is rejected too.
-        Refusal::TooManyIds { .. }
-        | Refusal::LastSequence { .. }
-        | Refusal::SubjectLastSequence { .. }
-        | Refusal::MessageTooLarge { .. }
-        | Refusal::LargerThanStream
-        | Refusal::SubjectExpectationUnsupported
-        | Refusal::BadBatch
-        | Refusal::ProducerSequenceReused
-        | Refusal::Sealed
-        | Refusal::PartlyKnown { .. }
-        | Refusal::CounterFull { divisible: false, .. }
-        | Refusal::OneOfSubjects { .. }
-        | Refusal::SubjectFull { divisible: false, .. }
-        | Refusal::RollupTooLarge { divisible: false, .. }
+        PublishRejection::TooManyIds { .. }
+        | PublishRejection::LastSequence { .. }
+        | PublishRejection::SubjectLastSequence { .. }
+        | PublishRejection::MessageTooLarge { .. }
+        | PublishRejection::LargerThanStream
+        | PublishRejection::SubjectExpectationUnsupported
+        | PublishRejection::BadBatch
+        | PublishRejection::ProducerSequenceReused
+        | PublishRejection::Sealed
+        | PublishRejection::PartlyDuplicate { .. }
+        | PublishRejection::CounterFull { divisible: false, .. }
+        | PublishRejection::OneOfSubjects { .. }
+        | PublishRejection::SubjectFull { divisible: false, .. }
+        | PublishRejection::RollupTooLarge { divisible: false, .. }
         // This rejection already tells the client that the outcome is unknown.
-        | Refusal::AnswerForgotten { .. } => Finality::Final,
+        | PublishRejection::ResponseEvicted { .. } => Finality::Final,
         // A shard that is closed or written by another cluster does not check for duplicates.
-        Refusal::StreamChanged { .. } => Finality::Provisional,
+        PublishRejection::StreamChanged { .. } => Finality::Provisional,
         // An attempt that was already in the log would have been recognized as a duplicate. The sequence is still free,
         // and a client that is told "did not happen" may use it for another batch.
-        Refusal::OutOfOrder { .. }
-        | Refusal::StreamFull
-        | Refusal::SubjectFull { divisible: true, .. }
-        | Refusal::RollupTooLarge { divisible: true, .. }
-        | Refusal::CounterFull { divisible: true, .. }
-        | Refusal::IdsFull { .. } => match may_be_in_transit {
+        PublishRejection::OutOfOrder { .. }
+        | PublishRejection::StreamFull
+        | PublishRejection::SubjectFull { divisible: true, .. }
+        | PublishRejection::RollupTooLarge { divisible: true, .. }
+        | PublishRejection::CounterFull { divisible: true, .. }
+        | PublishRejection::IdsFull { .. } => match may_be_in_transit {
             true => Finality::Provisional,
             false => Finality::Final,
         },
         // A client that receives this error renumbers the batch.
-        Refusal::UnknownProducer => match may_be_in_transit {
+        PublishRejection::UnknownProducer => match may_be_in_transit {
             true => Finality::Inconclusive,
             false => Finality::Final,
         },
         // These are also returned for the retry of a batch that was stored.
-        Refusal::SourceAt { .. }
-        | Refusal::Fenced { .. }
-        | Refusal::TooManyProducers { .. }
-        | Refusal::ProducerSequenceZero => Finality::Inconclusive,
+        PublishRejection::SourceAt { .. }
+        | PublishRejection::Fenced { .. }
+        | PublishRejection::TooManyProducers { .. }
+        | PublishRejection::ProducerSequenceZero => Finality::Inconclusive,
     }
 }
 
@@ -209,7 +209,7 @@ fn reported_reach(outcome: &Outcome) -> Option<Reachability> {
 /// Returns `true` if a batch with this outcome may be in the log.
 fn may_be_stored(outcome: &Outcome) -> bool {
     match outcome {
-        Ok(ItemOutcome::Refused(Refusal::OutOfOrder { .. } | Refusal::UnknownProducer)) => false,
+        Ok(ItemOutcome::Rejected(PublishRejection::OutOfOrder { .. } | PublishRejection::UnknownProducer)) => false,
         Ok(_) => true,
         Err(e) => e.retry_class() == RetryClass::MayHaveHappened,
     }
@@ -223,9 +223,9 @@ mod tests {
     #[test]
     fn sequence_is_free_only_without_attempts_in_transit() {
         let free = [
-            Refusal::StreamFull,
-            Refusal::IdsFull { max: 1 },
-            Refusal::OutOfOrder { expected: 1 },
+            PublishRejection::StreamFull,
+            PublishRejection::IdsFull { max: 1 },
+            PublishRejection::OutOfOrder { expected: 1 },
         ];
         for refusal in free {
             assert_eq!(refusal.retry(), RetryClass::DidNotHappen);
@@ -239,7 +239,7 @@ mod tests {
         }
         assert_eq!(weigh(Refusal::StreamChanged { revision: 1 }, false), Weight::ForNow);
         assert_eq!(weigh(Refusal::UnknownProducer, true), Weight::None);
-        for used_up in [Refusal::BadBatch, Refusal::ProducerSequenceReused] {
+        for used_up in [PublishRejection::BadBatch, PublishRejection::ProducerSequenceReused] {
             assert_eq!(weigh(used_up, true), Weight::Final);
         }
     }

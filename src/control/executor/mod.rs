@@ -327,7 +327,7 @@ impl Control {
     /// Proposes a command that a later round retries on failure. Returns true if the catalog accepted it.
     pub(super) async fn try_propose(&self, what: &'static str, op: pb::meta_command::Op) -> bool {
         match self.propose_meta(String::new(), op).await {
-            Ok(MetaOutcome::Refused(refusal)) => {
+            Ok(MetaOutcome::Rejected(refusal)) => {
                 tracing::debug!(what, %refusal, "the catalog rejected the proposal");
                 false
             }

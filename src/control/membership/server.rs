@@ -12,7 +12,7 @@ use super::founding::UnjoinedNode;
 use super::proof::{self, Role, Transcript};
 use super::{PROTOCOL_VERSION, STEP_TIMEOUT};
 use crate::control::{AdminError, Control, unexpected_response};
-use crate::machine::{MetaOutcome, MetaRefusal};
+use crate::machine::{MetaOutcome, MetaRejection};
 use crate::wire::internal as pb;
 use pb::join_frame::Step;
 
@@ -247,7 +247,7 @@ impl Inner {
             }
             // Retryable: the quorum may recover when offline nodes return.
             Err(AdminError::Refused(
-                refusal @ (MetaRefusal::WouldBreakQuorum { .. } | MetaRefusal::InFlight { .. }),
+                refusal @ (MetaRejection::WouldBreakQuorum { .. } | MetaRejection::InFlight { .. }),
             )) => rejection(
                 format!(
                     "the node's previous identity cannot be removed yet: {refusal}; start any offline nodes. If its \
@@ -258,10 +258,10 @@ impl Inner {
                 true,
             ),
             // Retryable: the node is admitted once the other node is renamed or removed.
-            Err(AdminError::Refused(refusal @ MetaRefusal::NodeNameTaken { .. })) => rejection(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRejection::NodeNameTaken { .. })) => rejection(refusal.to_string(), true),
             // Retryable, so that the process does not exit. Repeated restarts would raise its incarnation until it
             // appeared to be a newer start of the other node.
-            Err(AdminError::Refused(refusal @ MetaRefusal::StoreTaken { .. })) => rejection(refusal.to_string(), true),
+            Err(AdminError::Refused(refusal @ MetaRejection::StoreTaken { .. })) => rejection(refusal.to_string(), true),
             Err(AdminError::Refused(refusal)) => rejection(refusal.to_string(), false),
             Err(error) => rejection(error.to_string(), true),
         }
@@ -341,7 +341,7 @@ impl Control {
         };
         let op = pb::meta_command::Op::RemoveNode(remove);
         let outcome = self.propose_meta(String::new(), op).await?;
-        if let MetaOutcome::Refused(refused) = outcome {
+        if let MetaOutcome::Rejected(refused) = outcome {
             return Err(AdminError::Refused(refused));
         }
         if !matches!(outcome, MetaOutcome::NodeChanged(_)) {
@@ -366,7 +366,7 @@ impl Control {
             }
             let own = nodes.iter().find(|node| node.store_id == join.store_id);
             if let Some(other) = own.filter(|own| self.is_cloned_store(own, &join)) {
-                return Err(AdminError::Refused(MetaRefusal::StoreTaken {
+                return Err(AdminError::Refused(MetaRejection::StoreTaken {
                     store_id: join.store_id,
                     node_id: other.node_id,
                 }));
@@ -379,7 +379,7 @@ impl Control {
             if let MetaOutcome::NodeRegistered { node, .. } = outcome {
                 return Ok(self.accepted(&node));
             }
-            let MetaOutcome::Refused(refused) = outcome else {
+            let MetaOutcome::Rejected(refused) = outcome else {
                 return Err(unexpected_response());
             };
             // Retry if another node took the id, or if this node was registered concurrently through another member.

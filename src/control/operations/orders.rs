@@ -342,7 +342,7 @@ fn replica_on(record: &pb::GroupRecord, node: &pb::NodeRecord) -> Result<u64, Op
 
 /// Converts a rejected or unexpected outcome into an error.
 pub(super) fn outcome_error(outcome: MetaOutcome) -> OperationError {
-    if let MetaOutcome::Refused(refusal) = outcome {
+    if let MetaOutcome::Rejected(refusal) = outcome {
         return OperationError::Admin(AdminError::Refused(refusal));
     }
     OperationError::Admin(AdminError::NotReady(

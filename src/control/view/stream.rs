@@ -2,7 +2,7 @@
 
 use tokio_util::sync::CancellationToken;
 
-use crate::machine::meta::takes_messages;
+use crate::machine::meta::accepts_publishes;
 use crate::model::partition::{Partitioning, ShardMap};
 use crate::model::subject::{Filter, FilterSet};
 use crate::model::transform::Transform;
@@ -118,7 +118,7 @@ impl StreamView {
 
     /// Returns the copy state if this cluster does not accept publishes to the stream. It names the other cluster.
     pub fn written_elsewhere(&self) -> Option<&pb::StreamCopy> {
-        self.copy.as_ref().filter(|copy| !takes_messages(Some(copy)))
+        self.copy.as_ref().filter(|copy| !accepts_publishes(Some(copy)))
     }
 
     /// Returns the new writer if this copy is fenced and has not rejoined yet. A fenced copy receives no messages.

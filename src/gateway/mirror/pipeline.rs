@@ -101,7 +101,7 @@ impl<'a> Pipeline<'a> {
     pub async fn finish_oldest(&mut self) -> Result<(), String> {
         let mut was_refused = false;
         while let Some((proposed, part, _room)) = self.in_flight.pop_front() {
-            if let MirrorOutcome::Refused(_) = proposed.outcome().await.map_err(|error| error.to_string())? {
+            if let MirrorOutcome::Rejected(_) = proposed.outcome().await.map_err(|error| error.to_string())? {
                 was_refused = true;
                 self.gateway.store(self.shard, self.origin, part).await?;
             }

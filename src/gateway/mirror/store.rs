@@ -7,7 +7,7 @@ use super::{ENTRY_BYTES, Origin};
 use crate::broker::instructions::for_accepted_batch;
 use crate::control::view::StreamView;
 use crate::gateway::Gateway;
-use crate::machine::{MirrorOutcome, MirrorRefusal};
+use crate::machine::{MirrorOutcome, MirrorRejection};
 use crate::model::Revision;
 use crate::raft::{Group, ShardHandle};
 use crate::wire::internal as pb;
@@ -80,7 +80,7 @@ impl Gateway {
             match self.store_one((group, shared), origin, mirror).await? {
                 MirrorOutcome::Stored { more: false, .. } if batches.peek().is_none() => return Ok(()),
                 MirrorOutcome::Stored { .. } => {}
-                MirrorOutcome::Refused(refusal) => return Err(format!("the data from the origin {refusal}")),
+                MirrorOutcome::Rejected(refusal) => return Err(format!("the data from the origin {refusal}")),
             }
         }
     }
@@ -101,8 +101,8 @@ impl Gateway {
             };
             let stored = async { self.broker.propose_copy(group, mirror).await?.outcome().await }.await;
             match stored.map_err(|error| error.to_string())? {
-                MirrorOutcome::Refused(MirrorRefusal::OtherSettings) if shared.positions().revision != revision => {}
-                outcome @ (MirrorOutcome::Stored { .. } | MirrorOutcome::Refused(_)) => return Ok(outcome),
+                MirrorOutcome::Rejected(MirrorRejection::OtherSettings) if shared.positions().revision != revision => {}
+                outcome @ (MirrorOutcome::Stored { .. } | MirrorOutcome::Rejected(_)) => return Ok(outcome),
             }
         }
     }

@@ -11,7 +11,7 @@ use crate::broker::instructions::for_accepted_batch;
 use crate::broker::{Broker, ShardAccess};
 use crate::control::view::StreamView;
 use crate::gateway::gather::{SourceBatch, Skipped};
-use crate::machine::{ItemOutcome, Refusal};
+use crate::machine::{ItemOutcome, PublishRejection};
 use crate::model::BatchView;
 use crate::wire::internal::SourceStamp;
 
@@ -79,8 +79,8 @@ pub(super) async fn positions(
     let asked = (0..accesses.len()).map(|shard| (shard, Bytes::new(), stamp)).collect();
     let answers = submit(broker, stream, accesses, asked).await?;
     let next = answers.into_iter().map(|answer| match answer? {
-        ItemOutcome::Refused(Refusal::SourceAt { next }) => Ok(next),
-        ItemOutcome::Refused(refusal) => Err(refusal.to_string()),
+        ItemOutcome::Rejected(PublishRejection::SourceAt { next }) => Ok(next),
+        ItemOutcome::Rejected(refusal) => Err(refusal.to_string()),
         ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => {
             Err("the shard returned an unexpected response".to_owned())
         }
@@ -112,12 +112,12 @@ pub(super) async fn store(
         // positions.
         match outcome? {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => next[part.shard] = part.upto,
-            ItemOutcome::Refused(refusal) if refusal.retry() == RetryClass::CannotWork => {
+            ItemOutcome::Rejected(refusal) if refusal.retry() == RetryClass::CannotWork => {
                 let (shard, upto) = (part.shard, part.upto);
                 skipped.extend(store_individually(broker, stream, accesses, source, part).await?);
                 next[shard] = upto;
             }
-            ItemOutcome::Refused(refusal) => return Err(refusal.to_string()),
+            ItemOutcome::Rejected(refusal) => return Err(refusal.to_string()),
         }
     }
     Ok(skipped)
@@ -147,13 +147,13 @@ async fn store_individually(
             let stored = submit(broker, stream, accesses, vec![(part.shard, batch, stamp)]).await?;
             match stored.into_iter().next().ok_or("the shard did not respond")?? {
                 ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => break,
-                ItemOutcome::Refused(refusal) if is_message && refusal.retry() == RetryClass::CannotWork => {
+                ItemOutcome::Rejected(refusal) if is_message && refusal.retry() == RetryClass::CannotWork => {
                     skipped.push(Skipped {
                         sequence: *sequence,
                         why: refusal.to_string(),
                     });
                 }
-                ItemOutcome::Refused(refusal) => return Err(refusal.to_string()),
+                ItemOutcome::Rejected(refusal) => return Err(refusal.to_string()),
             }
         }
         from = upto;

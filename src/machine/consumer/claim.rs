@@ -9,7 +9,7 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
 
 /// A session's last claim is forgotten after this time.
-const SESSION_IDLE_US: u64 = 3_600_000_000;
+const SESSION_IDLE_TIMEOUT_US: u64 = 3_600_000_000;
 
 impl ConsumerState {
     pub(super) fn claim(&mut self, claim: &pb::Claim, tail: Sequence) -> Vec<Claimed> {
@@ -28,7 +28,7 @@ impl ConsumerState {
         if spec.paused_until_us.is_some_and(|until| self.time.get() < until) {
             return Vec::new();
         }
-        if spec.sharing() == ConsumerSharing::Exclusive && !self.hold(claim) {
+        if spec.sharing() == ConsumerSharing::Exclusive && !self.try_hold(claim) {
             return Vec::new();
         }
         let claimed = if self.is_keyed() {
@@ -40,7 +40,7 @@ impl ConsumerState {
         if claim.session != 0 {
             let time = self.time;
             self.sessions
-                .retain(|_, session| session.time.plus_us(SESSION_IDLE_US) > time);
+                .retain(|_, session| session.time.plus_us(SESSION_IDLE_TIMEOUT_US) > time);
             // A keyed claim is fragmented, so it is not stored. A retry finds its messages by their ack deadline
             // instead, which works unless the previous claim had the same timestamp.
             let is_same_time = self.sessions.get(&claim.session).is_some_and(|last| last.time == time);
@@ -77,14 +77,14 @@ impl ConsumerState {
                     continue;
                 }
                 let (first, end) = (first.max(from), (first + run.count).min(to));
-                join(&mut held, first, end - first, part.attempt);
+                push_merged(&mut held, first, end - first, part.attempt);
             }
         }
         held
     }
 
     /// Tries to make the claiming session the holder of an exclusive consumer. Returns whether the session may claim.
-    fn hold(&mut self, claim: &pb::Claim) -> bool {
+    fn try_hold(&mut self, claim: &pb::Claim) -> bool {
         if claim.session == 0 {
             // A call without a session cannot hold an exclusive consumer.
             return false;
@@ -102,7 +102,7 @@ impl ConsumerState {
         };
         if is_free {
             self.mark_lost(self.holder, &[]);
-            self.end(self.holder);
+            self.end_session(self.holder);
             self.holder = claim.session;
             self.generation = match claim.generation {
                 0 => self.generation + 1,
@@ -118,14 +118,14 @@ impl ConsumerState {
         for (first, run) in self.runs.from(0) {
             let due = time.plus_us(self.wait_us(run.attempt));
             if run.state == (RunState::Held { session, due }) {
-                join(&mut held, first, run.count, run.attempt);
+                push_merged(&mut held, first, run.count, run.attempt);
             }
         }
         held
     }
 
     /// Assigns `count` messages of a run to a session. Returns their new delivery count.
-    fn give(&mut self, session: u64, first: u64, (run, count): (Run, u64)) -> u32 {
+    fn assign(&mut self, session: u64, first: u64, (run, count): (Run, u64)) -> u32 {
         let attempt = run.attempt + 1;
         let due = self.time.plus_us(self.wait_us(attempt));
         let state = RunState::Held { session, due };
@@ -143,7 +143,7 @@ impl ConsumerState {
 
     /// Returns how many undelivered messages may be claimed.
     fn claimable(&self) -> u64 {
-        match self.room() {
+        match self.delivery_capacity() {
             0 => 0,
             room if self.spec().filters.is_empty() => room,
             // Most of them may not match the filters. The client's node reports which ones do not.
@@ -170,7 +170,7 @@ impl ConsumerState {
                 break;
             }
             if let Some((first, count)) = self.claim_new(claim, claim.max - total(&claimed), tail) {
-                join(&mut claimed, first, count, 1);
+                push_merged(&mut claimed, first, count, 1);
             }
         }
         claimed
@@ -195,14 +195,14 @@ impl ConsumerState {
                 if claimed.is_empty() {
                     // With filters, the client's node finds the first message that matches.
                     let count = if self.has_filters() { count } else { 1 };
-                    let attempt = self.give(claim.session, first, (run, count));
-                    join(claimed, first, count, attempt);
+                    let attempt = self.assign(claim.session, first, (run, count));
+                    push_merged(claimed, first, count, attempt);
                 }
                 return ControlFlow::Break(());
             }
             left -= count;
-            let attempt = self.give(claim.session, first, (run, count));
-            join(claimed, first, count, attempt);
+            let attempt = self.assign(claim.session, first, (run, count));
+            push_merged(claimed, first, count, attempt);
         }
         ControlFlow::Continue(())
     }
@@ -210,13 +210,13 @@ impl ConsumerState {
     /// Claims messages whose keys are not held by any session. All ready messages of a key are claimed together, up to
     /// the size of the claim.
     fn claim_by_key(&mut self, claim: &pb::Claim) -> Vec<Claimed> {
-        let (mut left, mut room) = (claim.max, self.room());
+        let (mut left, mut room) = (claim.max, self.delivery_capacity());
         let as_len = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
         let mut given = Vec::new();
         'keys: for key in self.runs.keys().free(self.time, room > 0, self.new_first, as_len(left)) {
             for (first, run) in self.runs.waiting_of_key(key, as_len(left)) {
                 let is_ready = matches!(run.state, RunState::Waiting { from } if from <= self.time);
-                let most = if self.runs.needs_room(first, &run) {
+                let most = if self.runs.needs_capacity(first, &run) {
                     left.min(room)
                 } else {
                     left
@@ -229,12 +229,12 @@ impl ConsumerState {
                     if !given.is_empty() {
                         break;
                     }
-                    given.push((first, 1, self.give(claim.session, first, (run, 1))));
+                    given.push((first, 1, self.assign(claim.session, first, (run, 1))));
                     break 'keys;
                 }
                 left -= count;
                 room = room.saturating_sub(if run.is_new() { count } else { 0 });
-                let attempt = self.give(claim.session, first, (run, count));
+                let attempt = self.assign(claim.session, first, (run, count));
                 given.push((first, count, attempt));
                 if count < run.count {
                     break;
@@ -244,7 +244,7 @@ impl ConsumerState {
         given.sort_unstable();
         let mut claimed = Vec::new();
         for (first, count, attempt) in given {
-            join(&mut claimed, first, count, attempt);
+            push_merged(&mut claimed, first, count, attempt);
         }
         claimed
     }
@@ -275,7 +275,7 @@ fn total(claimed: &[Claimed]) -> u64 {
 }
 
 /// Appends a range to `claimed`, merging it with the previous range if possible.
-fn join(claimed: &mut Vec<Claimed>, first: u64, count: u64, attempt: u32) {
+fn push_merged(claimed: &mut Vec<Claimed>, first: u64, count: u64, attempt: u32) {
     let continues = |last: &&mut Claimed| last.first.get() + last.count == first && last.attempt == attempt;
     match claimed.last_mut().filter(continues) {
         Some(last) => last.count += count,

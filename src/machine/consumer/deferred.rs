@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::runs::Run;
-use super::{AHEAD_MAX, ConsumerState};
+use super::{READ_AHEAD_MAX, ConsumerState};
 use crate::wire::internal::v1 as pb;
 
 /// Each of the 4,096 keys can always have this many waiting messages tracked.
@@ -115,13 +115,13 @@ impl Span {
 impl ConsumerState {
     /// Whether more messages could be delivered, but every tracked key is failing or in use.
     pub(super) fn is_blocked_by_keys(&self) -> bool {
-        self.level >= 3 && self.room() > 0 && !self.runs.keys().has_free_new()
+        self.level >= 3 && self.delivery_capacity() > 0 && !self.runs.keys().has_free_new()
     }
 
     /// Returns whether another message of this key is tracked even though [`READ_AHEAD_MAX`] is reached.
     pub(super) fn may_track(&self, key: u16) -> bool {
         let waiting = self.runs.keys().waiting_messages(key);
-        waiting < PER_KEY_MIN || (waiting < PER_KEY_MAX && self.runs.new_messages() < 2 * AHEAD_MAX)
+        waiting < PER_KEY_MIN || (waiting < PER_KEY_MAX && self.runs.new_messages() < 2 * READ_AHEAD_MAX)
     }
 
     /// Returns the first untracked sequence among the deferred keys that are running out of tracked messages.
@@ -133,7 +133,7 @@ impl ConsumerState {
 
     /// Tracks messages of deferred keys, from a range that the leader has read again.
     pub(super) fn refill(&mut self, keys: &pb::Keys) {
-        let has_space = self.runs.new_messages() < AHEAD_MAX;
+        let has_space = self.runs.new_messages() < READ_AHEAD_MAX;
         // A key with untracked messages before the range must not skip them.
         let spans = self.deferred.spans.iter();
         let in_range = spans.filter(|(_, span)| (keys.from..keys.upto).contains(&span.first));

@@ -7,57 +7,57 @@ use crate::model::TimeUs;
 
 /// A key that no session holds. The fields are: whether none of its messages were delivered before, the time at which
 /// its first message is ready, that message's sequence, and the key.
-type Free = (bool, TimeUs, u64, u16);
+type FreeKey = (bool, TimeUs, u64, u16);
 
 #[derive(Debug, Default)]
-struct OfKey {
+struct KeyState {
     /// Number of runs held by a session.
     held: usize,
     /// Ready time of each waiting run, by first sequence.
     waiting: BTreeMap<u64, TimeUs>,
     /// First sequences of the waiting runs that were delivered before.
-    again: BTreeSet<u64>,
+    retries: BTreeSet<u64>,
     /// The number of messages in `waiting`.
     messages: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Keys {
-    by_key: BTreeMap<u16, OfKey>,
-    free: BTreeSet<Free>,
+    by_key: BTreeMap<u16, KeyState>,
+    free: BTreeSet<FreeKey>,
 }
 
 impl Keys {
-    fn free_of(&self, key: u16) -> Option<Free> {
-        let of_key = self.by_key.get(&key).filter(|of_key| of_key.held == 0)?;
-        let (first, from) = of_key.waiting.first_key_value()?;
-        Some((of_key.again.is_empty(), *from, *first, key))
+    fn free_of(&self, key: u16) -> Option<FreeKey> {
+        let state = self.by_key.get(&key).filter(|of_key| of_key.held == 0)?;
+        let (first, from) = state.waiting.first_key_value()?;
+        Some((state.again.is_empty(), *from, *first, key))
     }
 
     /// Adds a run to the index if `is_present` is true, and removes it otherwise.
-    pub fn note(&mut self, first: u64, run: &Run, is_there: bool) {
+    pub fn update(&mut self, first: u64, run: &Run, is_present: bool) {
         if run.key == 0 || run.state == RunState::Dead {
             return;
         }
         if let Some(free) = self.free_of(run.key) {
             self.free.remove(&free);
         }
-        let of_key = self.by_key.entry(run.key).or_default();
+        let state = self.by_key.entry(run.key).or_default();
         match run.state {
-            RunState::Held { .. } if is_there => of_key.held += 1,
-            RunState::Held { .. } => of_key.held -= 1,
-            RunState::Waiting { from } if is_there => {
-                of_key.waiting.insert(first, from);
-                of_key.messages += run.count;
-                of_key.again.extend((!run.is_new()).then_some(first));
+            RunState::Held { .. } if is_present => state.held += 1,
+            RunState::Held { .. } => state.held -= 1,
+            RunState::Waiting { from } if is_present => {
+                state.waiting.insert(first, from);
+                state.messages += run.count;
+                state.again.extend((!run.is_new()).then_some(first));
             }
             RunState::Waiting { .. } | RunState::Dead => {
-                of_key.waiting.remove(&first);
-                of_key.messages -= run.count;
-                of_key.again.remove(&first);
+                state.waiting.remove(&first);
+                state.messages -= run.count;
+                state.again.remove(&first);
             }
         }
-        if of_key.held == 0 && of_key.waiting.is_empty() {
+        if state.held == 0 && state.waiting.is_empty() {
             self.by_key.remove(&run.key);
         }
         if let Some(free) = self.free_of(run.key) {
@@ -69,15 +69,15 @@ impl Keys {
     /// first if `new_first`.
     pub fn free(&self, now: TimeUs, with_new: bool, new_first: bool, max: usize) -> Vec<u16> {
         let new = (true, TimeUs::new(0), 0, 0);
-        let again = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
+        let retries = self.free.range(..new).take_while(|(_, from, ..)| *from <= now);
         let new = self
             .free
             .range(new..)
             .take_while(|(_, from, ..)| with_new && *from <= now);
         if new_first {
-            new.chain(again).map(|(.., key)| *key).take(max).collect()
+            new.chain(retries).map(|(.., key)| *key).take(max).collect()
         } else {
-            again.chain(new).map(|(.., key)| *key).take(max).collect()
+            retries.chain(new).map(|(.., key)| *key).take(max).collect()
         }
     }
 
@@ -94,20 +94,20 @@ impl Keys {
 
     /// The number of messages of a key that wait for delivery.
     pub fn waiting_messages(&self, key: u16) -> u64 {
-        self.by_key.get(&key).map_or(0, |of_key| of_key.messages)
+        self.by_key.get(&key).map_or(0, |state| state.messages)
     }
 
     /// Returns the earliest time at which a free key can be delivered.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let new = (true, TimeUs::new(0), 0, 0);
-        let again = self.free.range(..new).next();
+        let retries = self.free.range(..new).next();
         let new = self.free.range(new..).next().filter(|_| with_new);
-        again.into_iter().chain(new).map(|(_, from, ..)| *from).min()
+        retries.into_iter().chain(new).map(|(_, from, ..)| *from).min()
     }
 
     /// Returns whether a later message of `key` is waiting for redelivery behind `sequence`.
-    pub fn holds_up(&self, key: u16, sequence: u64) -> bool {
-        let last = self.by_key.get(&key).and_then(|of_key| of_key.again.last());
+    pub fn blocks_retry(&self, key: u16, sequence: u64) -> bool {
+        let last = self.by_key.get(&key).and_then(|state| state.again.last());
         last.is_some_and(|last| *last > sequence)
     }
 
@@ -117,7 +117,7 @@ impl Keys {
             .by_key
             .get(&key)
             .into_iter()
-            .flat_map(|of_key| of_key.waiting.keys());
+            .flat_map(|state| state.waiting.keys());
         waiting.copied().take(max).collect()
     }
 }

@@ -36,13 +36,13 @@ pub use ack_times::AckTimes;
 pub use status::ConsumerStatus;
 
 /// Part number of the record that holds all consumer state except runs and dead letter reasons.
-const STATE: u64 = 0;
+const STATE_PART: u64 = 0;
 /// Maximum number of runs, which are kept in memory. At this limit no new messages can be claimed.
 const RUNS_MAX: usize = 1 << 20;
 /// If an entry's time is further than this behind the consumer's time, an earlier leader's clock was ahead.
-const TIME_BACK_US: u64 = 30_000_000;
+const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
 /// The number of undelivered messages that a keyed consumer reads ahead while it has a key to deliver. See [`deferred`].
-const AHEAD_MAX: u64 = 65_536;
+const READ_AHEAD_MAX: u64 = 65_536;
 /// Maximum number of ranges in [`ConsumerStatus::returned_unused`].
 const RETURNED_UNUSED_MAX: usize = 64;
 /// Maximum number of dead letter runs listed at a time.
@@ -107,7 +107,7 @@ pub fn dead_letters_of<'a>(
 
 /// The messages that a consumer finished during one apply. The shard may need to delete them.
 #[derive(Debug, Default)]
-pub struct Done {
+pub struct Finished {
     pub acknowledged: Vec<Range<u64>>,
     /// Messages that do not match the consumer's filters.
     pub passed: Vec<Range<u64>>,
@@ -116,7 +116,7 @@ pub struct Done {
     times: AckTimes,
 }
 
-impl Done {
+impl Finished {
     fn pass(&mut self, range: Range<u64>) {
         if !range.is_empty() {
             self.passed.push(range);
@@ -141,7 +141,7 @@ pub struct ConsumerState {
     /// Time at which new messages were last claimed.
     advanced: TimeUs,
     /// Cached list of the first dead letters.
-    letters: Arc<Vec<Claimed>>,
+    dead_letters: Arc<Vec<Claimed>>,
     reasons: Reasons,
     /// The parsed filters of the consumer's settings. Empty if all messages match.
     filters: Vec<Filter>,
@@ -174,7 +174,7 @@ impl ConsumerState {
             skipped: 0,
             time: TimeUs::new(0),
             advanced: TimeUs::new(0),
-            letters: Arc::default(),
+            dead_letters: Arc::default(),
             reasons: Reasons::default(),
             level: 0,
             new_first: false,
@@ -191,7 +191,7 @@ impl ConsumerState {
             if reasons.load(part, record) {
                 continue;
             }
-            if part != STATE {
+            if part != STATE_PART {
                 runs.load(part - 1, record)?;
                 continue;
             }
@@ -220,7 +220,7 @@ impl ConsumerState {
                 skipped: state.skipped,
                 time: TimeUs::new(state.time_us),
                 advanced: TimeUs::new(state.advanced_us),
-                letters: Arc::default(),
+                dead_letters: Arc::default(),
                 reasons: Reasons::default(),
                 level: state.level,
                 new_first: state.new_first,
@@ -233,13 +233,13 @@ impl ConsumerState {
             reasons,
             ..loaded
         };
-        loaded.list_letters();
+        loaded.refresh_dead_letters();
         Ok(loaded)
     }
 
     /// Calls `write` with each part that has changed. A record of `None` deletes the part.
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
-        write(STATE, Some(self.state().encode_to_vec()));
+        write(STATE_PART, Some(self.state().encode_to_vec()));
         self.runs.write(|chunk, record| write(chunk + 1, record));
         self.reasons.write(write);
     }
@@ -280,7 +280,7 @@ impl ConsumerState {
                 hash.update(&run.flags().to_le_bytes());
             }
         }
-        for (sequence, reason) in self.reasons.shown().iter() {
+        for (sequence, reason) in self.reasons.by_sequence().iter() {
             hash.update(&sequence.to_le_bytes());
             hash.update(reason.as_bytes());
         }
@@ -314,7 +314,7 @@ impl ConsumerState {
         let next_time = if refill.is_some() || self.deferred.has_unreleased() {
             Some(TimeUs::new(0))
         } else {
-            self.runs.next_time(self.room() > 0)
+            self.runs.next_time(self.delivery_capacity() > 0)
         };
         ConsumerStatus {
             consumer: self.consumer.clone(),
@@ -333,14 +333,14 @@ impl ConsumerState {
                 .map(|(id, session)| (*id, session.number))
                 .collect(),
             holder: (self.holder, self.generation),
-            dead_letters: self.letters.clone(),
-            reasons: self.reasons.shown().clone(),
+            dead_letters: self.dead_letters.clone(),
+            reasons: self.reasons.by_sequence().clone(),
             next_time,
             last_deadline: self.runs.last_deadline(),
             refill_from: refill,
             time: self.time,
             advanced: self.advanced,
-            has_room: self.has_room(),
+            has_capacity: self.can_read_more(),
         }
     }
 
@@ -349,16 +349,16 @@ impl ConsumerState {
     }
 
     /// Returns whether the consumer may read past `next`.
-    fn has_room(&self) -> bool {
+    fn can_read_more(&self) -> bool {
         let has_room = match self.is_keyed() {
-            true => self.runs.new_messages() < AHEAD_MAX || self.is_blocked_by_keys(),
-            false => self.room() > 0,
+            true => self.runs.new_messages() < READ_AHEAD_MAX || self.is_blocked_by_keys(),
+            false => self.delivery_capacity() > 0,
         };
         has_room && self.runs.len() < RUNS_MAX
     }
 
     /// Returns how many more messages may be delivered for the first time before `max_ack_pending` is reached.
-    fn room(&self) -> u64 {
+    fn delivery_capacity(&self) -> u64 {
         let delivered = self.runs.pending() - self.runs.new_messages();
         self.pending_max().saturating_sub(delivered)
     }
@@ -370,12 +370,12 @@ impl ConsumerState {
         }
     }
 
-    fn list_letters(&mut self) {
-        self.letters = Arc::new(self.letters_from(0));
+    fn refresh_dead_letters(&mut self) {
+        self.dead_letters = Arc::new(self.dead_letters_from(0));
     }
 
     /// Returns the first dead letters at or after sequence `from`.
-    pub fn letters_from(&self, from: u64) -> Vec<Claimed> {
+    pub fn dead_letters_from(&self, from: u64) -> Vec<Claimed> {
         let runs = self.runs.before(from).into_iter().chain(self.runs.from(from));
         let dead = runs.filter(|(_, run)| run.state == RunState::Dead);
         let letters = dead.take(DEAD_LETTERS_SHOWN).map(|(first, run)| Claimed {
@@ -387,7 +387,7 @@ impl ConsumerState {
     }
 
     /// Returns the parts of `range` that this consumer has finished.
-    pub fn done_of(&self, range: Range<u64>) -> Vec<Range<u64>> {
+    pub fn finished_in(&self, range: Range<u64>) -> Vec<Range<u64>> {
         let end = range.end.min(self.deferred.retained_from().unwrap_or(self.next));
         let mut done = Vec::new();
         let mut at = range.start;
@@ -420,7 +420,7 @@ impl ConsumerState {
 
     /// Resets the consumer to start at `next`. The generation of an exclusive consumer is kept, because other shards
     /// compare against it.
-    pub fn begin_again(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
+    pub fn reset(&mut self, consumer: pb::ConsumerRecord, next: Sequence) {
         *self = Self {
             generation: self.generation,
             ..Self::new(consumer, next)
@@ -439,13 +439,13 @@ impl ConsumerState {
     }
 
     /// Starts tracking new messages of a keyed consumer, using the keys that the shard's leader has read.
-    fn look_at(&mut self, keys: &pb::Keys, tail: Sequence, done: &mut Done) {
+    fn track_keys(&mut self, keys: &pb::Keys, tail: Sequence, done: &mut Finished) {
         // The floor may have advanced past `keys.from` since the leader read the keys.
         let is_next = keys.from <= self.next && (self.next..=tail.get()).contains(&keys.upto);
         if !self.is_keyed() || !is_next {
             return;
         }
-        let (mut at, has_space) = (self.next, self.runs.new_messages() < AHEAD_MAX);
+        let (mut at, has_space) = (self.next, self.runs.new_messages() < READ_AHEAD_MAX);
         for (offset, key) in keys.offsets.iter().zip(&keys.keys) {
             let sequence = keys.from + u64::from(*offset);
             let (true, Ok(key)) = ((at..keys.upto).contains(&sequence), u16::try_from(*key)) else {
@@ -470,7 +470,7 @@ impl ConsumerState {
     }
 
     fn advance(&mut self, time: TimeUs) {
-        if time.plus_us(TIME_BACK_US) >= self.time {
+        if time.plus_us(CLOCK_REGRESSION_LIMIT_US) >= self.time {
             self.time = self.time.max(time);
             return;
         }
@@ -491,14 +491,14 @@ impl ConsumerState {
     }
 
     /// Applies the acks of a command and then its claims. `floor` and `tail` are the shard's current bounds.
-    pub fn consume(&mut self, level: u32, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Done) {
+    pub fn consume(&mut self, level: u32, consume: &pb::Consume, floor: Sequence, tail: Sequence) -> (Consumed, Finished) {
         if level >= 3 {
             self.level = self.level.max(level);
         }
         self.advance(TimeUs::new(consume.time_us));
-        let mut done = Done {
+        let mut done = Finished {
             undeliverable: self.undelivered_below(floor),
-            ..Done::default()
+            ..Finished::default()
         };
         self.next = self.next.max(floor.get());
         if let Some(unmatched) = consume.unmatched.filter(|range| level >= 3 && range.from <= self.next) {
@@ -520,7 +520,7 @@ impl ConsumerState {
             self.refill(keys);
         }
         if let Some(keys) = &consume.keys {
-            self.look_at(keys, tail, &mut done);
+            self.track_keys(keys, tail, &mut done);
         }
         done.pass(self.deferred.release(self.next));
         let tail = match consume.until {
@@ -534,7 +534,7 @@ impl ConsumerState {
         }
         if self.runs.take_dead_changed() {
             self.reasons.retain(|sequence| self.runs.is_dead(sequence));
-            self.list_letters();
+            self.refresh_dead_letters();
         }
         let times = std::mem::take(&mut done.times);
         let revision = self.consumer.revision;

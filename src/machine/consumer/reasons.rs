@@ -8,14 +8,14 @@ use std::sync::Arc;
 use crate::model::limits::DEAD_REASONS_MAX;
 
 /// The part number of a reason record is this bit combined with the message's sequence.
-const PART: u64 = 1 << 63;
+const REASON_PART_BIT: u64 = 1 << 63;
 
 /// Dead letter reasons by sequence.
-pub type ReasonsShown = Arc<BTreeMap<u64, Arc<str>>>;
+pub type DeadLetterReasons = Arc<BTreeMap<u64, Arc<str>>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Reasons {
-    all: ReasonsShown,
+    all: DeadLetterReasons,
     /// Sequences whose records are to be written or removed.
     changed: BTreeSet<u64>,
 }
@@ -23,13 +23,13 @@ pub(super) struct Reasons {
 impl Reasons {
     /// Loads `record` if `part` identifies a reason, and returns whether it does.
     pub fn load(&mut self, part: u64, record: &[u8]) -> bool {
-        if part >= PART {
-            Arc::make_mut(&mut self.all).insert(part - PART, String::from_utf8_lossy(record).into());
+        if part >= REASON_PART_BIT {
+            Arc::make_mut(&mut self.all).insert(part - REASON_PART_BIT, String::from_utf8_lossy(record).into());
         }
-        part >= PART
+        part >= REASON_PART_BIT
     }
 
-    pub fn shown(&self) -> &ReasonsShown {
+    pub fn by_sequence(&self) -> &DeadLetterReasons {
         &self.all
     }
 
@@ -61,7 +61,7 @@ impl Reasons {
     pub fn write(&mut self, mut write: impl FnMut(u64, Option<Vec<u8>>)) {
         for sequence in std::mem::take(&mut self.changed) {
             let reason = self.all.get(&sequence);
-            write(PART | sequence, reason.map(|reason| reason.as_bytes().to_vec()));
+            write(REASON_PART_BIT | sequence, reason.map(|reason| reason.as_bytes().to_vec()));
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::wire::internal::v1 as pb;
 /// Number of sequences covered by one stored record. A run never crosses a chunk boundary.
 const CHUNK: u64 = 1_024;
 /// Number of integers that encode one run.
-const NUMBERS: usize = 6;
+const FIELDS_PER_RUN: usize = 6;
 /// A run's state and key are stored as `state + KINDS * key`.
 const KINDS: u64 = 4;
 /// Positions of the flag bits above the state and the key.
@@ -69,7 +69,7 @@ impl Run {
 }
 
 /// Index entry of a waiting run: whether it was never delivered, its ready time, and its first sequence.
-type Waiting = (bool, TimeUs, u64);
+type WaitingEntry = (bool, TimeUs, u64);
 
 /// The runs of a consumer, with indexes by deadline and by key.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ pub struct Runs {
     /// Held runs by ack deadline.
     held: BTreeSet<(TimeUs, u64)>,
     /// Waiting runs without a key, by ready time. Runs that were never delivered come last.
-    waiting: BTreeSet<Waiting>,
+    waiting: BTreeSet<WaitingEntry>,
     /// Index of the runs that have a key.
     keys: Keys,
     /// Number of tracked messages that are not dead letters.
@@ -96,7 +96,7 @@ impl Runs {
     pub fn load(&mut self, chunk: u64, record: &[u8]) -> Result<(), LoadError> {
         let bad = |why: &str| LoadError::new(format!("runs of consumer, part {chunk}"), why);
         let record = pb::ConsumerRuns::decode(record).map_err(|error| bad(&error.to_string()))?;
-        for numbers in record.runs.chunks(NUMBERS) {
+        for numbers in record.runs.chunks(FIELDS_PER_RUN) {
             let &[offset, count, attempt, kind, time, session] = numbers else {
                 return Err(bad("the record ends in the middle of a run"));
             };
@@ -162,9 +162,9 @@ impl Runs {
     /// Returns the earliest ack deadline or ready time. Undelivered runs are considered only if `with_new` is true.
     pub fn next_time(&self, with_new: bool) -> Option<TimeUs> {
         let held = self.held.first().map(|(time, _)| *time);
-        let (again, new) = self.first_waiting();
+        let (retry, new) = self.first_waiting();
         let new = new.filter(|_| with_new);
-        let waiting = again.into_iter().chain(new).map(|(_, time, _)| time);
+        let waiting = retry.into_iter().chain(new).map(|(_, time, _)| time);
         held.into_iter()
             .chain(waiting)
             .chain(self.keys.next_time(with_new))
@@ -172,10 +172,10 @@ impl Runs {
     }
 
     /// Returns the first waiting run that was delivered before, and the first that was not.
-    fn first_waiting(&self) -> (Option<Waiting>, Option<Waiting>) {
+    fn first_waiting(&self) -> (Option<WaitingEntry>, Option<WaitingEntry>) {
         let new = (true, TimeUs::new(0), 0);
-        let again = self.waiting.range(..new).next().copied();
-        (again, self.waiting.range(new..).next().copied())
+        let retry = self.waiting.range(..new).next().copied();
+        (retry, self.waiting.range(new..).next().copied())
     }
 
     /// The unkeyed runs that wait for their first delivery.
@@ -208,8 +208,8 @@ impl Runs {
 
     /// Returns the first run that is ready for delivery. Undelivered runs are considered only if `with_new` is true.
     pub fn ready(&self, now: TimeUs, with_new: bool) -> Option<(u64, Run)> {
-        let (again, new) = self.first_waiting();
-        let ready = again.into_iter().chain(new.filter(|_| with_new));
+        let (retry, new) = self.first_waiting();
+        let ready = retry.into_iter().chain(new.filter(|_| with_new));
         let ready = ready.filter(|(_, from, _)| *from <= now);
         let (.., first) = ready.min_by_key(|(.., first)| *first)?;
         Some((first, self.by_sequence[&first]))
@@ -257,16 +257,16 @@ impl Runs {
     ///
     /// A new run is exempt if a message of the same key is waiting for redelivery behind it, which happens when a dead
     /// letter is replayed. Otherwise neither message might ever be delivered.
-    pub fn needs_room(&self, first: u64, run: &Run) -> bool {
-        run.is_new() && !self.keys.holds_up(run.key, first)
+    pub fn needs_capacity(&self, first: u64, run: &Run) -> bool {
+        run.is_new() && !self.keys.blocks_retry(run.key, first)
     }
 
-    fn index(&mut self, first: u64, run: &Run, is_there: bool) {
-        self.keys.note(first, run, is_there);
+    fn index(&mut self, first: u64, run: &Run, is_present: bool) {
+        self.keys.update(first, run, is_present);
         match run.state {
-            RunState::Held { due, .. } if is_there => self.held.insert((due, first)),
+            RunState::Held { due, .. } if is_present => self.held.insert((due, first)),
             RunState::Held { due, .. } => self.held.remove(&(due, first)),
-            RunState::Waiting { from } if run.key == 0 && is_there => self.waiting.insert((run.is_new(), from, first)),
+            RunState::Waiting { from } if run.key == 0 && is_present => self.waiting.insert((run.is_new(), from, first)),
             RunState::Waiting { from } => self.waiting.remove(&(run.is_new(), from, first)),
             RunState::Dead => false,
         };
@@ -328,12 +328,12 @@ impl Runs {
     }
 
     /// Adds the messages in `range` with the state of `template`. None of them may be tracked already.
-    pub fn add(&mut self, range: Range<u64>, like: Run) {
+    pub fn add(&mut self, range: Range<u64>, template: Run) {
         let mut at = range.start;
         while at < range.end {
             let end = range.end.min((at / CHUNK + 1) * CHUNK);
             let count = end - at;
-            self.put(at, Run { count, ..like });
+            self.put(at, Run { count, ..template });
             at = end;
         }
     }

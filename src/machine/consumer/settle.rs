@@ -4,19 +4,19 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use super::runs::{Run, RunState};
-use super::{ConsumerState, Done, ack_wait_us, spec_of};
+use super::{ConsumerState, Finished, ack_wait_us, spec_of};
 use crate::model::TimeUs;
 use crate::wire::internal::v1::{self as pb, SettledKind};
 use crate::wire::v1::{AckPolicy, ConsumerSharing};
 
 impl ConsumerState {
-    pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Done) -> u64 {
+    pub(super) fn settle(&mut self, settled: &pb::Settled, done: &mut Finished) -> u64 {
         let kind = settled.kind();
         if kind == SettledKind::Ended {
             // The session may not know yet that it has lost the exclusive consumer. A new generation keeps it from
             // reclaiming the consumer with the old one.
             self.generation += u64::from(self.holder != 0 && self.holder == settled.session);
-            return self.end(settled.session);
+            return self.end_session(settled.session);
         }
         if kind == SettledKind::Left {
             self.mark_lost(settled.session, &settled.ranges);
@@ -39,7 +39,7 @@ impl ConsumerState {
         count
     }
 
-    fn settle_range(&mut self, settled: &pb::Settled, kind: SettledKind, range: Range<u64>, done: &mut Done) -> u64 {
+    fn settle_range(&mut self, settled: &pb::Settled, kind: SettledKind, range: Range<u64>, done: &mut Finished) -> u64 {
         let mut count = 0;
         let (time, max_deliver) = (self.time, self.deliveries_max());
         let tracks_losses = self.tracks_losses();
@@ -95,17 +95,17 @@ impl ConsumerState {
                     let max_deliver = if level >= 3 { spec.max_deliver } else { max_deliver };
                     Some(returned(run, time.plus_us(settled.delay_us), max_deliver))
                 }
-                SettledKind::Unused if is_held => Some(unlooked(run)),
+                SettledKind::Unused if is_held => Some(unseen_run(run)),
                 // The last attempt expired before it reached the application, because the client or its node was stalled.
                 SettledKind::Unused if has_expired && !(1..spec.max_deliver).contains(&settled.attempt) => {
                     let attempt = spec.max_deliver.min(run.attempt);
-                    Some(unlooked(Run { attempt, ..run }))
+                    Some(unseen_run(Run { attempt, ..run }))
                 }
                 SettledKind::InProgress if is_held => {
                     // A retried keyed claim finds its messages by deadline. The extra microsecond separates these
                     // messages from a claim in the same entry.
-                    let apart = u64::from(spec.sharing() == ConsumerSharing::Keyed);
-                    let due = time.plus_us(ack_wait_us(spec, run.attempt) + apart);
+                    let offset_us = u64::from(spec.sharing() == ConsumerSharing::Keyed);
+                    let due = time.plus_us(ack_wait_us(spec, run.attempt) + offset_us);
                     let state = match run.state {
                         RunState::Held { session, .. } => RunState::Held { session, due },
                         state @ (RunState::Waiting { .. } | RunState::Dead) => state,
@@ -183,7 +183,7 @@ impl ConsumerState {
                 self.runs.change(middle..end, |_, run| {
                     // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
                     Some(match has_filters && limit > 0 && run.attempt >= limit {
-                        true => unlooked(run),
+                        true => unseen_run(run),
                         false => returned(run, TimeUs::new(0), 0),
                     })
                 });
@@ -205,7 +205,7 @@ impl ConsumerState {
     }
 
     /// Takes back everything that a session holds.
-    pub(super) fn end(&mut self, session: u64) -> u64 {
+    pub(super) fn end_session(&mut self, session: u64) -> u64 {
         let (max_deliver, has_filters) = (self.deliveries_max(), self.has_filters());
         let is_held = |run: &Run| matches!(run.state, RunState::Held { session: holder, .. } if holder == session);
         let seen = self.seen_below().min(self.next);
@@ -231,7 +231,7 @@ impl ConsumerState {
             // For a filtered consumer, the client's node dead-letters messages that have no attempts left.
             true if has_filters => {
                 unseen += run.count;
-                Some(unlooked(run))
+                Some(unseen_run(run))
             }
             true => {
                 count += run.count;
@@ -249,7 +249,7 @@ impl ConsumerState {
 }
 
 /// Requeues a run that the application has not seen. The delivery does not count as an attempt.
-fn unlooked(run: Run) -> Run {
+fn unseen_run(run: Run) -> Run {
     Run {
         attempt: run.attempt.saturating_sub(1),
         state: RunState::Waiting { from: TimeUs::new(0) },
@@ -261,7 +261,7 @@ fn unlooked(run: Run) -> Run {
 /// Requeues a lost delivery. It counts as an attempt, unless it was the last one allowed.
 fn requeued(run: Run, from: TimeUs, max_deliver: u32) -> Run {
     if max_deliver > 0 && run.attempt >= max_deliver {
-        return unlooked(run);
+        return unseen_run(run);
     }
     Run {
         state: RunState::Waiting { from },

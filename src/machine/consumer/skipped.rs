@@ -1,6 +1,6 @@
 //! Counts the messages that were deleted before a consumer received them.
 
-use super::{ConsumerState, Done};
+use super::{ConsumerState, Finished};
 use crate::model::Sequence;
 
 impl ConsumerState {
@@ -14,7 +14,7 @@ impl ConsumerState {
 
     /// Adds an entry's undeliverable messages to the count. Does nothing for a filtered consumer: the subjects of deleted messages are
     /// unknown.
-    pub fn count_skipped(&mut self, done: &Done) {
+    pub fn count_skipped(&mut self, done: &Finished) {
         if !self.has_filters() {
             self.skipped += done.undeliverable;
         }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Claimed;
-use super::reasons::ReasonsShown;
+use super::reasons::DeadLetterReasons;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::ConsumerSharing;
@@ -32,7 +32,7 @@ pub struct ConsumerStatus {
     /// The first dead letters, up to `DEAD_LETTERS_SHOWN` runs.
     pub dead_letters: Arc<Vec<Claimed>>,
     /// The reasons that clients gave for dead letters.
-    pub reasons: ReasonsShown,
+    pub reasons: DeadLetterReasons,
     /// Earliest time at which a tracked message can be delivered or redelivered.
     pub next_time: Option<TimeUs>,
     /// Latest ack deadline or end of a redelivery delay.
@@ -44,7 +44,7 @@ pub struct ConsumerStatus {
     /// Time at which new messages were last claimed.
     pub advanced: TimeUs,
     /// Whether new messages may be claimed.
-    pub has_room: bool,
+    pub has_capacity: bool,
 }
 
 impl ConsumerStatus {
@@ -71,7 +71,7 @@ impl ConsumerStatus {
     }
 
     /// Returns whether `claim` has already been applied.
-    pub fn has_answered(&self, claim: &pb::Claim) -> bool {
+    pub fn has_applied(&self, claim: &pb::Claim) -> bool {
         let last = self.sessions.iter().find(|(session, _)| *session == claim.session);
         last.is_some_and(|(_, number)| *number >= claim.number)
     }
@@ -91,18 +91,18 @@ impl ConsumerStatus {
     /// Returns whether a redelivery is due, or whether the deadlines came from a clock that was ahead. In the second
     /// case, the next entry corrects them.
     pub fn is_due(&self, now: TimeUs) -> bool {
-        let was_ahead = self.pending > 0 && now.plus_us(super::TIME_BACK_US) < self.time;
+        let was_ahead = self.pending > 0 && now.plus_us(super::CLOCK_REGRESSION_LIMIT_US) < self.time;
         was_ahead || self.next_time.is_some_and(|time| time <= now)
     }
 
     /// Returns whether a claim would receive any message, given that the unclaimed messages that may match are
     /// `first..until`.
     pub fn has_any(&self, first: Sequence, until: Sequence, now: TimeUs) -> bool {
-        !self.is_paused(now) && (self.is_due(now) || (self.has_room && first < until))
+        !self.is_paused(now) && (self.is_due(now) || (self.has_capacity && first < until))
     }
 
     /// Returns whether a claim would receive a newly published message.
     pub fn takes_new(&self, now: TimeUs) -> bool {
-        self.has_room && !self.is_paused(now)
+        self.has_capacity && !self.is_paused(now)
     }
 }

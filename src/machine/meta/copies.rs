@@ -5,17 +5,17 @@
 
 use std::sync::Arc;
 
-use super::place::Absent;
-use super::{MetaMachine, MetaOutcome, MetaRefusal, id_of, is_live, spec_of};
+use super::place::Unavailable;
+use super::{MetaMachine, MetaOutcome, MetaRejection, id_of, is_live, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::{Revision, StreamId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{Limits, StreamSpec, StreamState};
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Returns whether the shards of `copy` accept messages from producers.
-pub fn takes_messages(copy: Option<&pb::StreamCopy>) -> bool {
+pub fn accepts_publishes(copy: Option<&pb::StreamCopy>) -> bool {
     copy.is_none_or(|copy| copy.role() == pb::CopyRole::Writer)
 }
 
@@ -29,12 +29,12 @@ pub fn epoch_mark(copy: Option<&pb::StreamCopy>) -> u64 {
 }
 
 /// Returns the properties of `copy` that its shards depend on.
-fn of_shards(copy: Option<&pb::StreamCopy>) -> (bool, u64) {
-    (takes_messages(copy), epoch_mark(copy))
+fn shard_role(copy: Option<&pb::StreamCopy>) -> (bool, u64) {
+    (accepts_publishes(copy), epoch_mark(copy))
 }
 
 /// Returns the spec of a quarantined stream, which has no subjects and in which nothing expires.
-fn aside_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
+fn quarantine_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
     StreamSpec {
         name: name.to_owned(),
         subjects: Vec::new(),
@@ -48,11 +48,11 @@ fn aside_spec(spec: &StreamSpec, name: &str) -> StreamSpec {
 }
 
 impl MetaMachine {
-    fn as_decided(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
+    fn stream_at_revision(&self, stream_id: &str, base_revision: u64) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = self.by_id(stream_id)?;
         match stream.revision == base_revision && is_live(&stream) {
             true => Ok(stream),
-            false => Err(MetaRefusal::RevisionMismatch {
+            false => Err(MetaRejection::RevisionMismatch {
                 name: spec_of(&stream).name.clone(),
                 actual: Revision::new(stream.revision),
             }),
@@ -60,12 +60,12 @@ impl MetaMachine {
     }
 
     pub(super) fn set_copy(&mut self, sink: &mut dyn ShardSink, set: &pb::SetCopy) -> Outcome {
-        let stream = self.as_decided(&set.stream_id, set.base_revision)?;
+        let stream = self.stream_at_revision(&set.stream_id, set.base_revision)?;
         if stream.copy == set.copy {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         let revision = stream.next_revision();
-        let is_same = of_shards(stream.copy.as_ref()) == of_shards(set.copy.as_ref());
+        let is_same = shard_role(stream.copy.as_ref()) == shard_role(set.copy.as_ref());
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
@@ -80,29 +80,29 @@ impl MetaMachine {
     }
 
     pub(super) fn set_aside(&mut self, sink: &mut dyn ShardSink, time_us: u64, set: &pb::SetAside) -> Outcome {
-        let stream = self.as_decided(&set.stream_id, set.base_revision)?;
-        let bad = |why: &str| MetaRefusal::BadSpec { why: why.to_string() };
+        let stream = self.stream_at_revision(&set.stream_id, set.base_revision)?;
+        let bad = |why: &str| MetaRejection::BadSpec { why: why.to_string() };
         let aside_id = StreamId::parse(&set.aside_id).ok_or_else(|| bad("its id is not 32 hex digits"))?;
         if self.streams.contains_key(&aside_id) {
             return Err(bad("its id is already in use"));
         }
         if let Some(shard) = self.moving_shard(&stream) {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),
             });
         }
         let spec = spec_of(&stream).clone();
         if self.stream_by_name(&spec.namespace, &set.aside_name).is_some() {
-            return Err(MetaRefusal::NameTaken {
+            return Err(MetaRejection::NameTaken {
                 name: set.aside_name.clone(),
             });
         }
-        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRefusal::NotInitialised)?);
+        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRejection::NotInitialised)?);
         let shards = self.place_shards(
             sink,
             &mut cluster,
             &spec,
-            Absent {
+            Unavailable {
                 nodes: &set.unreachable_nodes,
                 replicas: &set.ended_replicas,
             },
@@ -114,7 +114,7 @@ impl MetaMachine {
             pb::StreamRecord {
                 stream_id: aside_id.to_string(),
                 revision,
-                spec: Some(aside_spec(&spec, &set.aside_name)),
+                spec: Some(quarantine_spec(&spec, &set.aside_name)),
                 copy: Some(pb::StreamCopy {
                     role: pb::CopyRole::Aside.into(),
                     ..pb::StreamCopy::default()

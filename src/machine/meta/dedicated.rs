@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{MetaMachine, MetaRefusal, spec_of};
+use super::{MetaMachine, MetaRejection, spec_of};
 use crate::machine::placement::{NodeShape, wanted_replicas};
 use crate::model::limits::DEDICATED_GROUPS_PER_NODE_MAX;
 use crate::model::{GroupId, NodeId};
@@ -53,8 +53,8 @@ impl DedicatedLoad {
     }
 }
 
-pub(super) fn limit_reached() -> MetaRefusal {
-    MetaRefusal::TooManyGroups {
+pub(super) fn limit_reached() -> MetaRejection {
+    MetaRejection::TooManyGroups {
         max: DEDICATED_GROUPS_PER_NODE_MAX,
     }
 }
@@ -70,7 +70,7 @@ impl MetaMachine {
         &self,
         stream: &pb::StreamRecord,
         new: &StreamSpec,
-    ) -> Result<(), MetaRefusal> {
+    ) -> Result<(), MetaRejection> {
         let old = spec_of(stream);
         if old.replicas == new.replicas && old.placement == new.placement {
             return Ok(());

@@ -6,17 +6,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{MetaMachine, MetaOutcome, MetaRefusal};
+use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::placement::voters_of;
 use crate::machine::port::ShardSink;
 use crate::model::limits::REPLICAS_MAX;
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, ChangeReason, NodeState, ReplicaRole};
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
-fn bad(why: impl Into<String>) -> MetaRefusal {
-    MetaRefusal::BadChange { why: why.into() }
+fn bad_change(why: impl Into<String>) -> MetaRejection {
+    MetaRejection::BadChange { why: why.into() }
 }
 
 fn set(ids: &[u64]) -> BTreeSet<u64> {
@@ -27,16 +27,16 @@ fn voters(group: &pb::GroupRecord) -> BTreeSet<u64> {
     voters_of(group).map(|replica| replica.replica_id).collect()
 }
 
-fn text(ids: &BTreeSet<u64>) -> String {
+fn format_replicas(ids: &BTreeSet<u64>) -> String {
     let ids: Vec<String> = ids.iter().map(|id| format!("r{id}")).collect();
     ids.join(" ")
 }
 
 impl MetaMachine {
-    pub(super) fn known_group(&self, group_id: u64) -> Result<pb::GroupRecord, MetaRefusal> {
+    pub(super) fn known_group(&self, group_id: u64) -> Result<pb::GroupRecord, MetaRejection> {
         match self.groups.get(&GroupId::new(group_id)) {
             Some(group) => Ok(pb::GroupRecord::clone(group)),
-            None => Err(MetaRefusal::GroupNotFound { group_id }),
+            None => Err(MetaRejection::GroupNotFound { group_id }),
         }
     }
 
@@ -52,13 +52,13 @@ impl MetaMachine {
         let membership = formed
             .membership
             .as_ref()
-            .ok_or_else(|| bad("the report contains no membership"))?;
+            .ok_or_else(|| bad_change("the report contains no membership"))?;
         if group.formed {
             return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
         }
         let (found, expected) = (set(&membership.voters), voters(&group));
         if found != expected || expected.is_empty() {
-            return Err(bad(format!(
+            return Err(bad_change(format!(
                 "the group's voters are {}, but should be {}",
                 text(&found),
                 text(&expected)
@@ -77,7 +77,7 @@ impl MetaMachine {
     ) -> Outcome {
         let mut group = self.known_group(plan.group_id)?;
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         let id = plan.group_id;
@@ -85,7 +85,7 @@ impl MetaMachine {
             return Err(stale(&group));
         }
         if let Some(change) = &group.change {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!(
                     "group {id} has a membership change in progress (epoch {})",
                     change.epoch
@@ -93,12 +93,12 @@ impl MetaMachine {
             });
         }
         if !group.formed {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!("group {id} is not formed yet"),
             });
         }
         if let Some(shard) = self.move_of(GroupId::new(id)) {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved from or to group {id}"),
             });
         }
@@ -106,18 +106,18 @@ impl MetaMachine {
         let add: BTreeSet<u64> = set(&plan.add_nodes);
         let now = voters(&group);
         if let Some(unknown) = remove.difference(&now).next() {
-            return Err(bad(format!("r{unknown} is not a voter of group {id}")));
+            return Err(bad_change(format!("r{unknown} is not a voter of group {id}")));
         }
         let after = now.len() - remove.len() + add.len();
         if (add.is_empty() && remove.is_empty()) || after == 0 || after > REPLICAS_MAX as usize {
-            return Err(bad(format!(
+            return Err(bad_change(format!(
                 "group {id} would have {after} voters ({} added, {} removed)",
                 add.len(),
                 remove.len()
             )));
         }
         for node in &add {
-            self.may_hold(&group, *node, &remove, plan.reason())?;
+            self.check_replica_target(&group, *node, &remove, plan.reason())?;
         }
         let mut added = Vec::new();
         for node_id in add {
@@ -148,18 +148,18 @@ impl MetaMachine {
     }
 
     /// Checks that a node can take a new replica of the group.
-    fn may_hold(
+    fn check_replica_target(
         &self,
         group: &pb::GroupRecord,
         node_id: u64,
         remove: &BTreeSet<u64>,
         reason: ChangeReason,
-    ) -> Result<(), MetaRefusal> {
+    ) -> Result<(), MetaRejection> {
         let id = group.group_id;
         match self.nodes.get(&NodeId::new(node_id)) {
-            None => return Err(MetaRefusal::NodeNotFound { node_id }),
+            None => return Err(MetaRejection::NodeNotFound { node_id }),
             Some(node) if node.state() != NodeState::Active => {
-                return Err(bad(format!("node {} is not active", node.name)));
+                return Err(bad_change(format!("node {} is not active", node.name)));
             }
             Some(_) => {}
         }
@@ -169,7 +169,7 @@ impl MetaMachine {
             // data.
             let succeeds = reason == ChangeReason::Heal && remove.contains(&replica.replica_id);
             if !succeeds {
-                return Err(bad(format!(
+                return Err(bad_change(format!(
                     "node #{node_id} already holds r{} of group {id}",
                     replica.replica_id
                 )));
@@ -177,7 +177,7 @@ impl MetaMachine {
         }
         // The new replica would use the same storage keys as the old replica's data.
         if let Some(replica) = group.removed.iter().find(|replica| replica.node_id == node_id) {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!(
                     "node #{node_id} has not yet quarantined its former replica r{} of group {id}",
                     replica.replica_id
@@ -197,7 +197,7 @@ impl MetaMachine {
             .replicas
             .iter_mut()
             .find(|replica| replica.replica_id == report.replica_id && change.add.contains(&replica.replica_id))
-            .ok_or_else(|| bad(format!("r{} is not part of the change", report.replica_id)))?;
+            .ok_or_else(|| bad_change(format!("r{} is not part of the change", report.replica_id)))?;
         if replica.caught_up {
             return Ok(MetaOutcome::GroupChanged(Arc::new(group)));
         }
@@ -225,17 +225,17 @@ impl MetaMachine {
         let membership = report
             .membership
             .as_ref()
-            .ok_or_else(|| bad("the report contains no membership"))?;
+            .ok_or_else(|| bad_change("the report contains no membership"))?;
         if !change.ready {
-            return Err(bad("not every new replica has caught up"));
+            return Err(bad_change("not every new replica has caught up"));
         }
-        fresh(&group, membership)?;
+        check_newer(&group, membership)?;
         let mut expected = voters(&group);
         expected.extend(&change.add);
         expected.retain(|id| !change.remove.contains(id));
         let found = set(&membership.voters);
         if found != expected {
-            return Err(bad(format!(
+            return Err(bad_change(format!(
                 "the group's voters are {}, but should be {}",
                 text(&found),
                 text(&expected)
@@ -248,7 +248,7 @@ impl MetaMachine {
             }
         }
         group.membership_index = membership.index;
-        self.bury(&mut group, &change.remove, time_us);
+        self.retire_replicas(&mut group, &change.remove, time_us);
         group.epoch += 1;
         Ok(self.changed_group(sink, group))
     }
@@ -261,41 +261,41 @@ impl MetaMachine {
         };
         if change.ready {
             let Some(membership) = &abort.membership else {
-                return Err(MetaRefusal::InFlight {
+                return Err(MetaRejection::InFlight {
                     what: format!(
                         "group {} may have committed its joint change: only its leader can abort the change",
                         group.group_id
                     ),
                 });
             };
-            fresh(&group, membership)?;
+            check_newer(&group, membership)?;
             // The reported membership must be newer than any joint change that an earlier leader may have left in the
             // log. Once the learners are removed, not even a delayed leader can promote them.
             let unchanged = set(&membership.voters) == voters(&group);
             let learners_gone = !membership.learners.iter().any(|id| change.add.contains(id));
             if !unchanged || !learners_gone {
-                return Err(bad("the reported membership does not rule out the change"));
+                return Err(bad_change("the reported membership does not rule out the change"));
             }
             group.membership_index = membership.index;
         } else if group
             .replicas
             .iter()
-            .any(|it| change.add.contains(&it.replica_id) && self.may_vote(it))
+            .any(|it| change.add.contains(&it.replica_id) && self.may_be_voter(it))
         {
             let what = format!(
                 "group {} may have completed its membership change before the rescue: start or remove the new \
                  replica's node",
                 group.group_id
             );
-            return Err(MetaRefusal::InFlight { what });
+            return Err(MetaRejection::InFlight { what });
         }
-        self.bury(&mut group, &change.add, time_us);
+        self.retire_replicas(&mut group, &change.add, time_us);
         group.epoch += 1;
         Ok(self.changed_group(sink, group))
     }
 
     /// Removes replicas from the group and tracks them until their nodes confirm the removal.
-    fn bury(&self, group: &mut pb::GroupRecord, ids: &[u64], time_us: u64) {
+    fn retire_replicas(&self, group: &mut pb::GroupRecord, ids: &[u64], time_us: u64) {
         let (gone, kept) = std::mem::take(&mut group.replicas)
             .into_iter()
             .partition(|replica: &pb::ReplicaRecord| ids.contains(&replica.replica_id));
@@ -317,7 +317,7 @@ impl MetaMachine {
             .iter()
             .any(|replica| replica.replica_id == gone.replica_id)
         {
-            return Err(bad(format!("r{} is not removed", gone.replica_id)));
+            return Err(bad_change(format!("r{} is not removed", gone.replica_id)));
         }
         let before = group.removed.len();
         group.removed.retain(|replica| replica.replica_id != gone.replica_id);
@@ -328,17 +328,17 @@ impl MetaMachine {
     }
 }
 
-fn stale(group: &pb::GroupRecord) -> MetaRefusal {
-    MetaRefusal::StaleEpoch {
+fn stale(group: &pb::GroupRecord) -> MetaRejection {
+    MetaRejection::StaleEpoch {
         what: format!("group {}", group.group_id),
         actual: group.epoch,
     }
 }
 
 /// Checks that a reported membership is newer than the recorded one.
-fn fresh(group: &pb::GroupRecord, membership: &pb::GroupMembership) -> Result<(), MetaRefusal> {
+fn check_newer(group: &pb::GroupRecord, membership: &pb::GroupMembership) -> Result<(), MetaRejection> {
     if membership.index <= group.membership_index {
-        return Err(bad(format!(
+        return Err(bad_change(format!(
             "the membership at log index {} is not newer than the recorded one ({})",
             membership.index, group.membership_index
         )));

@@ -37,8 +37,8 @@ pub fn shards_behind(stream: &pb::StreamRecord) -> impl Iterator<Item = &pb::Sha
 
 impl MetaMachine {
     /// Returns the value of `loosened_revision` after an update of the stream.
-    pub(super) fn loosen(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
-        match self.is_checked() && (is_looser(old, new) || stream.rescued_revision != 0) {
+    pub(super) fn next_loosened_revision(&self, stream: &pb::StreamRecord, old: &StreamSpec, new: &StreamSpec) -> u64 {
+        match self.checks_revisions() && (is_looser(old, new) || stream.rescued_revision != 0) {
             true => stream.next_revision(),
             false => stream.loosened_revision,
         }
@@ -51,7 +51,7 @@ mod tests {
     use crate::wire::v1::Limits;
 
     #[test]
-    fn what_keeps_more_is_looser() {
+    fn retaining_more_messages_counts_as_looser() {
         let spec = |max_messages, discard: DiscardPolicy| StreamSpec {
             limits: Some(Limits {
                 max_messages,

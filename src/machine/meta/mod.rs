@@ -31,9 +31,9 @@ use crate::model::{Filter, GroupId, NodeId, Revision, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, meta_command::Op};
 use crate::wire::v1::{StreamSpec, StreamState};
 
-pub use copies::{epoch_mark, takes_messages};
+pub use copies::{epoch_mark, accepts_publishes};
 pub use loosened::shards_behind;
-pub use outcome::{LOST, MetaOutcome, MetaRefusal};
+pub use outcome::{LOST, MetaOutcome, MetaRejection};
 pub use remotes::{addresses_to_keep, normalise_remote};
 use requests::Requests;
 pub use requests::{remembered, remembered_outcome};
@@ -62,12 +62,12 @@ pub struct MetaMachine {
 }
 
 /// Parses the filters of a spec; this cannot fail for a normalised spec.
-fn filters_of(spec: &StreamSpec) -> Result<Vec<Filter>, MetaRefusal> {
+fn filters_of(spec: &StreamSpec) -> Result<Vec<Filter>, MetaRejection> {
     spec.subjects
         .iter()
         .map(|text| Filter::parse(text))
         .collect::<Result<_, _>>()
-        .map_err(|error| MetaRefusal::BadSpec { why: error.to_string() })
+        .map_err(|error| MetaRejection::BadSpec { why: error.to_string() })
 }
 
 fn spec_of(stream: &pb::StreamRecord) -> &StreamSpec {
@@ -255,13 +255,13 @@ impl MetaMachine {
             Op::SetAside(set) => self.set_aside(sink, time_us, set),
             Op::Rescued(rescued) => self.rescued(sink, time_us, rescued),
         };
-        outcome.unwrap_or_else(MetaOutcome::Refused)
+        outcome.unwrap_or_else(MetaOutcome::Rejected)
     }
 
-    fn init_cluster(&mut self, sink: &mut dyn ShardSink, init: &pb::InitCluster) -> Result<MetaOutcome, MetaRefusal> {
+    fn init_cluster(&mut self, sink: &mut dyn ShardSink, init: &pb::InitCluster) -> Result<MetaOutcome, MetaRejection> {
         if let Some(cluster) = &self.cluster {
             if cluster.cluster_id != init.cluster_id {
-                return Err(MetaRefusal::OtherCluster {
+                return Err(MetaRejection::OtherCluster {
                     cluster_id: cluster.cluster_id.clone(),
                 });
             }

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::place::new_replicas;
-use super::{MetaMachine, MetaOutcome, MetaRefusal};
+use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::{GroupId, NodeId, ShardId, StreamId};
 use crate::wire::internal::v1::{self as pb, MoveStep};
 use crate::wire::v1::StreamState;
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
-fn bad(why: impl Into<String>) -> MetaRefusal {
-    MetaRefusal::BadChange { why: why.into() }
+fn bad_change(why: impl Into<String>) -> MetaRejection {
+    MetaRejection::BadChange { why: why.into() }
 }
 
-fn only_on(shard: u64, moving: &pb::ShardMove) -> MetaRefusal {
-    bad(format!(
+fn already_sealed(shard: u64, moving: &pb::ShardMove) -> MetaRejection {
+    bad_change(format!(
         "shard {shard} is sealed: its move to group {} can no longer be aborted",
         moving.to_group
     ))
@@ -62,8 +62,8 @@ impl MetaMachine {
         }
     }
 
-    fn shard_of(&self, stream_id: &str, shard_id: u64) -> Result<(pb::StreamRecord, usize), MetaRefusal> {
-        let not_found = || MetaRefusal::NotFound {
+    fn shard_of(&self, stream_id: &str, shard_id: u64) -> Result<(pb::StreamRecord, usize), MetaRejection> {
+        let not_found = || MetaRejection::NotFound {
             name: format!("{stream_id} (shard {shard_id})"),
         };
         let id = StreamId::parse(stream_id).ok_or_else(not_found)?;
@@ -78,13 +78,13 @@ impl MetaMachine {
         stream_id: &str,
         shard_id: u64,
         move_id: u64,
-    ) -> Result<(pb::StreamRecord, usize, pb::ShardMove), MetaRefusal> {
+    ) -> Result<(pb::StreamRecord, usize, pb::ShardMove), MetaRejection> {
         let (stream, at) = self.shard_of(stream_id, shard_id)?;
         let found = stream.shards[at].moving;
         let actual = found.as_ref().map_or(0, |moving| moving.move_id);
         let moving = found
             .filter(|_| actual == move_id)
-            .ok_or_else(|| MetaRefusal::StaleEpoch {
+            .ok_or_else(|| MetaRejection::StaleEpoch {
                 what: format!("the move of shard {shard_id}"),
                 actual,
             })?;
@@ -110,20 +110,20 @@ impl MetaMachine {
     ) -> Outcome {
         let (stream, at) = self.shard_of(&plan.stream_id, plan.shard_id)?;
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         if stream.state() != StreamState::Active {
-            return Err(bad(format!("stream {} is not active", stream.stream_id)));
+            return Err(bad_change(format!("stream {} is not active", stream.stream_id)));
         }
         if stream.shards[at].moving.is_some() {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!("shard {} is already being moved", plan.shard_id),
             });
         }
         let from = self.known_group(stream.shards[at].group_id)?;
-        self.may_move(&from)?;
-        self.receives_none(&from)?;
+        self.check_stable(&from)?;
+        self.check_not_target(&from)?;
         let to = cluster.next_group_id;
         cluster.next_group_id += 1;
         let spec = super::spec_of(&stream);
@@ -153,9 +153,9 @@ impl MetaMachine {
     }
 
     /// Checks that a group's membership is stable. It must not change while a shard moves.
-    fn may_move(&self, group: &pb::GroupRecord) -> Result<(), MetaRefusal> {
+    fn check_stable(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
         if group.change.is_some() || !group.formed {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!(
                     "group {} is not formed, or has a membership change in progress",
                     group.group_id
@@ -169,12 +169,12 @@ impl MetaMachine {
     ///
     /// A group is never a source and a target at the same time. A source group may be unable to send a snapshot while a
     /// shard is leaving, but the target group must remain able to.
-    fn receives_none(&self, group: &pb::GroupRecord) -> Result<(), MetaRefusal> {
-        let on_their_way = self.moves.get(&GroupId::new(group.group_id)).into_iter();
-        let mut moves = on_their_way.flat_map(BTreeMap::values);
+    fn check_not_target(&self, group: &pb::GroupRecord) -> Result<(), MetaRejection> {
+        let in_progress = self.moves.get(&GroupId::new(group.group_id)).into_iter();
+        let mut moves = in_progress.flat_map(BTreeMap::values);
         match moves.find(|moving| moving.to_group == group.group_id) {
             None => Ok(()),
-            Some(moving) => Err(MetaRefusal::InFlight {
+            Some(moving) => Err(MetaRejection::InFlight {
                 what: format!(
                     "a shard is being moved from group {} to group {}",
                     moving.from_group, moving.to_group
@@ -185,17 +185,17 @@ impl MetaMachine {
 
     pub(super) fn shard_sealed(&mut self, sink: &mut dyn ShardSink, sealed: &pb::ShardSealed) -> Outcome {
         let (stream, at, mut moving) = self.moving(&sealed.stream_id, sealed.shard_id, sealed.move_id)?;
-        let seal = sealed.seal.as_ref().ok_or_else(|| bad("the report contains no seal"))?;
+        let seal = sealed.seal.as_ref().ok_or_else(|| bad_change("the report contains no seal"))?;
         match moving.step() {
             MoveStep::Planned => {}
             MoveStep::GivenUp => {
-                return Err(bad(format!("the move of shard {} was aborted", sealed.shard_id)));
+                return Err(bad_change(format!("the move of shard {} was aborted", sealed.shard_id)));
             }
             MoveStep::Sealed | MoveStep::Adopted if moving.seal.as_ref() == Some(seal) => {
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
-                return Err(bad(format!("shard {} already has a different seal", sealed.shard_id)));
+                return Err(bad_change(format!("shard {} already has a different seal", sealed.shard_id)));
             }
         }
         moving.step = MoveStep::Sealed as i32;
@@ -216,7 +216,7 @@ impl MetaMachine {
                 return Ok(MetaOutcome::ShardMoving(Arc::new(stream)));
             }
             MoveStep::Planned | MoveStep::GivenUp | MoveStep::Unspecified => {
-                return Err(bad(format!(
+                return Err(bad_change(format!(
                     "shard {} is not sealed: seal before adopt",
                     adopted.shard_id
                 )));
@@ -240,7 +240,7 @@ impl MetaMachine {
     pub(super) fn shard_move_done(&mut self, sink: &mut dyn ShardSink, done: &pb::ShardMoveDone) -> Outcome {
         let (stream, at, moving) = self.moving(&done.stream_id, done.shard_id, done.move_id)?;
         if moving.step() != MoveStep::Adopted {
-            return Err(bad(format!("shard {} is not adopted yet", done.shard_id)));
+            return Err(bad_change(format!("shard {} is not adopted yet", done.shard_id)));
         }
         let stream = self.put_move(sink, stream, at, None);
         let from = GroupId::new(moving.from_group);
@@ -254,13 +254,13 @@ impl MetaMachine {
     }
 
     /// Records the decision to abort a move. From now on, no seal for this move is accepted.
-    pub(super) fn give_up_shard_move(&mut self, sink: &mut dyn ShardSink, up: &pb::GiveUpShardMove) -> Outcome {
-        let (stream, at, mut moving) = self.moving(&up.stream_id, up.shard_id, up.move_id)?;
+    pub(super) fn give_up_shard_move(&mut self, sink: &mut dyn ShardSink, abort: &pb::GiveUpShardMove) -> Outcome {
+        let (stream, at, mut moving) = self.moving(&abort.stream_id, abort.shard_id, abort.move_id)?;
         match moving.step() {
             MoveStep::Planned => {}
             MoveStep::GivenUp => return Ok(MetaOutcome::ShardMoving(Arc::new(stream))),
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
-                return Err(only_on(up.shard_id, &moving));
+                return Err(already_sealed(abort.shard_id, &moving));
             }
         }
         moving.step = MoveStep::GivenUp as i32;
@@ -275,7 +275,7 @@ impl MetaMachine {
         match moving.step() {
             MoveStep::Planned | MoveStep::GivenUp => {}
             MoveStep::Sealed | MoveStep::Adopted | MoveStep::Unspecified => {
-                return Err(only_on(abort.shard_id, &moving));
+                return Err(already_sealed(abort.shard_id, &moving));
             }
         }
         let stream = self.put_move(sink, stream, at, None);
@@ -295,14 +295,14 @@ impl MetaMachine {
         &mut self,
         sink: &mut dyn ShardSink,
         mut stream: Arc<pb::StreamRecord>,
-    ) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
+    ) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let is_lost = |group| {
             let group = self.groups.get(&GroupId::new(group));
             group.is_none_or(|group| self.is_lost(group))
         };
         let may_end = |moving: &pb::ShardMove| is_lost(moving.from_group) && is_lost(moving.to_group);
-        if let Some((shard, _)) = moves(&stream).find(|(_, moving)| !self.is_checked() || !may_end(moving)) {
-            return Err(MetaRefusal::InFlight {
+        if let Some((shard, _)) = moves(&stream).find(|(_, moving)| !self.checks_revisions() || !may_end(moving)) {
+            return Err(MetaRejection::InFlight {
                 what: format!("shard {shard} is being moved to another group"),
             });
         }
@@ -327,7 +327,7 @@ impl MetaMachine {
         }
     }
 
-    fn raise_log_floor(&mut self, sink: &mut dyn ShardSink, group: u64, index: u64) -> Result<(), MetaRefusal> {
+    fn raise_log_floor(&mut self, sink: &mut dyn ShardSink, group: u64, index: u64) -> Result<(), MetaRejection> {
         let mut group = self.known_group(group)?;
         group.log_floor = group.log_floor.max(index);
         self.put_group(sink, group);

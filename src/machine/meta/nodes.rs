@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::reuse::CHECKED_FROM;
-use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRefusal};
+use super::{FIRST_META_REPLICA, MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{META_VOTERS_MAX, NODES_MAX, NODES_REMEMBERED_MAX, PLACEMENT_TAGS_MAX};
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1::{self as pb, NodeState};
 use crate::wire::spec;
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// Bounds of `replace_after`. The minimum leaves time for a restart. A node that will be offline for longer than the
 /// maximum of 30 days can be put into maintenance.
@@ -77,7 +77,7 @@ impl MetaMachine {
     }
 
     pub(super) fn join_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, join: &pb::JoinNode) -> Outcome {
-        self.may_join(join)?;
+        self.check_join(join)?;
         let id = NodeId::new(join.node_id);
         let known = self.nodes.get(&id);
         let or = |given: &String, known: Option<&String>| match given.is_empty() {
@@ -133,19 +133,19 @@ impl MetaMachine {
 
     /// Assigns a catalog replica to every node that has none.
     pub(super) fn give_meta_replicas(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord) {
-        let lacking: Vec<pb::NodeRecord> = self
+        let missing: Vec<pb::NodeRecord> = self
             .present_nodes()
             .filter(|node| node.meta_replica_id == 0)
             .map(|node| pb::NodeRecord::clone(node))
             .collect();
-        for mut node in lacking {
+        for mut node in missing {
             give_meta_replica(cluster, &mut node);
             self.put_node(sink, node);
         }
     }
 
-    fn may_join(&self, join: &pb::JoinNode) -> Result<(), MetaRefusal> {
-        let bad = |why: String| MetaRefusal::BadNode { why };
+    fn check_join(&self, join: &pb::JoinNode) -> Result<(), MetaRejection> {
+        let bad = |why: String| MetaRejection::BadNode { why };
         if join.node_id == 0 {
             return Err(bad("its id is 0".into()));
         }
@@ -166,7 +166,7 @@ impl MetaMachine {
         let now = self.cluster_version();
         // A node that reports no version predates cluster versions.
         if version(join.cluster_version_max) < now {
-            return Err(MetaRefusal::NodeTooOld {
+            return Err(MetaRejection::NodeTooOld {
                 name: join.name.clone(),
                 knows: version(join.cluster_version_max),
                 now,
@@ -175,21 +175,21 @@ impl MetaMachine {
         let known = self.nodes.get(&NodeId::new(join.node_id));
         if let Some(known) = known {
             if known.state() == NodeState::Removed {
-                return Err(MetaRefusal::NodeRemoved {
+                return Err(MetaRejection::NodeRemoved {
                     name: known.name.clone(),
                     node_id: join.node_id,
                 });
             }
             let both_known = !known.store_id.is_empty() && !join.store_id.is_empty();
             if both_known && known.store_id != join.store_id {
-                return Err(MetaRefusal::OtherStore {
+                return Err(MetaRejection::OtherStore {
                     node_id: join.node_id,
                     known: known.store_id.clone(),
                     found: join.store_id.clone(),
                 });
             }
             if known.incarnation > join.incarnation {
-                return Err(MetaRefusal::StaleIncarnation {
+                return Err(MetaRejection::StaleIncarnation {
                     node_id: join.node_id,
                     known: known.incarnation,
                 });
@@ -197,19 +197,19 @@ impl MetaMachine {
         }
         let mut others = self.nodes.values().filter(|node| node.node_id != join.node_id);
         if let Some(same) = others.find(|node| !join.store_id.is_empty() && node.store_id == join.store_id) {
-            return Err(MetaRefusal::StoreTaken {
+            return Err(MetaRejection::StoreTaken {
                 store_id: join.store_id.clone(),
                 node_id: same.node_id,
             });
         }
         let mut others = self.present_nodes().filter(|node| node.node_id != join.node_id);
         if let Some(other) = others.find(|node| node.name == join.name) {
-            return Err(MetaRefusal::NodeNameTaken {
+            return Err(MetaRejection::NodeNameTaken {
                 name: join.name.clone(),
                 node_id: other.node_id,
             });
         }
-        let too_many = |what, max: usize| MetaRefusal::TooMany { what, max: max as u64 };
+        let too_many = |what, max: usize| MetaRejection::TooMany { what, max: max as u64 };
         if known.is_none() && self.present_nodes().count() >= NODES_MAX {
             return Err(too_many("nodes", NODES_MAX));
         }
@@ -219,10 +219,10 @@ impl MetaMachine {
         Ok(())
     }
 
-    pub(super) fn present_node(&self, node_id: u64) -> Result<pb::NodeRecord, MetaRefusal> {
+    pub(super) fn present_node(&self, node_id: u64) -> Result<pb::NodeRecord, MetaRejection> {
         match self.nodes.get(&NodeId::new(node_id)) {
-            None => Err(MetaRefusal::NodeNotFound { node_id }),
-            Some(node) if node.state() == NodeState::Removed => Err(MetaRefusal::NodeRemoved {
+            None => Err(MetaRejection::NodeNotFound { node_id }),
+            Some(node) if node.state() == NodeState::Removed => Err(MetaRejection::NodeRemoved {
                 name: node.name.clone(),
                 node_id,
             }),
@@ -249,13 +249,13 @@ impl MetaMachine {
     ) -> Outcome {
         let mut node = self.present_node(node_id)?;
         if self.cluster.is_none() {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         }
         if node.state() == state && node.leaders_only == leaders_only {
             return Ok(MetaOutcome::NodeChanged(Arc::new(node)));
         }
         if leaders_only {
-            self.may_rest(&node)?;
+            self.check_maintenance(&node)?;
         }
         node.state = state as i32;
         node.leaders_only = leaders_only;
@@ -267,20 +267,20 @@ impl MetaMachine {
 
     pub(super) fn remove_node(&mut self, sink: &mut dyn ShardSink, time_us: u64, remove: &pb::RemoveNode) -> Outcome {
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         let mut node = match self.present_node(remove.node_id) {
             Ok(node) => node,
             // The removal is a retry, and the node is already removed.
-            Err(MetaRefusal::NodeRemoved { .. }) => {
+            Err(MetaRejection::NodeRemoved { .. }) => {
                 let node = self.nodes[&NodeId::new(remove.node_id)].clone();
                 return Ok(MetaOutcome::NodeChanged(node));
             }
             Err(other) => return Err(other),
         };
-        self.may_lose_meta_replica(&cluster, &node, &remove.unreachable_nodes, remove.meta_voters.as_ref())?;
-        self.may_lose_replicas(&node, remove)?;
+        self.check_meta_replica_removal(&cluster, &node, &remove.unreachable_nodes, remove.meta_voters.as_ref())?;
+        self.check_replica_removal(&node, remove)?;
         if let Some(meta) = &mut cluster.meta {
             meta.voters.retain(|id| *id != node.meta_replica_id);
             meta.learners.retain(|id| *id != node.meta_replica_id);
@@ -311,10 +311,10 @@ impl MetaMachine {
     pub(super) fn set_cluster_version(&mut self, sink: &mut dyn ShardSink, set: &pb::SetClusterVersion) -> Outcome {
         let now = self.cluster_version();
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         if set.version < now {
-            return Err(MetaRefusal::VersionDown {
+            return Err(MetaRejection::VersionDown {
                 asked: set.version,
                 now,
             });
@@ -325,7 +325,7 @@ impl MetaMachine {
             .map(|node| node.name.as_str())
             .collect();
         if !old.is_empty() {
-            return Err(MetaRefusal::VersionNotKnown {
+            return Err(MetaRejection::VersionNotKnown {
                 asked: set.version,
                 nodes: old.join(", "),
             });
@@ -343,9 +343,9 @@ impl MetaMachine {
 
     pub(super) fn update_settings(&mut self, sink: &mut dyn ShardSink, update: &pb::UpdateSettings) -> Outcome {
         let Some(known) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
-        let bad = |why: String| Err(MetaRefusal::BadSettings { why });
+        let bad = |why: String| Err(MetaRejection::BadSettings { why });
         let mut cluster = pb::ClusterRecord::clone(known);
         let settings = cluster.settings.get_or_insert_default();
         if let Some(voters) = update.meta_voters_max {
@@ -379,17 +379,17 @@ impl MetaMachine {
 
     pub(super) fn set_meta_voters(&mut self, sink: &mut dyn ShardSink, set: &pb::SetMetaVoters) -> Outcome {
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         let meta = cluster.meta.get_or_insert_default();
         if meta.epoch != set.base_epoch {
-            return Err(MetaRefusal::StaleEpoch {
+            return Err(MetaRejection::StaleEpoch {
                 what: "the catalog's membership".into(),
                 actual: meta.epoch,
             });
         }
-        let bad = |why: String| Err(MetaRefusal::BadChange { why });
+        let bad = |why: String| Err(MetaRejection::BadChange { why });
         let mut voters = set.voters.clone();
         voters.sort_unstable();
         voters.dedup();
@@ -421,18 +421,18 @@ impl MetaMachine {
         replace: &pb::ReplaceMetaReplica,
     ) -> Outcome {
         let Some(cluster) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(cluster);
         let mut node = self.present_node(replace.node_id)?;
         if node.meta_replica_id != replace.replica_id {
-            return Err(MetaRefusal::StaleEpoch {
+            return Err(MetaRejection::StaleEpoch {
                 what: format!("the catalog replica of node {}", node.name),
                 actual: node.meta_replica_id,
             });
         }
         // The replica already counts as lost, so the remaining voters must form a quorum.
-        self.may_lose_meta_replica(
+        self.check_meta_replica_removal(
             &cluster,
             &node,
             &replace.unreachable_nodes,

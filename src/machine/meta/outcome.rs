@@ -51,14 +51,14 @@ pub enum MetaOutcome {
         to: GroupId,
     },
     /// The command was rejected and nothing was changed.
-    Refused(MetaRefusal),
+    Rejected(MetaRejection),
 }
 
 /// The reason why a catalog command was rejected.
 ///
 /// The `&'static str` fields travel between nodes, which look them up in a fixed list. Their values must not change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MetaRefusal {
+pub enum MetaRejection {
     /// There is no cluster yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
@@ -191,7 +191,7 @@ pub enum MetaRefusal {
     RequestsFull,
 }
 
-impl MetaRefusal {
+impl MetaRejection {
     /// Returns whether a retry can succeed.
     pub fn retry(&self) -> RetryClass {
         self.reason().retry
@@ -200,39 +200,39 @@ impl MetaRefusal {
     /// Returns the machine-readable reason code.
     pub fn reason(&self) -> Reason {
         match self {
-            MetaRefusal::NotInitialised => reason::NOT_INITIALISED,
-            MetaRefusal::OtherCluster { .. } => reason::OTHER_CLUSTER,
-            MetaRefusal::NodeNameTaken { .. } => reason::NODE_NAME_TAKEN,
-            MetaRefusal::StaleIncarnation { .. } => reason::STALE_INCARNATION,
-            MetaRefusal::OtherStore { .. } => reason::OTHER_STORE,
-            MetaRefusal::StoreTaken { .. } => reason::STORE_TAKEN,
-            MetaRefusal::NodeRemoved { .. } => reason::NODE_REMOVED,
-            MetaRefusal::NodeTooOld { .. } => reason::NODE_TOO_OLD,
-            MetaRefusal::NodeNotFound { .. } => reason::NODE_NOT_FOUND,
-            MetaRefusal::BadNode { .. } => reason::BAD_NODE,
-            MetaRefusal::NodeHoldsReplicas { .. } => reason::NODE_HOLDS_REPLICAS,
-            MetaRefusal::WouldBreakQuorum { .. } => reason::WOULD_BREAK_QUORUM,
-            MetaRefusal::VersionDown { .. } => reason::VERSION_DOWN,
-            MetaRefusal::VersionNotKnown { .. } => reason::VERSION_NOT_KNOWN,
-            MetaRefusal::BadSettings { .. } => reason::BAD_SETTINGS,
-            MetaRefusal::GroupNotFound { .. } => reason::GROUP_NOT_FOUND,
-            MetaRefusal::StaleEpoch { .. } => reason::STALE_EPOCH,
-            MetaRefusal::InFlight { .. } => reason::IN_FLIGHT,
-            MetaRefusal::BadChange { .. } => reason::BAD_CHANGE,
-            MetaRefusal::TooMany { .. } | MetaRefusal::TooManyGroups { .. } => reason::LIMIT_REACHED,
-            MetaRefusal::Differs { .. } => reason::STREAM_DIFFERS,
-            MetaRefusal::SubjectsOverlap { .. } => reason::SUBJECTS_OVERLAP,
-            MetaRefusal::NotEnoughNodes { .. } => reason::NOT_ENOUGH_NODES,
-            MetaRefusal::NotFound { .. } => reason::STREAM_NOT_FOUND,
-            MetaRefusal::RevisionMismatch { .. } => reason::REVISION_MISMATCH,
-            MetaRefusal::Fixed { .. } => reason::FIELD_FIXED,
-            MetaRefusal::NameTaken { .. } => reason::NAME_TAKEN,
-            MetaRefusal::GraceEnded { .. } => reason::GRACE_ENDED,
-            MetaRefusal::GraceNotEnded { .. } => reason::GRACE_NOT_ENDED,
-            MetaRefusal::WrongState { .. } => reason::WRONG_STATE,
-            MetaRefusal::BadSpec { .. } => reason::BAD_SPEC,
-            MetaRefusal::RequestIdReused { .. } => reason::REQUEST_ID_REUSED,
-            MetaRefusal::RequestsFull => reason::REQUESTS_FULL,
+            MetaRejection::NotInitialised => reason::NOT_INITIALISED,
+            MetaRejection::OtherCluster { .. } => reason::OTHER_CLUSTER,
+            MetaRejection::NodeNameTaken { .. } => reason::NODE_NAME_TAKEN,
+            MetaRejection::StaleIncarnation { .. } => reason::STALE_INCARNATION,
+            MetaRejection::OtherStore { .. } => reason::OTHER_STORE,
+            MetaRejection::StoreTaken { .. } => reason::STORE_TAKEN,
+            MetaRejection::NodeRemoved { .. } => reason::NODE_REMOVED,
+            MetaRejection::NodeTooOld { .. } => reason::NODE_TOO_OLD,
+            MetaRejection::NodeNotFound { .. } => reason::NODE_NOT_FOUND,
+            MetaRejection::BadNode { .. } => reason::BAD_NODE,
+            MetaRejection::NodeHoldsReplicas { .. } => reason::NODE_HOLDS_REPLICAS,
+            MetaRejection::WouldBreakQuorum { .. } => reason::WOULD_BREAK_QUORUM,
+            MetaRejection::VersionDown { .. } => reason::VERSION_DOWN,
+            MetaRejection::VersionNotKnown { .. } => reason::VERSION_NOT_KNOWN,
+            MetaRejection::BadSettings { .. } => reason::BAD_SETTINGS,
+            MetaRejection::GroupNotFound { .. } => reason::GROUP_NOT_FOUND,
+            MetaRejection::StaleEpoch { .. } => reason::STALE_EPOCH,
+            MetaRejection::InFlight { .. } => reason::IN_FLIGHT,
+            MetaRejection::BadChange { .. } => reason::BAD_CHANGE,
+            MetaRejection::TooMany { .. } | MetaRejection::TooManyGroups { .. } => reason::LIMIT_REACHED,
+            MetaRejection::Differs { .. } => reason::STREAM_DIFFERS,
+            MetaRejection::SubjectsOverlap { .. } => reason::SUBJECTS_OVERLAP,
+            MetaRejection::NotEnoughNodes { .. } => reason::NOT_ENOUGH_NODES,
+            MetaRejection::NotFound { .. } => reason::STREAM_NOT_FOUND,
+            MetaRejection::RevisionMismatch { .. } => reason::REVISION_MISMATCH,
+            MetaRejection::Fixed { .. } => reason::FIELD_FIXED,
+            MetaRejection::NameTaken { .. } => reason::NAME_TAKEN,
+            MetaRejection::GraceEnded { .. } => reason::GRACE_ENDED,
+            MetaRejection::GraceNotEnded { .. } => reason::GRACE_NOT_ENDED,
+            MetaRejection::WrongState { .. } => reason::WRONG_STATE,
+            MetaRejection::BadSpec { .. } => reason::BAD_SPEC,
+            MetaRejection::RequestIdReused { .. } => reason::REQUEST_ID_REUSED,
+            MetaRejection::RequestsFull => reason::REQUESTS_FULL,
         }
     }
 }

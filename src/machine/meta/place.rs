@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::dedicated::{DedicatedLoad, limit_reached};
-use super::{MetaMachine, MetaRefusal};
+use super::{MetaMachine, MetaRejection};
 use crate::machine::placement::{
     NodeShape, Nodes, Request, is_lost, may_have_changed, place, voters_after, voters_of, wanted_replicas,
 };
@@ -15,7 +15,7 @@ use crate::wire::v1::StreamSpec;
 
 /// Nodes and replicas that the proposer knows cannot take new shards.
 #[derive(Clone, Copy)]
-pub(super) struct Absent<'a> {
+pub(super) struct Unavailable<'a> {
     /// Nodes that cannot be reached.
     pub nodes: &'a [u64],
     /// Replicas that have stopped.
@@ -25,13 +25,13 @@ pub(super) struct Absent<'a> {
 impl MetaMachine {
     /// Gives each pooled group that has no replica one on `node`, the cluster's first node.
     pub(super) fn give_pool_to(&mut self, sink: &mut dyn ShardSink, cluster: &mut pb::ClusterRecord, node: NodeId) {
-        let homeless: Vec<pb::GroupRecord> = self
+        let unplaced: Vec<pb::GroupRecord> = self
             .groups
             .values()
             .filter(|group| group.pooled && group.replicas.is_empty())
             .map(|group| pb::GroupRecord::clone(group))
             .collect();
-        for mut group in homeless {
+        for mut group in unplaced {
             group.replicas = new_replicas(cluster, &[node]);
             self.put_group(sink, group);
         }
@@ -46,10 +46,10 @@ impl MetaMachine {
         sink: &mut dyn ShardSink,
         cluster: &mut pb::ClusterRecord,
         spec: &StreamSpec,
-        absent: Absent<'_>,
-    ) -> Result<Vec<pb::ShardPlacement>, MetaRefusal> {
+        absent: Unavailable<'_>,
+    ) -> Result<Vec<pb::ShardPlacement>, MetaRejection> {
         self.check_nodes(spec, absent.nodes, true)?;
-        let mut maker = Maker {
+        let mut builder = GroupBuilder {
             machine: self,
             spec,
             absent,
@@ -58,17 +58,17 @@ impl MetaMachine {
         };
         let mut chosen: BTreeMap<GroupId, pb::GroupRecord> = BTreeMap::new();
         if !spec.dedicated {
-            chosen = maker.pool(cluster);
+            chosen = builder.pool(cluster);
         }
         let mut placements = Vec::with_capacity(spec.shards as usize);
         for index in 0..spec.shards {
             let group_id = match spec.dedicated {
                 true => {
-                    let group = maker.make(cluster, false);
+                    let group = builder.create_group(cluster, false);
                     let is_incomplete = group.replicas.len() < spec.replicas as usize;
                     let exceeds_limit =
                         |load: &DedicatedLoad| is_incomplete || !load.fits(self.present_nodes().count());
-                    if maker.dedicated.as_ref().is_some_and(exceeds_limit) {
+                    if builder.dedicated.as_ref().is_some_and(exceeds_limit) {
                         return Err(limit_reached());
                     }
                     let id = GroupId::new(group.group_id);
@@ -106,7 +106,7 @@ impl MetaMachine {
         spec: &StreamSpec,
         unreachable: &[u64],
         or_in_maintenance: bool,
-    ) -> Result<(), MetaRefusal> {
+    ) -> Result<(), MetaRejection> {
         let live = |node: &&Arc<pb::NodeRecord>| !unreachable.contains(&node.node_id);
         let allowed = |node: &&Arc<pb::NodeRecord>| {
             let takes = node.state() == NodeState::Active || (or_in_maintenance && node.leaders_only);
@@ -114,7 +114,7 @@ impl MetaMachine {
         };
         let usable = self.present_nodes().filter(live).filter(allowed).count() as u32;
         if spec.replicas > usable {
-            return Err(MetaRefusal::NotEnoughNodes {
+            return Err(MetaRejection::NotEnoughNodes {
                 wanted: spec.replicas,
                 nodes: self.present_nodes().count() as u32,
                 live: self.present_nodes().filter(live).count() as u32,
@@ -207,10 +207,10 @@ impl MetaMachine {
 }
 
 /// Creates groups for one stream.
-struct Maker<'a> {
+struct GroupBuilder<'a> {
     machine: &'a MetaMachine,
     spec: &'a StreamSpec,
-    absent: Absent<'a>,
+    absent: Unavailable<'a>,
     /// The nodes with their replica counts, including the groups created so far. Computed only when a group must be
     /// created.
     nodes: Option<Nodes>,
@@ -218,7 +218,7 @@ struct Maker<'a> {
     dedicated: Option<DedicatedLoad>,
 }
 
-impl Maker<'_> {
+impl GroupBuilder<'_> {
     /// Returns the pooled groups that the stream may use.
     ///
     /// Creates more groups while the pool is below its target size and has fewer empty groups than the stream has
@@ -238,7 +238,7 @@ impl Maker<'_> {
             .collect();
         let mut free = pool.values().filter(|group| group.shards == 0).count() as u32;
         while pool.is_empty() || (size < target && free < self.spec.shards) {
-            let group = self.make(cluster, true);
+            let group = self.create_group(cluster, true);
             cluster.pool_groups.push(group.group_id);
             pool.insert(GroupId::new(group.group_id), group);
             size += 1;
@@ -254,13 +254,13 @@ impl Maker<'_> {
                 && !self.absent.replicas.contains(&replica.replica_id)
                 && node.is_some_and(|node| node.state() != NodeState::Removed)
         };
-        let is_changing = self.machine.is_checked() && may_have_changed(group);
+        let is_changing = self.machine.checks_revisions() && may_have_changed(group);
         voters_of(group).filter(is_live).count() > voters_of(group).count() / 2
             && (!is_changing || voters_after(group).filter(is_live).count() > voters_after(group).count() / 2)
     }
 
     /// Creates a group on the most suitable nodes.
-    fn make(&mut self, cluster: &mut pb::ClusterRecord, pooled: bool) -> pb::GroupRecord {
+    fn create_group(&mut self, cluster: &mut pb::ClusterRecord, pooled: bool) -> pb::GroupRecord {
         let nodes = self
             .nodes
             .get_or_insert_with(|| node_shapes(self.machine, self.absent.nodes));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{MetaMachine, MetaRefusal, is_live, spec_of};
+use super::{MetaMachine, MetaRejection, is_live, spec_of};
 use crate::base::abbreviate_list;
 use crate::machine::placement::{may_have_changed, voters_after, voters_of};
 use crate::model::NodeId;
@@ -13,14 +13,14 @@ use crate::wire::internal::v1::{self as pb, NodeState};
 const NAMED_MAX: usize = 3;
 
 /// The shards in use in each group, as stream name and shard index.
-type Used<'a> = BTreeMap<u64, Vec<(&'a str, u32)>>;
+type ShardsInUse<'a> = BTreeMap<u64, Vec<(&'a str, u32)>>;
 
 impl MetaMachine {
     /// Checks that a node may enter maintenance.
     ///
     /// A node in maintenance can go offline at any time, so no quorum may depend on two such nodes. Groups that would
     /// lose their quorum without this node alone are ignored, because they have too few replicas for any maintenance.
-    pub(super) fn may_rest(&self, node: &pb::NodeRecord) -> Result<(), MetaRefusal> {
+    pub(super) fn check_maintenance(&self, node: &pb::NodeRecord) -> Result<(), MetaRejection> {
         let mut resting = self.present_nodes().filter(|other| other.leaders_only);
         let Some(other) = resting.find(|other| other.node_id != node.node_id) else {
             return Ok(());
@@ -31,7 +31,7 @@ impl MetaMachine {
             let left = voters.iter().filter(|id| **id != node.node_id && !rests(**id)).count();
             match voters.contains(&node.node_id) && voters.len() > needed && left < needed {
                 false => Ok(()),
-                true => Err(MetaRefusal::WouldBreakQuorum {
+                true => Err(MetaRejection::WouldBreakQuorum {
                     what: format!(
                         "{} is also in maintenance (undrain it first): with both nodes offline, {what}",
                         other.name
@@ -45,10 +45,10 @@ impl MetaMachine {
         let votes = |node: &&Arc<pb::NodeRecord>| meta.is_some_and(|meta| meta.voters.contains(&node.meta_replica_id));
         let voters = self.present_nodes().filter(votes).map(|node| node.node_id);
         check("the catalog".into(), voters.collect())?;
-        let used = self.shards_that(is_live);
+        let used = self.shards_in_use(is_live);
         for group in self.groups.values().filter(|group| self.holds_data(group, &used)) {
             check(
-                named(group, &used),
+                describe_group(group, &used),
                 voters_of(group).map(|replica| replica.node_id).collect(),
             )?;
         }
@@ -59,13 +59,13 @@ impl MetaMachine {
     ///
     /// The reachable voters must be a majority of the desired voters and also of the voters in the Raft log, which may
     /// include removed nodes.
-    pub(super) fn may_lose_meta_replica(
+    pub(super) fn check_meta_replica_removal(
         &self,
         cluster: &pb::ClusterRecord,
         node: &pb::NodeRecord,
         unreachable: &[u64],
         in_log: Option<&pb::MetaVoters>,
-    ) -> Result<(), MetaRefusal> {
+    ) -> Result<(), MetaRejection> {
         let meta = cluster.meta.clone().unwrap_or_default();
         let is_last = !self.present_nodes().any(|other| other.node_id != node.node_id);
         let check = |voters: &[u64]| {
@@ -82,7 +82,7 @@ impl MetaMachine {
             let needed = (voters.len() as u32) / 2 + 1;
             match live < needed {
                 false => Ok(()),
-                true => Err(MetaRefusal::WouldBreakQuorum {
+                true => Err(MetaRejection::WouldBreakQuorum {
                     what: "the catalog".into(),
                     live,
                     needed,
@@ -94,7 +94,7 @@ impl MetaMachine {
         // A change that entered the log after the sets were read leads to the voters that the catalog wanted at that
         // time. The check above covers those voters, provided that the epoch is unchanged.
         if in_log.epoch != meta.epoch {
-            return Err(MetaRefusal::StaleEpoch {
+            return Err(MetaRejection::StaleEpoch {
                 what: "the catalog's membership".into(),
                 actual: meta.epoch,
             });
@@ -104,11 +104,11 @@ impl MetaMachine {
 
     /// Checks that each group with data keeps a quorum without the node's replica, unless the request accepts data
     /// loss.
-    pub(super) fn may_lose_replicas(&self, node: &pb::NodeRecord, remove: &pb::RemoveNode) -> Result<(), MetaRefusal> {
+    pub(super) fn check_replica_removal(&self, node: &pb::NodeRecord, remove: &pb::RemoveNode) -> Result<(), MetaRejection> {
         let mut held = 0;
         let used = match remove.force && !remove.accept_loss {
-            true => self.shards_that(|stream| is_live(stream) || (remove.keep_removed && !stream.doomed)),
-            false => Used::new(),
+            true => self.shards_in_use(|stream| is_live(stream) || (remove.keep_removed && !stream.doomed)),
+            false => ShardsInUse::new(),
         };
         let holds_data = |group: &pb::GroupRecord| self.holds_data(group, &used);
         for group in self.groups.values() {
@@ -130,8 +130,8 @@ impl MetaMachine {
                 let needed = voters.len() as u32 / 2 + 1;
                 match votes && live < needed {
                     false => Ok(()),
-                    true => Err(MetaRefusal::WouldBreakQuorum {
-                        what: named(group, &used),
+                    true => Err(MetaRejection::WouldBreakQuorum {
+                        what: describe_group(group, &used),
                         live,
                         needed,
                     }),
@@ -152,7 +152,7 @@ impl MetaMachine {
         };
         let weak = self.groups.values().find(|group| is_weak(group));
         if let Some(group) = weak.filter(|_| remove.force && !remove.accept_loss) {
-            return Err(MetaRefusal::InFlight {
+            return Err(MetaRejection::InFlight {
                 what: format!(
                     "{} is not known to have a majority of up-to-date replicas without {}; wait until its replicas \
                      have caught up",
@@ -162,7 +162,7 @@ impl MetaMachine {
             });
         }
         if held > 0 && !remove.force && !remove.accept_loss {
-            return Err(MetaRefusal::NodeHoldsReplicas {
+            return Err(MetaRejection::NodeHoldsReplicas {
                 name: node.name.clone(),
                 groups: held,
             });
@@ -172,15 +172,15 @@ impl MetaMachine {
 
     /// Returns whether a group holds data that is still needed. From cluster version 2, data of removed streams does
     /// not count.
-    fn holds_data(&self, group: &pb::GroupRecord, used: &Used<'_>) -> bool {
+    fn holds_data(&self, group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> bool {
         match self.cluster_version() >= 2 {
             true => used.contains_key(&group.group_id),
             false => group.shards > 0,
         }
     }
 
-    fn shards_that(&self, counts: impl Fn(&pb::StreamRecord) -> bool) -> Used<'_> {
-        let mut used = Used::new();
+    fn shards_in_use(&self, counts: impl Fn(&pb::StreamRecord) -> bool) -> ShardsInUse<'_> {
+        let mut used = ShardsInUse::new();
         for stream in self.streams.values().filter(|stream| counts(stream)) {
             for place in &stream.shards {
                 let shard = (spec_of(stream).name.as_str(), place.index);
@@ -199,7 +199,7 @@ impl MetaMachine {
 }
 
 /// Describes a group by listing its first shards.
-fn named(group: &pb::GroupRecord, used: &Used<'_>) -> String {
+fn describe_group(group: &pb::GroupRecord, used: &ShardsInUse<'_>) -> String {
     let shards = match used.get(&group.group_id) {
         Some(shards) => abbreviate_list(
             shards.iter().map(|(stream, index)| format!("{stream}/{index}")),

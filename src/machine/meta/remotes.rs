@@ -1,13 +1,13 @@
 //! Links to other clusters. There are few links, so they are stored in the cluster record.
 
-use super::{MetaMachine, MetaOutcome, MetaRefusal};
+use super::{MetaMachine, MetaOutcome, MetaRejection};
 use crate::machine::port::ShardSink;
 use crate::model::limits::{REMOTE_ADDRESSES_MAX, REMOTES_MAX};
 use crate::wire::internal::v1 as pb;
 use crate::wire::spec::check_label;
 use crate::wire::v1::{Remote, RemoteRight};
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// The longest host name (255 bytes), a colon and a port.
 const ADDRESS_BYTES_MAX: usize = 261;
@@ -54,10 +54,10 @@ pub fn addresses_to_keep(reported: &[String]) -> Vec<String> {
 impl MetaMachine {
     pub(super) fn set_remote(&mut self, sink: &mut dyn ShardSink, set: &pb::SetRemote) -> Outcome {
         let Some(known) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut remote = set.remote.clone().unwrap_or_default();
-        normalise_remote(&mut remote, &known.cluster_name).map_err(|why| MetaRefusal::BadSettings { why })?;
+        normalise_remote(&mut remote, &known.cluster_name).map_err(|why| MetaRejection::BadSettings { why })?;
         let mut cluster = pb::ClusterRecord::clone(known);
         let at = cluster.remotes.binary_search_by(|other| other.name.cmp(&remote.name));
         if set.configured {
@@ -82,7 +82,7 @@ impl MetaMachine {
             Ok(at) if cluster.remotes[at] == remote => return Ok(MetaOutcome::ClusterChanged(known.clone())),
             Ok(at) => cluster.remotes[at] = remote,
             Err(_) if cluster.remotes.len() >= REMOTES_MAX => {
-                return Err(MetaRefusal::BadSettings {
+                return Err(MetaRejection::BadSettings {
                     why: format!("the cluster has reached its limit of {REMOTES_MAX} links"),
                 });
             }
@@ -93,7 +93,7 @@ impl MetaMachine {
 
     pub(super) fn remove_remote(&mut self, sink: &mut dyn ShardSink, name: &str) -> Outcome {
         let Some(known) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(known);
         cluster.remotes.retain(|remote| remote.name != name);
@@ -109,7 +109,7 @@ impl MetaMachine {
     /// that reached a different cluster under that name detects this at its next `Hello`.
     pub(super) fn pin_remote(&mut self, sink: &mut dyn ShardSink, pin: &pb::PinRemote) -> Outcome {
         let Some(known) = &self.cluster else {
-            return Err(MetaRefusal::NotInitialised);
+            return Err(MetaRejection::NotInitialised);
         };
         let mut cluster = pb::ClusterRecord::clone(known);
         let remote = cluster.remotes.iter_mut().find(|remote| remote.name == pin.name);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use prost::Message;
 
-use super::{MetaOutcome, MetaRefusal};
+use super::{MetaOutcome, MetaRejection};
 use crate::machine::LoadError;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::{REQUEST_MEMORY_US, REQUESTS_BYTES_MAX, REQUESTS_MAX};
@@ -50,7 +50,7 @@ impl Requests {
     /// Returns the request digest and the response stored for `id`, unless they have expired.
     pub fn get(&self, id: &str, time_us: u64) -> Option<(u64, MetaOutcome)> {
         let request = self.by_id.get(id)?;
-        if is_over(request.record.time_us, time_us) {
+        if is_expired(request.record.time_us, time_us) {
             return None;
         }
         Some((request.record.digest, decode_outcome(&request.record)?))
@@ -60,7 +60,7 @@ impl Requests {
     pub fn forget(&mut self, sink: &mut dyn ShardSink, time_us: u64) {
         for _ in 0..DROPPED_MAX {
             match self.by_time.first() {
-                Some((at, _)) if is_over(*at, time_us) => {}
+                Some((at, _)) if is_expired(*at, time_us) => {}
                 Some(_) | None => break,
             }
             let Some((_, id)) = self.by_time.pop_first() else { break };
@@ -126,7 +126,7 @@ pub fn remembered_outcome(record: &[u8], time_us: u64) -> Result<Option<MetaOutc
     Ok(known.map(|(_, outcome)| outcome))
 }
 
-fn is_over(at_us: u64, now_us: u64) -> bool {
+fn is_expired(at_us: u64, now_us: u64) -> bool {
     at_us.saturating_add(REQUEST_MEMORY_US) <= now_us
 }
 
@@ -164,7 +164,7 @@ fn encode_outcome(outcome: &MetaOutcome) -> Option<pb::RequestRecord> {
         MetaOutcome::ShardMoved { .. }
         | MetaOutcome::ClusterInitialised { .. }
         | MetaOutcome::NodeRegistered { .. }
-        | MetaOutcome::Refused(_) => return None,
+        | MetaOutcome::Rejected(_) => return None,
     };
     record.outcome = code;
     record.stream = Some(pb::StreamRecord::clone(stream));
@@ -262,10 +262,10 @@ fn digest_of(kind: u8, name: &str) -> u64 {
 pub(super) fn check(requests: &Requests, id: &str, time_us: u64, digest: u64) -> Option<MetaOutcome> {
     match requests.get(id, time_us) {
         Some((known, outcome)) if known == digest => Some(outcome),
-        Some(_) => Some(MetaOutcome::Refused(MetaRefusal::RequestIdReused {
+        Some(_) => Some(MetaOutcome::Rejected(MetaRejection::RequestIdReused {
             request_id: id.to_string(),
         })),
-        None if requests.is_full() => Some(MetaOutcome::Refused(MetaRefusal::RequestsFull)),
+        None if requests.is_full() => Some(MetaOutcome::Rejected(MetaRejection::RequestsFull)),
         None => None,
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{MetaMachine, MetaOutcome, MetaRefusal, is_live};
+use super::{MetaMachine, MetaOutcome, MetaRejection, is_live};
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::{GroupId, NodeId};
 use crate::wire::internal::v1 as pb;
@@ -54,7 +54,7 @@ impl pb::StreamRecord {
 impl MetaMachine {
     /// Returns whether the lost entries may have promoted `learner`, whose node could then return with the only copy of
     /// the data.
-    pub(super) fn may_vote(&self, learner: &pb::ReplicaRecord) -> bool {
+    pub(super) fn may_be_voter(&self, learner: &pb::ReplicaRecord) -> bool {
         let last = self.cluster.as_ref().and_then(|cluster| cluster.skipped.last());
         let node = self.nodes.get(&NodeId::new(learner.node_id));
         last.is_some_and(|ids| learner.replica_id < ids.replica_id)
@@ -125,8 +125,8 @@ impl MetaMachine {
         sink: &mut dyn ShardSink,
         time_us: u64,
         by: &pb::Rescued,
-    ) -> Result<MetaOutcome, MetaRefusal> {
-        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRefusal::NotInitialised)?;
+    ) -> Result<MetaOutcome, MetaRejection> {
+        let mut cluster = self.cluster.as_deref().cloned().ok_or(MetaRejection::NotInitialised)?;
         self.keep_rescuer(sink, &mut cluster, by);
         let skipped = self.forget_unconfirmed(sink, &mut cluster);
         cluster.skipped.push(skipped);

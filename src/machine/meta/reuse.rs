@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use super::{MetaMachine, MetaOutcome, MetaRefusal, filters_of, is_live, spec_of};
+use super::{MetaMachine, MetaOutcome, MetaRejection, filters_of, is_live, spec_of};
 use crate::machine::port::ShardSink;
 use crate::model::{Filter, GroupId};
 use crate::wire::internal::v1 as pb;
 use crate::wire::v1::{StreamSpec, StreamState};
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
 /// From this cluster version on, shards check publishes against the stream's revision.
 pub(super) const CHECKED_FROM: u32 = 2;
@@ -89,7 +89,7 @@ pub fn activation_waits_for<'a>(
 
 impl MetaMachine {
     /// Returns whether shards check publishes against the stream's revision, which they do from cluster version 2.
-    pub(super) fn is_checked(&self) -> bool {
+    pub(super) fn checks_revisions(&self) -> bool {
         self.cluster_version() >= CHECKED_FROM
     }
 
@@ -119,16 +119,16 @@ impl MetaMachine {
         self.group(group).is_none_or(|group| !self.is_lost(group))
     }
 
-    pub(super) fn check_activation(&self, stream: &pb::StreamRecord) -> Result<(), MetaRefusal> {
+    pub(super) fn check_activation(&self, stream: &pb::StreamRecord) -> Result<(), MetaRejection> {
         let wait = activation_waits_for(stream, self.updating(), |group| self.can_apply(group));
-        wait.filter(|_| self.is_checked())
-            .map_or(Ok(()), |what| Err(MetaRefusal::InFlight { what }))
+        wait.filter(|_| self.checks_revisions())
+            .map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
     /// Checks that a stream may take the subjects that a new spec adds.
-    pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRefusal> {
+    pub(super) fn check_added(&self, stream: &pb::StreamRecord, new: &StreamSpec) -> Result<(), MetaRejection> {
         let added = without(&new.subjects, &spec_of(stream).subjects);
-        if added.is_empty() || !self.is_checked() {
+        if added.is_empty() || !self.checks_revisions() {
             return Ok(());
         }
         let spec = StreamSpec {
@@ -136,14 +136,14 @@ impl MetaMachine {
             ..new.clone()
         };
         let wait = reuse_waits_for(&stream.stream_id, &spec, self.updating(), |group| self.can_apply(group));
-        wait.map_or(Ok(()), |what| Err(MetaRefusal::InFlight { what }))
+        wait.map_or(Ok(()), |what| Err(MetaRejection::InFlight { what }))
     }
 
     /// Returns the `publish_revision` for a stream whose next revision removes it, restores it or drops subjects. It
     /// stays unchanged for a stream that was never active, because no node can have a stale view of such a stream.
     pub(super) fn next_publish_revision(&self, stream: &pb::StreamRecord) -> u64 {
         let was_active = stream.state() == StreamState::Active || stream.publish_revision > 0;
-        match was_active && self.is_checked() {
+        match was_active && self.checks_revisions() {
             true => stream.next_revision(),
             false => stream.publish_revision,
         }

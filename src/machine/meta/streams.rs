@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::place::Absent;
-use super::{LOST, MetaMachine, MetaOutcome, MetaRefusal, filters_of, id_of, is_live, spec_of, takes_messages};
+use super::place::Unavailable;
+use super::{LOST, MetaMachine, MetaOutcome, MetaRejection, filters_of, id_of, is_live, spec_of, accepts_publishes};
 use crate::machine::placement::wanted_replicas;
 use crate::machine::port::{MetaKind, ShardSink};
 use crate::model::limits::STREAMS_MAX;
@@ -12,7 +12,7 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::spec;
 use crate::wire::v1::{StreamSpec, StreamState};
 
-type Outcome = Result<MetaOutcome, MetaRefusal>;
+type Outcome = Result<MetaOutcome, MetaRejection>;
 
 impl MetaMachine {
     pub(super) fn create_stream(
@@ -21,8 +21,8 @@ impl MetaMachine {
         time_us: u64,
         create: &pb::CreateStream,
     ) -> Outcome {
-        let bad = |why: &str| MetaRefusal::BadSpec { why: why.to_string() };
-        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRefusal::NotInitialised)?);
+        let bad = |why: &str| MetaRejection::BadSpec { why: why.to_string() };
+        let mut cluster = pb::ClusterRecord::clone(self.cluster.as_ref().ok_or(MetaRejection::NotInitialised)?);
         let spec = create
             .spec
             .as_ref()
@@ -33,7 +33,7 @@ impl MetaMachine {
                 |copy: &Option<pb::StreamCopy>| copy.as_ref().is_some_and(|c| c.role() == pb::CopyRole::Mirror);
             let is_same = create.copy.is_none() || stream.stream_id == create.stream_id;
             if is_mirror(&create.copy) != is_mirror(&stream.copy) || !is_same {
-                return Err(MetaRefusal::NameTaken {
+                return Err(MetaRejection::NameTaken {
                     name: spec.name.clone(),
                 });
             }
@@ -49,7 +49,7 @@ impl MetaMachine {
             };
             return match spec::difference(current, &asked) {
                 None => Ok(MetaOutcome::StreamExisted(stream.clone())),
-                Some(difference) => Err(MetaRefusal::Differs {
+                Some(difference) => Err(MetaRejection::Differs {
                     name: spec.name.clone(),
                     difference,
                 }),
@@ -64,7 +64,7 @@ impl MetaMachine {
             ));
         }
         if self.streams.len() >= STREAMS_MAX {
-            return Err(MetaRefusal::TooMany {
+            return Err(MetaRejection::TooMany {
                 what: "streams",
                 max: STREAMS_MAX as u64,
             });
@@ -78,7 +78,7 @@ impl MetaMachine {
             sink,
             &mut cluster,
             spec,
-            Absent {
+            Unavailable {
                 nodes: &create.unreachable_nodes,
                 replicas: &create.ended_replicas,
             },
@@ -130,32 +130,32 @@ impl MetaMachine {
         let stream = self.by_name(&update.namespace, &update.name)?;
         let name = || update.name.clone();
         let is_other = !update.stream_id.is_empty() && update.stream_id != stream.stream_id;
-        if stream.revision != update.base_revision || (is_other && self.is_checked()) {
-            return Err(MetaRefusal::RevisionMismatch {
+        if stream.revision != update.base_revision || (is_other && self.checks_revisions()) {
+            return Err(MetaRejection::RevisionMismatch {
                 name: name(),
                 actual: Revision::new(stream.revision),
             });
         }
-        let new = update.spec.as_ref().ok_or_else(|| MetaRefusal::BadSpec {
+        let new = update.spec.as_ref().ok_or_else(|| MetaRejection::BadSpec {
             why: "the command contains no spec".into(),
         })?;
         let old = spec_of(&stream);
         if let Some(fields) = spec::fixed_difference(old, new) {
-            return Err(MetaRefusal::Fixed { name: name(), fields });
+            return Err(MetaRejection::Fixed { name: name(), fields });
         }
         // After a rescue, the shards may have different settings, so even an unchanged spec is applied.
         if spec::difference(old, new).is_none() && stream.rescued_revision == 0 {
             return Ok(MetaOutcome::StreamUpdated(stream));
         }
         // A mirror accepts any change that its origin made.
-        if let Some(fault) = spec::lasting_fault(old, new).filter(|_| takes_messages(stream.copy.as_ref())) {
+        if let Some(fault) = spec::lasting_fault(old, new).filter(|_| accepts_publishes(stream.copy.as_ref())) {
             let why = fault.to_string();
-            return Err(MetaRefusal::BadSpec { why });
+            return Err(MetaRejection::BadSpec { why });
         }
         self.check_overlap(new, Some(id_of(&stream)))?;
         self.check_added(&stream, new)?;
         if new.replicas == 0 {
-            return Err(MetaRefusal::BadSpec {
+            return Err(MetaRejection::BadSpec {
                 why: "it has no replicas".into(),
             });
         }
@@ -165,7 +165,7 @@ impl MetaMachine {
         self.check_dedicated_groups(&stream, new)?;
         self.retarget_groups(sink, &stream, new);
         let (publish_revision, former_subjects) = self.lose_subjects(&stream, new);
-        let loosened_revision = self.loosen(&stream, old, new);
+        let loosened_revision = self.next_loosened_revision(&stream, old, new);
         let stream = self.put_stream(
             sink,
             pb::StreamRecord {
@@ -211,15 +211,15 @@ impl MetaMachine {
     ) -> Outcome {
         let stream = self.by_name(&remove.namespace, &remove.name)?;
         let is_other = !remove.stream_id.is_empty() && remove.stream_id != stream.stream_id;
-        if is_other && self.is_checked() {
-            return Err(MetaRefusal::NotFound {
+        if is_other && self.checks_revisions() {
+            return Err(MetaRejection::NotFound {
                 name: remove.name.clone(),
             });
         }
         if let Some(expected) = remove.expected_revision
             && expected != stream.revision
         {
-            return Err(MetaRefusal::RevisionMismatch {
+            return Err(MetaRejection::RevisionMismatch {
                 name: remove.name.clone(),
                 actual: Revision::new(stream.revision),
             });
@@ -248,16 +248,16 @@ impl MetaMachine {
     ) -> Outcome {
         let stream = self.find_removed(time_us, undelete)?;
         let name = || undelete.name.clone();
-        if !self.can_return(&stream, time_us) {
-            return Err(MetaRefusal::GraceEnded { name: name() });
+        if !self.can_restore(&stream, time_us) {
+            return Err(MetaRejection::GraceEnded { name: name() });
         }
         if self.stream_by_name(&undelete.namespace, &undelete.name).is_some() {
-            return Err(MetaRefusal::NameTaken { name: name() });
+            return Err(MetaRejection::NameTaken { name: name() });
         }
         self.check_overlap(spec_of(&stream), None)?;
         let is_lost = |place: &pb::ShardPlacement| !self.can_apply(GroupId::new(place.group_id));
-        if self.is_checked() && stream.shards.iter().any(is_lost) {
-            return Err(MetaRefusal::WrongState {
+        if self.checks_revisions() && stream.shards.iter().any(is_lost) {
+            return Err(MetaRejection::WrongState {
                 name: name(),
                 state: LOST,
             });
@@ -280,15 +280,15 @@ impl MetaMachine {
 
     /// Finds the removed stream with the given id, or the most recently removed stream with the given name. From
     /// cluster version 2, a stream that can be restored takes precedence.
-    fn find_removed(&self, time_us: u64, undelete: &pb::UndeleteStream) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
-        let not_found = || MetaRefusal::NotFound {
+    fn find_removed(&self, time_us: u64, undelete: &pb::UndeleteStream) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
+        let not_found = || MetaRejection::NotFound {
             name: undelete.name.clone(),
         };
         let is_meant = |stream: &&Arc<pb::StreamRecord>| {
             let spec = spec_of(stream);
             spec.namespace == undelete.namespace && spec.name == undelete.name
         };
-        let is_better = |stream: &pb::StreamRecord| self.cluster_version() >= 2 && self.can_return(stream, time_us);
+        let is_better = |stream: &pb::StreamRecord| self.cluster_version() >= 2 && self.can_restore(stream, time_us);
         let stream = match &undelete.stream_id {
             Some(id) => self.by_id(id).ok().filter(|stream| is_meant(&stream)),
             None => self
@@ -317,7 +317,7 @@ impl MetaMachine {
             return Err(wrong_state(&stream));
         }
         if !stream.doomed && (forget.dropped || stream.removed_until_us > time_us) {
-            return Err(MetaRefusal::GraceNotEnded {
+            return Err(MetaRejection::GraceNotEnded {
                 name: spec_of(&stream).name.clone(),
                 removed_until_us: stream.removed_until_us,
             });
@@ -371,22 +371,22 @@ impl MetaMachine {
     ///
     /// From cluster version 2, it can be restored until it is marked `doomed`, which requires the nodes' clocks to
     /// agree. At version 1, the timestamp of the command decides.
-    fn can_return(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
-        !stream.doomed && (self.is_checked() || stream.removed_until_us > time_us)
+    fn can_restore(&self, stream: &pb::StreamRecord, time_us: u64) -> bool {
+        !stream.doomed && (self.checks_revisions() || stream.removed_until_us > time_us)
     }
 
-    fn by_name(&self, namespace: &str, name: &str) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
+    fn by_name(&self, namespace: &str, name: &str) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = self.stream_by_name(namespace, name).cloned();
-        stream.ok_or_else(|| MetaRefusal::NotFound { name: name.to_string() })
+        stream.ok_or_else(|| MetaRejection::NotFound { name: name.to_string() })
     }
 
-    pub(super) fn by_id(&self, id: &str) -> Result<Arc<pb::StreamRecord>, MetaRefusal> {
+    pub(super) fn by_id(&self, id: &str) -> Result<Arc<pb::StreamRecord>, MetaRejection> {
         let stream = StreamId::parse(id).and_then(|id| self.streams.get(&id)).cloned();
-        stream.ok_or_else(|| MetaRefusal::NotFound { name: id.to_string() })
+        stream.ok_or_else(|| MetaRejection::NotFound { name: id.to_string() })
     }
 
     /// Checks that no subject would belong to two live streams of a namespace.
-    fn check_overlap(&self, spec: &StreamSpec, except: Option<StreamId>) -> Result<(), MetaRefusal> {
+    fn check_overlap(&self, spec: &StreamSpec, except: Option<StreamId>) -> Result<(), MetaRejection> {
         let filters = filters_of(spec)?;
         let Some(index) = self.subjects.get(&spec.namespace) else {
             return Ok(());
@@ -397,7 +397,7 @@ impl MetaMachine {
             };
             let other = spec_of(&self.streams[&id]);
             let theirs = filters_of(other)?.into_iter().find(|theirs| theirs.overlaps(ours));
-            return Err(MetaRefusal::SubjectsOverlap {
+            return Err(MetaRejection::SubjectsOverlap {
                 ours: ours.to_string(),
                 theirs: theirs.map(|theirs| theirs.to_string()).unwrap_or_default(),
                 stream: other.name.clone(),
@@ -407,8 +407,8 @@ impl MetaMachine {
     }
 }
 
-fn wrong_state(stream: &pb::StreamRecord) -> MetaRefusal {
-    MetaRefusal::WrongState {
+fn wrong_state(stream: &pb::StreamRecord) -> MetaRejection {
+    MetaRejection::WrongState {
         name: spec_of(stream).name.clone(),
         state: match stream.state() {
             StreamState::Unspecified => "in no known state",

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agrees_with_comparing_one_by_one() {
+    fn matches_pairwise_filter_comparison() {
         let tokens = ["a", "b", "*", ">"];
         let mut filters = Vec::new();
         for x in tokens {

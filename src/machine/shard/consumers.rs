@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use super::ShardMachine;
 use super::consumer_table::name_of;
-use super::newest::Last;
+use super::newest::MessageLocation;
 use super::purge::AffectedBatch;
-use super::trim::{Rule, Work};
+use super::trim::{Rule, WorkBudget};
 use crate::machine::LoadError;
-use crate::machine::consumer::{Consumed, ConsumerState, Done};
+use crate::machine::consumer::{Consumed, ConsumerState, Finished};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::limits::CONSUMERS_MAX;
@@ -69,7 +69,7 @@ impl ShardMachine {
         if known.is_none() && consumer.revision > 1 {
             return Some(ConsumerConflict::Removed);
         }
-        if let Some(other) = self.namesake(consumer) {
+        if let Some(other) = self.same_name(consumer) {
             return Some(ConsumerConflict::Exists(Box::new(other.clone())));
         }
         if known.is_none() && self.consumers.len() >= CONSUMERS_MAX {
@@ -85,7 +85,7 @@ impl ShardMachine {
     }
 
     /// Returns the consumer that has the same name but a different id, if any.
-    fn namesake(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
+    fn same_name(&self, consumer: &pb::ConsumerRecord) -> Option<&pb::ConsumerRecord> {
         let named = self.consumers.named(name_of(consumer))?.consumer();
         (named.id != consumer.id).then_some(named)
     }
@@ -108,9 +108,9 @@ impl ShardMachine {
         }
         // If two consumers have the same name, one of them was removed. Only the first shard knows which, because this
         // command may be the stale one.
-        let namesake = self.namesake(&consumer);
-        let mut may_free = namesake.is_some();
-        if let Some(other) = namesake.cloned() {
+        let same_name = self.same_name(&consumer);
+        let mut may_free = same_name.is_some();
+        if let Some(other) = same_name.cloned() {
             if other.id != set.replaces {
                 return Ok(Err(ConsumerConflict::Exists(Box::new(other))));
             }
@@ -140,7 +140,7 @@ impl ShardMachine {
         }
         self.write_consumer(sink, id);
         if may_free {
-            self.check_interest(view, sink)?;
+            self.clean_up_if_interest(view, sink)?;
         }
         Ok(Ok(()))
     }
@@ -154,7 +154,7 @@ impl ShardMachine {
     ) -> Result<bool, ViewError> {
         let existed = self.drop_consumer(sink, id);
         if existed {
-            self.check_interest(view, sink)?;
+            self.clean_up_if_interest(view, sink)?;
         }
         Ok(existed)
     }
@@ -192,20 +192,20 @@ impl ShardMachine {
             state.count_skipped(&done);
         }
         self.write_consumer(sink, consume.consumer);
-        let Done {
+        let Finished {
             acknowledged, passed, ..
         } = done;
         let gone = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
-            RetentionPolicy::WorkQueue => self.wanted(view, consume.consumer, acknowledged)?,
+            RetentionPolicy::WorkQueue => self.matching_consumer(view, consume.consumer, acknowledged)?,
             RetentionPolicy::Interest => {
-                self.done_everywhere(view, acknowledged.into_iter().chain(passed).collect())?
+                self.finished_by_all(view, acknowledged.into_iter().chain(passed).collect())?
             }
         };
         // Consumers of a mirror never delete messages.
         if !gone.is_empty() && !self.config.follows {
-            let gone = self.but_waiting(view, gone)?;
-            self.remove_done(view, sink, gone)?;
+            let gone = self.without_scheduled(view, gone)?;
+            self.delete_ranges(view, sink, gone)?;
             self.write(sink);
         }
         Ok(Some(consumed))
@@ -219,28 +219,28 @@ impl ShardMachine {
     }
 
     /// Returns the messages in `ranges` that every consumer has either finished or filtered out.
-    pub(super) fn done_everywhere(
+    pub(super) fn finished_by_all(
         &self,
         view: &dyn ShardView,
         ranges: Vec<Range<u64>>,
     ) -> Result<Vec<Range<u64>>, ViewError> {
-        let ranges = self.done_by_unfiltered(ranges);
+        let ranges = self.finished_by_unfiltered(ranges);
         if !self.consumers.has_filtered() {
             return Ok(ranges);
         }
         self.select(view, ranges, |message, subject| {
-            let needs_it = |state: &ConsumerState| state.done_of(message.clone()).is_empty();
+            let needs_it = |state: &ConsumerState| state.finished_in(message.clone()).is_empty();
             !self.consumers.any_filtered(subject, needs_it)
         })
     }
 
     /// Returns the messages in `range` that a matching consumer has finished. The result may contain a message twice.
-    pub(super) fn done_by_any(&self, view: &dyn ShardView, range: Range<u64>) -> Result<Vec<Range<u64>>, ViewError> {
+    pub(super) fn finished_by_any(&self, view: &dyn ShardView, range: Range<u64>) -> Result<Vec<Range<u64>>, ViewError> {
         let unfiltered = self.consumers.unfiltered();
         let mut done: Vec<_> = unfiltered.flat_map(|state| state.done_of(range.clone())).collect();
         if self.consumers.has_filtered() {
             done.extend(self.select(view, vec![range], |message, subject| {
-                let is_done = |state: &ConsumerState| !state.done_of(message.clone()).is_empty();
+                let is_done = |state: &ConsumerState| !state.finished_in(message.clone()).is_empty();
                 self.consumers.any_filtered(subject, is_done)
             })?);
         }
@@ -248,7 +248,7 @@ impl ShardMachine {
     }
 
     /// Returns the messages in `ranges` that every unfiltered consumer has finished.
-    pub(super) fn done_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    pub(super) fn finished_by_unfiltered(&self, ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
         self.consumers.unfiltered().fold(ranges, |ranges, state| {
             ranges.into_iter().flat_map(|range| state.done_of(range)).collect()
         })
@@ -256,7 +256,7 @@ impl ShardMachine {
 
     /// Returns the messages in `ranges` that match the consumer's filters. An acknowledged range can include other
     /// messages.
-    fn wanted(
+    fn matching_consumer(
         &self,
         view: &dyn ShardView,
         consumer: u64,
@@ -312,35 +312,35 @@ impl ShardMachine {
             return Ok(());
         }
         let new = base.get()..self.tail.get();
-        let gone = self.done_everywhere(view, vec![new])?;
-        let gone = self.but_waiting(view, gone)?;
-        self.remove_done(view, sink, gone)
+        let gone = self.finished_by_all(view, vec![new])?;
+        let gone = self.without_scheduled(view, gone)?;
+        self.delete_ranges(view, sink, gone)
     }
 
     /// Deletes the messages in `ranges`.
     ///
     /// All of them are deleted in this entry, because no later entry would look for them. Advancing the floor past
     /// earlier deletions may take several entries.
-    pub(super) fn remove_done(
+    pub(super) fn delete_ranges(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         ranges: Vec<Range<u64>>,
     ) -> Result<(), ViewError> {
-        self.remove_known(view, sink, ranges, &[])
+        self.delete_located(view, sink, ranges, &[])
     }
 
     /// Like [`delete_ranges`](Self::delete_ranges), but avoids reading the batches of the messages in `known`, which
     /// must be in ascending order.
-    pub(super) fn remove_known(
+    pub(super) fn delete_located(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         mut ranges: Vec<Range<u64>>,
-        known: &[Last],
+        known: &[MessageLocation],
     ) -> Result<(), ViewError> {
         ranges.sort_unstable_by_key(|range| range.start);
-        let mut work = Work::whole(&self.config);
+        let mut work = WorkBudget::unlimited(&self.config);
         let mut others = Vec::new();
         for range in ranges {
             let (from, to) = (
@@ -365,7 +365,7 @@ impl ShardMachine {
         let mut left = others.as_slice();
         let mut is_head_changed = false;
         while let Some(last) = left.last() {
-            let (base, end) = match known_together(left, known) {
+            let (base, end) = match located_in_first_batch(left, known) {
                 Some((batch, messages)) => {
                     let place = AffectedBatch::Known(batch.batch, u64::from(batch.stored));
                     self.delete_in(view, sink, place, messages, work.level())?;
@@ -398,7 +398,7 @@ impl ShardMachine {
 
 /// Returns the offsets and sizes of the messages to delete from the first affected batch, provided that all of them are
 /// in `known`.
-fn known_together(left: &[Range<Sequence>], known: &[Last]) -> Option<(Last, Vec<(u32, u32)>)> {
+fn located_in_first_batch(left: &[Range<Sequence>], known: &[MessageLocation]) -> Option<(MessageLocation, Vec<(u32, u32)>)> {
     let start = left.first()?.start;
     let known = &known[known.partition_point(|last| last.sequence < start)..];
     let first = known.first()?;

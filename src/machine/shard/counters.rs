@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use super::ShardMachine;
 use super::subjects::Subjects;
-use crate::machine::outcome::{Duplicate, Refusal};
+use crate::machine::outcome::{Duplicate, PublishRejection};
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::batch::BatchView;
@@ -83,10 +83,10 @@ impl ShardMachine {
         (subjects, groups): (&Subjects, &[u32]),
         (batch, duplicates): (&BatchView, &[Duplicate]),
         item: &pb::PublishItem,
-    ) -> Result<Result<Counted, Refusal>, ViewError> {
+    ) -> Result<Result<Counted, PublishRejection>, ViewError> {
         let increments = &item.increments;
         if increments.len() != groups.len() {
-            return Ok(Err(Refusal::BadBatch));
+            return Ok(Err(PublishRejection::BadBatch));
         }
         let mut now = self.totals(view, base, subjects, groups)?;
         let mut duplicates = duplicates.iter().map(|duplicate| duplicate.position).peekable();
@@ -99,7 +99,7 @@ impl ShardMachine {
             } else {
                 let Some(sum) = total.checked_add(*increment) else {
                     let divisible = item.divisible && batch.len() > 1;
-                    return Ok(Err(Refusal::CounterFull { position, divisible }));
+                    return Ok(Err(PublishRejection::CounterFull { position, divisible }));
                 };
                 *total = sum;
                 payloads.push(Some(sum.to_string()));
@@ -110,7 +110,7 @@ impl ShardMachine {
         let counted = batch.with_payloads(payloads).and_then(BatchView::trusted);
         Ok(match counted {
             Ok(view) => Ok(Counted { view, totals }),
-            Err(_) => Err(Refusal::BadBatch),
+            Err(_) => Err(PublishRejection::BadBatch),
         })
     }
 }

@@ -9,7 +9,7 @@ const EXPIRY_SLACK_MAX_US: u64 = 1_000_000;
 
 /// The next deadline for each kind of expiry, or `None` if there is none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Due {
+pub struct ExpiryDeadlines {
     /// Messages that exceed the age limit or another limit.
     pub messages: Option<TimeUs>,
     /// TTLs and scheduled deliveries.
@@ -18,7 +18,7 @@ pub struct Due {
     pub producers: Option<TimeUs>,
 }
 
-impl Due {
+impl ExpiryDeadlines {
     pub const NEVER: Self = Self {
         messages: None,
         timed: None,
@@ -32,10 +32,10 @@ impl ShardMachine {
     ///
     /// The leader should propose `Expire` with its current time once a deadline has passed. Any applied entry can
     /// change the deadlines.
-    pub fn due(&self) -> Due {
+    pub fn due(&self) -> ExpiryDeadlines {
         // A mirror deletes only what its origin has deleted.
         if self.seal.is_some() || self.config.follows {
-            return Due::NEVER;
+            return ExpiryDeadlines::NEVER;
         }
         let slack =
             |time: TimeUs, after_us: u64| time.plus_us(after_us).plus_us((after_us / 16).min(EXPIRY_SLACK_MAX_US));
@@ -43,8 +43,8 @@ impl ShardMachine {
             (Some(first), Some(age)) => Some(slack(first, age)),
             (Some(_), None) | (None, Some(_)) | (None, None) => None,
         };
-        let over = self.has_more().then_some(self.clock);
-        Due {
+        let over = self.has_pending_work().then_some(self.clock);
+        ExpiryDeadlines {
             messages: age.into_iter().chain(over).min(),
             timed: self.due_by_ttl().into_iter().chain(self.due_for_delivery()).min(),
             ids: self
@@ -60,7 +60,7 @@ impl ShardMachine {
 
     /// Returns the earliest expiry deadline, if any.
     pub fn next_expiry(&self) -> Option<TimeUs> {
-        let Due {
+        let ExpiryDeadlines {
             messages,
             timed,
             ids,

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_agree_up_to_the_end_of_the_last_epoch_that_they_share() {
+    fn copies_agree_up_to_last_shared_epoch() {
         let first = epochs(&[]);
         let forced = epochs(&[(7, 90)]);
         // The former writer reached 100, and the new writer started at 90.
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_that_share_no_remembered_epoch_have_nothing_in_common() {
+    fn copies_without_shared_epoch_have_nothing_in_common() {
         let many: Vec<_> = (1..=40).map(|mark| (mark, mark * 10)).collect();
         let many = epochs(&many);
         assert_eq!(many.stored().len(), EPOCHS_KEPT);

@@ -27,7 +27,7 @@ fn is_due(all: u64, before: u64, left: u64) -> bool {
 impl ShardMachine {
     /// Returns whether a batch should be rewritten, size permitting. It was stored with `all` messages. `holes` lists
     /// the deleted ones, of which `new` were just deleted.
-    pub(super) fn is_erased_now(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
+    pub(super) fn should_erase(&self, base: Sequence, all: u64, holes: &[u32], new: usize) -> bool {
         let left = all.saturating_sub(holes.len() as u64);
         // The batch at the floor will be dropped soon anyway.
         base > self.floor && is_due(all, left + new as u64, left)
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_written_again_a_few_times() {
+    fn batch_is_rewritten_each_time_it_quarters() {
         let mut times = Vec::new();
         for left in (0..1_000).rev() {
             if is_due(1_000, left + 1, left) {

@@ -5,7 +5,7 @@ use super::last::last_of_subject;
 use super::publish::Entry;
 use super::subjects::Subjects;
 use super::wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
-use crate::machine::outcome::Refusal;
+use crate::machine::outcome::PublishRejection;
 use crate::machine::port::{ShardView, ViewError};
 use crate::model::Sequence;
 use crate::wire::v1::Expectation;
@@ -16,29 +16,29 @@ impl ShardMachine {
         entry: &Entry<'_>,
         expect: &Expectation,
         subjects: &Subjects,
-    ) -> Result<Option<Refusal>, ViewError> {
+    ) -> Result<Option<PublishRejection>, ViewError> {
         if let Some(expected) = expect.last_sequence {
             let actual = Sequence::new(self.tail.get() - 1);
             let is_unused = expected == 0 && self.tail == self.first();
             if actual.get() != expected && !is_unused {
-                return Ok(Some(Refusal::LastSequence { actual }));
+                return Ok(Some(PublishRejection::LastSequence { actual }));
             }
         }
         let others = expect.subjects.iter().filter(|_| entry.level >= 2);
         let subject_is_wanted = expect.subject.is_some() || others.clone().next().is_some();
         if subject_is_wanted && !self.config.subject_in_one_shard {
-            return Ok(Some(Refusal::SubjectExpectationUnsupported));
+            return Ok(Some(PublishRejection::SubjectExpectationUnsupported));
         }
         let mut budget = WILDCARD_SUBJECTS_MAX;
         let single = expect.subject.iter().map(|expected| (None, expected));
         for (index, expected) in single.chain((0..).map(Some).zip(others)) {
             let Some(actual) = self.last_expected(entry, &expected.subject, subjects, &mut budget)? else {
-                return Ok(Some(Refusal::SubjectExpectationUnsupported));
+                return Ok(Some(PublishRejection::SubjectExpectationUnsupported));
             };
             if actual.get() != expected.last_sequence {
                 return Ok(Some(match index {
-                    Some(index) => Refusal::OneOfSubjects { index, actual },
-                    None => Refusal::SubjectLastSequence { actual },
+                    Some(index) => PublishRejection::OneOfSubjects { index, actual },
+                    None => PublishRejection::SubjectLastSequence { actual },
                 }));
             }
         }
@@ -82,7 +82,7 @@ impl ShardMachine {
 
     /// Returns the last retained message of `subject`, as of the previous entry. Wildcards are not expanded.
     pub fn last_by_subject(&self, view: &dyn ShardView, subject: &str) -> Result<Option<Sequence>, ViewError> {
-        if let Some(last) = self.newest.get(subject) {
+        if let Some(last) = self.last_messages.get(subject) {
             return Ok(Some(last).filter(|last| *last >= self.floor));
         }
         let deleted = self.has_holes().then_some(&self.written.holes);

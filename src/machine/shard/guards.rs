@@ -5,19 +5,19 @@ use std::collections::HashMap;
 use super::ShardMachine;
 use super::last::newest_of_subject;
 use super::subjects::Subjects;
-use crate::machine::outcome::{Duplicate, PurgeOutcome, PurgeRefusal};
+use crate::machine::outcome::{Duplicate, PurgeOutcome, PurgeRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::wire::internal::v1 as pb;
 
 impl ShardMachine {
     /// Returns the reason why the stream does not allow `purge`, if there is one.
-    pub(super) fn denies(&self, purge: &pb::Purge) -> Option<PurgeRefusal> {
+    pub(super) fn check_purge_allowed(&self, purge: &pb::Purge) -> Option<PurgeRejection> {
         let is_single = purge.only_sequence.is_some();
         match &self.config {
-            config if config.sealed => Some(PurgeRefusal::Sealed),
-            config if config.deny_delete && is_single => Some(PurgeRefusal::DeleteDenied),
-            config if config.deny_purge && !is_single => Some(PurgeRefusal::PurgeDenied),
+            config if config.sealed => Some(PurgeRejection::Sealed),
+            config if config.deny_delete && is_single => Some(PurgeRejection::DeleteDenied),
+            config if config.deny_purge && !is_single => Some(PurgeRejection::PurgeDenied),
             _ => None,
         }
     }
@@ -32,7 +32,7 @@ impl ShardMachine {
         let before = self.messages;
         if sequence < self.tail.get() {
             let message = sequence..sequence + 1;
-            self.remove_done(view, sink, vec![message])?;
+            self.delete_ranges(view, sink, vec![message])?;
         }
         if self.messages < before {
             let gone = [Sequence::new(sequence)];
@@ -49,7 +49,7 @@ impl ShardMachine {
     ///
     /// `groups` holds the subject group of each record of the item. `subjects` holds the records of the entry's earlier
     /// items.
-    pub(super) fn first_without_room(
+    pub(super) fn first_over_subject_limit(
         &self,
         view: &dyn ShardView,
         subjects: &Subjects,

@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::block::{Block, Fingerprint, Texts};
 pub(super) use self::block::{decode_runs, encode_runs, sequences_of};
 use self::index::Index;
-use super::timed::push;
+use super::timed::push_sequence;
 use crate::machine::LoadError;
 use crate::model::{Sequence, TimeUs};
 use crate::wire::internal::v1 as pb;
@@ -182,7 +182,7 @@ impl IdWindow {
     }
 
     /// Moves timestamps later than `time` back to `time`. Passes each changed block to `rewrite`.
-    pub fn date_back(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
+    pub fn backdate(&mut self, time: TimeUs, mut rewrite: impl FnMut(Sequence, &[u8])) {
         let from = self.blocks.partition_point(|block| block.time <= time);
         for block in self.blocks.range_mut(from..) {
             block.time = time;
@@ -214,7 +214,7 @@ impl IdWindow {
     /// `rewrite`.
     pub fn purge(&mut self, gone: &[Sequence], rewrite: impl FnMut(Sequence, &[u8])) {
         let mut ranges = Vec::new();
-        gone.iter().for_each(|sequence| push(&mut ranges, sequence.get()));
+        gone.iter().for_each(|sequence| push_sequence(&mut ranges, sequence.get()));
         self.purge_ranges(&ranges, rewrite);
     }
 

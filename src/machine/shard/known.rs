@@ -59,7 +59,7 @@ pub struct PurgesSent {
 impl PurgesSent {
     /// Returns whether the ids must accompany the next transfer. `purged` is the shard's count of purged ids, and
     /// `first` is the first batch of the transfer.
-    pub fn lacks(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
+    pub fn needs_ids(&self, purged: u64, first: Option<&pb::MirroredBatch>) -> bool {
         purged > self.purged || first.is_some_and(|first| first.base < self.below)
     }
 
@@ -73,12 +73,12 @@ impl PurgesSent {
 
 /// The sequences whose ids are in the origin's deduplication window.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct OriginIds {
     upto: u64,
     runs: Vec<Range<u64>>,
 }
 
-impl Known {
+impl OriginIds {
     fn of(ids: &pb::KnownIds) -> Self {
         Self {
             runs: decode_runs(&ids.runs).collect(),
@@ -95,7 +95,7 @@ impl Known {
     }
 
     /// Returns whether the origin has no id for the message at `sequence`.
-    pub fn lacks(&self, sequence: Sequence) -> bool {
+    pub fn is_forgotten(&self, sequence: Sequence) -> bool {
         let at = self.runs.partition_point(|run| run.end <= sequence.get());
         let is_known = self.runs.get(at).is_some_and(|run| run.start <= sequence.get());
         sequence.get() < self.upto && !is_known
@@ -125,9 +125,9 @@ impl ShardMachine {
     }
 
     /// Forgets the ids that the origin has forgotten. Returns the ids that the origin still has.
-    pub(super) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> Known {
-        let Some(ids) = ids else { return Known::default() };
-        let known = Known::of(ids);
+    pub(super) fn follow_ids(&mut self, sink: &mut dyn ShardSink, ids: Option<&pb::KnownIds>) -> OriginIds {
+        let Some(ids) = ids else { return OriginIds::default() };
+        let known = OriginIds::of(ids);
         self.purge_ids(sink, |window, rewrite| window.purge_ranges(&known.gaps(), rewrite));
         // Mirrors that follow this copy later must also be sent the ids.
         self.ids_purged = self.ids_purged.max(ids.purged);

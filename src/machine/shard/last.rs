@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::newest::Last;
+use super::newest::MessageLocation;
 use crate::machine::port::{Posting, ShardView, ViewError};
 use crate::model::{Sequence, ShardId};
 
@@ -28,14 +28,14 @@ pub fn last_of_subject(
 
 /// A message of a subject.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Found {
+pub(super) struct SubjectMessage {
     pub sequence: Sequence,
     /// The base of the posting that lists the message.
     pub posting: Sequence,
     /// Whether this is the last message of that posting.
     pub is_last: bool,
     /// The message's batch and size, if the posting stores them.
-    pub located: Option<Last>,
+    pub located: Option<MessageLocation>,
 }
 
 /// Like [`last_of_subject`], for a shard that may change during the lookup. If a newer message replaces the one being
@@ -64,7 +64,7 @@ pub(super) fn newest_of_subject(
     subject: &str,
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     count: usize,
-) -> Result<Vec<Found>, ViewError> {
+) -> Result<Vec<SubjectMessage>, ViewError> {
     let mut found = Vec::new();
     if count > 0 {
         walk(
@@ -84,10 +84,10 @@ pub(super) fn newest_of_subject(
 
 /// The retained messages and postings of a subject.
 #[derive(Debug, Default)]
-pub(super) struct OfSubject {
+pub(super) struct SubjectHistory {
     pub messages: Vec<Sequence>,
     /// The messages whose batch and size are known.
-    pub located: Vec<Last>,
+    pub located: Vec<MessageLocation>,
     /// The bases of the subject's postings, including those whose messages are all deleted.
     pub postings: Vec<Sequence>,
 }
@@ -99,7 +99,7 @@ pub(super) fn all_of_subject(
     subject: &str,
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     max: usize,
-) -> Result<Option<OfSubject>, ViewError> {
+) -> Result<Option<SubjectHistory>, ViewError> {
     let (mut messages, mut located, mut postings) = (Vec::new(), Vec::new(), Vec::new());
     walk(
         view,
@@ -113,7 +113,7 @@ pub(super) fn all_of_subject(
             messages.len() <= max
         },
     )?;
-    Ok((messages.len() <= max).then_some(OfSubject {
+    Ok((messages.len() <= max).then_some(SubjectHistory {
         messages,
         located,
         postings,
@@ -139,7 +139,7 @@ fn walk(
     subject: &str,
     written: Option<&BTreeMap<Sequence, Vec<u32>>>,
     mut pass: impl FnMut(Sequence),
-    mut each: impl FnMut(Found) -> bool,
+    mut each: impl FnMut(SubjectMessage) -> bool,
 ) -> Result<(), ViewError> {
     let none = (Sequence::new(0), Vec::new());
     // The walk descends, so the last list of holes stays valid until the position falls below its base.
@@ -161,7 +161,7 @@ fn walk(
                 return Ok(());
             }
             let is_last = last == Some(sequence);
-            let located = location.filter(|_| is_last).map(|location| Last {
+            let located = location.filter(|_| is_last).map(|location| MessageLocation {
                 sequence,
                 size: location.size,
                 stored: location.batch_messages,
@@ -170,7 +170,7 @@ fn walk(
             });
             let (base, deleted) = match (holes.take().filter(|(base, _)| *base <= sequence), located) {
                 (Some(holes), _) => holes,
-                (None, Some(Last { batch, .. })) => match written.and_then(|all| all.get(&batch)) {
+                (None, Some(MessageLocation { batch, .. })) => match written.and_then(|all| all.get(&batch)) {
                     Some(deleted) => (batch, deleted.clone()),
                     None => (batch, view.holes(shard, batch)?),
                 },
@@ -185,7 +185,7 @@ fn walk(
             let offset = u32::try_from(sequence.since(base)).ok();
             let is_deleted = offset.is_some_and(|offset| deleted.binary_search(&offset).is_ok());
             holes = Some((base, deleted));
-            let found = Found {
+            let found = SubjectMessage {
                 sequence,
                 posting: posting_base,
                 is_last,
@@ -205,7 +205,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::machine::port::{Awaited, DueAt, ShardState};
+    use crate::machine::port::{TimerKind, TimerEntry, ShardState};
     use crate::model::{StoredBatch, TimeUs};
 
     /// A subject that keeps one message. Each of the first `changes` lookups triggers a new message that replaces it.
@@ -253,7 +253,7 @@ mod tests {
             Ok(None)
         }
 
-        fn due_from(&self, _: ShardId, _: Awaited, _: TimeUs, _: Sequence) -> Result<Option<DueAt>, ViewError> {
+        fn due_from(&self, _: ShardId, _: TimerKind, _: TimeUs, _: Sequence) -> Result<Option<TimerEntry>, ViewError> {
             Ok(None)
         }
 
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_changes_while_it_is_read_has_a_value() {
+    fn concurrently_replaced_key_still_has_a_value() {
         let view = Busy {
             last: Cell::new(5),
             changes: Cell::new(4),

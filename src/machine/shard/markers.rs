@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::ShardMachine;
 use super::last::newest_of_subject;
-use super::per_subject::one;
+use super::per_subject::single;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::batch::RecordView;
@@ -53,12 +53,12 @@ impl ShardMachine {
             if values.first().is_some_and(|newest| newest.sequence > *marker) {
                 continue;
             }
-            hidden.extend(values.iter().map(|value| one(value.sequence)));
+            hidden.extend(values.iter().map(|value| single(value.sequence)));
             values.dedup_by_key(|value| value.posting);
             for value in values {
                 sink.drop_posting(self.shard, subject, value.posting);
             }
         }
-        self.remove_done(view, sink, hidden)
+        self.delete_ranges(view, sink, hidden)
     }
 }

@@ -9,11 +9,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ShardMachine;
 use super::epochs::Epochs;
-use super::known::Known;
-use super::producers::{BatchAnswer, Digest};
+use super::known::OriginIds;
+use super::producers::{BatchResponse, Digest};
 use super::subjects::Subjects;
-use super::trim::{Rule, Work};
-use crate::machine::outcome::{MirrorOutcome, MirrorRefusal};
+use super::trim::{Rule, WorkBudget};
+use crate::machine::outcome::{MirrorOutcome, MirrorRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::limits::DUPLICATE_IDS_MAX_LEVEL_2;
 use crate::model::{OF_SCHEDULE, OF_SOURCE, ProducerNumber, Sequence, StoredBatch, Term, TimeUs};
@@ -96,11 +96,11 @@ impl ShardMachine {
         mirror: &pb::Mirror,
     ) -> Result<MirrorOutcome, ViewError> {
         let epochs = Epochs::of(mirror.epochs.clone());
-        if let Some(refusal) = self.refuses(mirror, &epochs) {
-            return Ok(MirrorOutcome::Refused(refusal));
+        if let Some(refusal) = self.check_mirror(mirror, &epochs) {
+            return Ok(MirrorOutcome::Rejected(refusal));
         }
         // Mirrored messages do not update the cache of last messages.
-        self.newest.clear();
+        self.last_messages.clear();
         self.clock = self.clock.max(TimeUs::new(mirror.clock_us));
         // In the shard's record, 0 means "equal to `clock`", so these must be at least 1.
         let earliest = self.clock.min(TimeUs::new(1));
@@ -112,7 +112,7 @@ impl ShardMachine {
         }
         self.ids.forget(self.window, self.config.duplicate_window_us);
         let known = self.follow_ids(sink, mirror.ids.as_ref());
-        let mut work = Work::of(level, &self.config);
+        let mut work = WorkBudget::of(level, &self.config);
         // The origin deleted the scheduled originals in the entry that delivered them, but reports those deletions
         // later.
         let waited = self.follow_deliveries(&mirror.batches);
@@ -125,10 +125,10 @@ impl ShardMachine {
         if let Some(refusal) = stored {
             return Err(ViewError(format!("shard {}: a mirrored entry {refusal}", self.shard)));
         }
-        self.remove_done(view, sink, waited)?;
+        self.delete_ranges(view, sink, waited)?;
         self.delete_mirrored(view, sink, &mirror.deleted, &mut work)?;
         // Trimming gets a separate budget, so that repeating the same entry always makes progress.
-        let mut work = Work::of(level, &self.config);
+        let mut work = WorkBudget::of(level, &self.config);
         let floor = Sequence::new(mirror.floor);
         if mirror.is_empty && floor > self.tail {
             self.jump_to(view, sink, floor)?;
@@ -158,9 +158,9 @@ impl ShardMachine {
         })
     }
 
-    fn refuses(&self, mirror: &pb::Mirror, epochs: &Epochs) -> Option<MirrorRefusal> {
+    fn check_mirror(&self, mirror: &pb::Mirror, epochs: &Epochs) -> Option<MirrorRejection> {
         if !self.config.follows || self.config.closed || mirror.revision != self.revision.get() {
-            return Some(MirrorRefusal::OtherSettings);
+            return Some(MirrorRejection::OtherSettings);
         }
         let mut next = self.tail;
         for batch in &mirror.batches {
@@ -168,7 +168,7 @@ impl ShardMachine {
             let is_sound = batch.rejected.len() < batch.record_count as usize;
             let end = base.plus(u64::from(batch.record_count).saturating_sub(batch.rejected.len() as u64));
             if !is_sound {
-                return Some(MirrorRefusal::Damaged { at: base });
+                return Some(MirrorRejection::Damaged { at: base });
             }
             if end <= self.tail {
                 continue;
@@ -176,12 +176,12 @@ impl ShardMachine {
             // The origin has deleted the messages in the gap.
             let is_after_gap = base > next && next == self.tail && mirror.floor >= batch.base;
             if base != next && !is_after_gap {
-                return Some(MirrorRefusal::Gap { tail: self.tail });
+                return Some(MirrorRejection::Gap { tail: self.tail });
             }
             next = end;
         }
         // The proposer may have read from a copy that is no longer the origin.
-        (!self.epochs.is_part_of(self.tail, epochs)).then_some(MirrorRefusal::OtherHistory {
+        (!self.epochs.is_part_of(self.tail, epochs)).then_some(MirrorRejection::OtherHistory {
             common: self.epochs.common(self.tail, epochs, Sequence::new(u64::MAX)),
         })
     }
@@ -193,9 +193,9 @@ impl ShardMachine {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         mirror: &pb::Mirror,
-        known: &Known,
+        known: &OriginIds,
         subjects: &mut Subjects,
-    ) -> Result<Option<MirrorRefusal>, ViewError> {
+    ) -> Result<Option<MirrorRejection>, ViewError> {
         let new = mirror.batches.iter().map(|batch| (stored(batch), batch));
         let mut first = None;
         for (batch, mirrored) in new.filter(|(batch, _)| batch.end() > self.tail).collect::<Vec<_>>() {
@@ -203,21 +203,21 @@ impl ShardMachine {
                 self.jump_to(view, sink, batch.base)?;
             }
             let base = *first.get_or_insert(batch.base);
-            self.note_timed(mirrored.instructions.as_ref(), &batch);
+            self.collect_timers(mirrored.instructions.as_ref(), &batch);
             if self
-                .take(sink, base, batch, (&mirrored.deleted, known), subjects)?
+                .store_mirrored_batch(sink, base, batch, (&mirrored.deleted, known), subjects)?
                 .is_none()
             {
-                return Ok(Some(MirrorRefusal::Damaged { at: self.tail }));
+                return Ok(Some(MirrorRejection::Damaged { at: self.tail }));
             }
         }
         // The per-subject limit is not enforced here. The origin reports those deletions, and messages that it has
         // deleted since may not count toward the limit.
         let Some(base) = first else { return Ok(None) };
         self.put_postings(sink, subjects, base);
-        self.put_timed(sink, base);
+        self.put_timers(sink, base);
         let shard = self.shard;
-        for id in self.producers.take_displaced() {
+        for id in self.producers.take_evicted() {
             sink.drop_producer(shard, id);
         }
         self.producers.write_dirty(self.tail, Term::new(0), |id, record| {
@@ -246,12 +246,12 @@ impl ShardMachine {
     }
 
     /// Stores one mirrored batch. Returns `None` if the batch cannot be decoded.
-    fn take(
+    fn store_mirrored_batch(
         &mut self,
         sink: &mut dyn ShardSink,
         entry: Sequence,
         batch: StoredBatch,
-        (deleted, known): (&[u32], &Known),
+        (deleted, known): (&[u32], &OriginIds),
         subjects: &mut Subjects,
     ) -> Result<Option<()>, ViewError> {
         let remembers_ids = batch.append_time.plus_us(self.config.duplicate_window_us) > self.window;
@@ -271,7 +271,7 @@ impl ShardMachine {
                 messages += 1;
             }
             // Keep the ids of deleted messages too, because a producer that has no response yet may retry.
-            if let Some(id) = brief.message_id.filter(|_| remembers_ids && !known.lacks(next))
+            if let Some(id) = brief.message_id.filter(|_| remembers_ids && !known.is_forgotten(next))
                 && let Ok(id) = std::str::from_utf8(id)
             {
                 // A duplicate here means that the origin had forgotten the id. Its window may have been shorter at the
@@ -294,7 +294,7 @@ impl ShardMachine {
                 epoch: number.epoch,
                 sequence: number.sequence,
             };
-            let answer = BatchAnswer::Stored {
+            let answer = BatchResponse::Stored {
                 first: batch.base,
                 count: batch.stored_count(),
                 time: batch.append_time,
@@ -336,7 +336,7 @@ impl ShardMachine {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         deleted: &[pb::DeletedRecords],
-        work: &mut Work,
+        work: &mut WorkBudget,
     ) -> Result<(), ViewError> {
         if deleted.is_empty() || self.messages == 0 {
             return Ok(());

@@ -46,26 +46,26 @@ use crate::wire::internal::v1 as pb;
 use crate::wire::v1::DiscardPolicy;
 
 pub use consumers::ConsumerConflict;
-pub use due::Due;
+pub use due::ExpiryDeadlines;
 pub use epochs::Epochs;
 pub use known::{PurgesSent, known_ids};
 pub use last::{last_of_subject_now, messages_of_subject};
 pub use moving::AdoptFault;
 pub use producers::batch_digest;
-pub use waiting::Wait;
+pub use waiting::Timing;
 pub use wildcard::{WILDCARD_SUBJECTS_MAX, matching_subjects, wildcard_filter};
 
 use consumer_table::ConsumerTable;
 use ids::IdWindow;
-use newest::Newest;
+use newest::LastMessageCache;
 use producers::Producers;
-use rollup::Replaced;
-use timed::{Emptied, Timed};
-use trim::{Head, Rule, Trimmed, Work};
-use waiting::Waiting;
+use rollup::RollupState;
+use timed::{ExpiredSubjects, PendingTtls};
+use trim::{Head, Rule, Trimmed, WorkBudget};
+use waiting::PendingSchedules;
 
 /// If an entry's time is further than this behind the last stamp, an earlier leader's clock was ahead.
-const WINDOW_BACK_US: u64 = 30_000_000;
+const CLOCK_REGRESSION_LIMIT_US: u64 = 30_000_000;
 
 /// The effective limits, derived from the shard's config.
 #[derive(Debug, Clone, Copy, Default)]
@@ -132,12 +132,12 @@ pub struct ShardMachine {
     /// The group from which the shard was adopted.
     origin: Option<pb::ShardOrigin>,
     /// The id of the last aborted move, or 0. Seals for moves up to this id are ignored.
-    given_up: u64,
+    aborted_move: u64,
     epochs: Epochs,
     /// The position reached in each source shard.
     sources: BTreeMap<u64, u64>,
     /// The earliest TTL deadline. Its messages may already have been deleted.
-    next_due: Option<TimeUs>,
+    next_ttl_deadline: Option<TimeUs>,
     /// The earliest delivery time of a scheduled message. That message may already have been deleted.
     next_delivery: Option<TimeUs>,
     /// The previous writer cluster has delivered all repeating schedules up to this time.
@@ -152,13 +152,13 @@ pub struct ShardMachine {
     /// Cache: the batch that holds the floor.
     head: Option<Head>,
     /// Cache: the location of the last message of recently written subjects.
-    newest: Newest,
+    last_messages: LastMessageCache,
     /// The writes of the current apply, which the view may not reflect yet. Empty between applies.
-    written: Written,
+    written: PendingWrites,
 }
 
 #[derive(Debug, Default)]
-struct Written {
+struct PendingWrites {
     /// The entry's feature level inside [`ShardMachine::at_level`], and 0 outside.
     level: u32,
     /// New batches in ascending order. They follow all existing batches.
@@ -167,9 +167,9 @@ struct Written {
     holes: BTreeMap<Sequence, Vec<u32>>,
     /// Rewritten batches, by base.
     replaced: BTreeMap<Sequence, StoredBatch>,
-    timed: Timed,
-    rollup: Replaced,
-    waiting: Waiting,
+    ttls: PendingTtls,
+    rollup: RollupState,
+    scheduled: PendingSchedules,
 }
 
 impl ShardMachine {
@@ -195,10 +195,10 @@ impl ShardMachine {
             producers: Producers::default(),
             seal: None,
             origin: None,
-            given_up: 0,
+            aborted_move: 0,
             epochs: Epochs::default(),
             sources: BTreeMap::new(),
-            next_due: None,
+            next_ttl_deadline: None,
             next_delivery: None,
             repeated_until: TimeUs::new(0),
             expired_marker: 0,
@@ -206,10 +206,10 @@ impl ShardMachine {
             removed_consumers: Vec::new(),
             unchecked: 0..0,
             head: None,
-            newest: Newest::default(),
-            written: Written::default(),
+            last_messages: LastMessageCache::default(),
+            written: PendingWrites::default(),
         };
-        machine.go_to_first();
+        machine.init_first_sequence();
         machine.write(sink);
         machine
     }
@@ -223,7 +223,7 @@ impl ShardMachine {
     }
 
     /// Moves the floor and tail to the configured first sequence if the shard has never stored a message.
-    fn go_to_first(&mut self) {
+    fn init_first_sequence(&mut self) {
         if self.tail == Sequence::FIRST {
             (self.floor, self.tail) = (self.first(), self.first());
         }
@@ -270,10 +270,10 @@ impl ShardMachine {
             producers: Producers::load(producers)?,
             seal: record.seal,
             origin: record.origin,
-            given_up: record.given_up,
+            aborted_move: record.given_up,
             epochs: Epochs::of(record.epochs),
             sources: record.sources.iter().map(|at| (at.source, at.upto)).collect(),
-            next_due: record.next_due_us.map(TimeUs::new),
+            next_ttl_deadline: record.next_due_us.map(TimeUs::new),
             next_delivery: record.next_delivery_us.map(TimeUs::new),
             repeated_until: TimeUs::new(record.repeated_until_us),
             expired_marker: record.expired_marker,
@@ -281,8 +281,8 @@ impl ShardMachine {
             removed_consumers: record.removed_consumers,
             unchecked: record.unchecked_from..record.unchecked_upto,
             head: None,
-            newest: Newest::default(),
-            written: Written::default(),
+            last_messages: LastMessageCache::default(),
+            written: PendingWrites::default(),
             config,
         })
     }
@@ -403,12 +403,12 @@ impl ShardMachine {
         let producers = self.producers.forget(idle_by, self.config.producer_idle_us, |id| {
             sink.drop_producer(shard, id);
         });
-        let mut work = Work::of(level, &self.config);
-        let mut emptied = Emptied::default();
+        let mut work = WorkBudget::of(level, &self.config);
+        let mut emptied = ExpiredSubjects::default();
         // Use the entry's time rather than the shard's clock, so that messages do not expire early if an earlier
         // leader's clock was ahead.
-        let is_meant = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
-        let aged = match is_meant {
+        let is_current = level < 2 || expire.revision == 0 || expire.revision == self.revision.get();
+        let aged = match is_current {
             true => self.expire_aged(view, sink, time, &mut work, &mut emptied)?,
             false => Trimmed::default(),
         };
@@ -418,8 +418,8 @@ impl ShardMachine {
         })?;
         self.finish_markers(view, sink, level, std::mem::take(&mut emptied.markers))?;
         let over = self.trim(view, sink, Rule::Limits, &mut work)?;
-        if self.is_unchecked() && !work.spent() {
-            self.check_next(view, sink, &mut work)?;
+        if self.is_cleaning_up() && !work.is_spent() {
+            self.continue_cleanup(view, sink, &mut work)?;
         }
         let messages = aged.messages + before - self.messages;
         let mut new = self.markers(view, emptied)?;
@@ -432,7 +432,7 @@ impl ShardMachine {
         Ok(ExpireOutcome {
             messages,
             producers,
-            more: aged.more || more_timed || over.more || delivery.more || self.has_more(),
+            more: aged.more || more_timed || over.more || delivery.more || self.has_pending_work(),
         })
     }
 
@@ -451,22 +451,22 @@ impl ShardMachine {
         }
         self.revision = revision;
         self.bounds = Bounds::of(&config);
-        self.newest.clear();
+        self.last_messages.clear();
         let did_follow = std::mem::replace(&mut self.config, config).follows;
-        self.go_to_first();
+        self.init_first_sequence();
         self.begin_epoch(did_follow);
         if did_follow && !self.config.follows {
             self.begin_deliveries();
         }
         // Drop expired ids from disk now. Otherwise a longer window would bring them back after a reload.
         self.forget_ids(sink);
-        let mut work = Work::of(level, &self.config);
+        let mut work = WorkBudget::of(level, &self.config);
         self.trim(view, sink, Rule::Limits, &mut work)?;
         if did_follow && !self.config.follows && !self.consumers.is_empty() {
             // As a mirror, the shard had to keep messages that local consumers had acknowledged. Delete them now. If
             // there are no local consumers, keep everything: consumers in the previous writer cluster may still need
             // it.
-            self.check_all(view, sink)?;
+            self.start_cleanup(view, sink)?;
         }
         self.write(sink);
         Ok(UpdateOutcome::Applied)
@@ -495,12 +495,12 @@ impl ShardMachine {
             (self.window, self.stamped) = (self.clock, self.clock);
             return;
         }
-        if time.plus_us(WINDOW_BACK_US) < self.stamped {
+        if time.plus_us(CLOCK_REGRESSION_LIMIT_US) < self.stamped {
             // Drop expired ids from disk first, so that a reload does not bring them back once the window moves back.
             self.forget_ids(sink);
             let shard = self.shard;
-            self.ids.date_back(time, |at, block| sink.put_ids(shard, at, block));
-            self.producers.date_back(time);
+            self.ids.backdate(time, |at, block| sink.put_ids(shard, at, block));
+            self.producers.backdate(time);
             (self.window, self.stamped) = (self.window.min(time), time);
         }
         self.stamped = self.stamped.max(time).max(self.window);
@@ -545,8 +545,8 @@ impl ShardMachine {
         self.written.batches.clear();
         self.written.holes.clear();
         self.written.replaced.clear();
-        self.written.timed.clear();
-        self.written.waiting.clear();
+        self.written.ttls.clear();
+        self.written.scheduled.clear();
         sink.put_shard(self.shard, self.group, &self.record().encode_to_vec());
     }
 
@@ -563,13 +563,13 @@ impl ShardMachine {
             first_time_us: self.first_time.map(TimeUs::get),
             seal: self.seal,
             origin: self.origin,
-            given_up: self.given_up,
+            given_up: self.aborted_move,
             epochs: self.epochs.stored().to_vec(),
-            sources: self.gathered(),
+            sources: self.source_positions(),
             removed_consumers: self.removed_consumers.clone(),
             unchecked_from: self.unchecked.start,
             unchecked_upto: self.unchecked.end,
-            next_due_us: self.next_due.map(TimeUs::get),
+            next_due_us: self.next_ttl_deadline.map(TimeUs::get),
             next_delivery_us: self.next_delivery.map(TimeUs::get),
             repeated_until_us: self.repeated_until.get(),
             expired_marker: self.expired_marker,

@@ -64,7 +64,7 @@ impl ShardMachine {
     /// Seals the shard, so that this group no longer changes it. Returns false and does nothing if the move was
     /// aborted.
     pub fn apply_seal(&mut self, sink: &mut dyn ShardSink, to: GroupId, move_id: u64) -> bool {
-        if move_id <= self.given_up {
+        if move_id <= self.aborted_move {
             return false;
         }
         self.seal = Some(pb::ShardSeal {
@@ -79,7 +79,7 @@ impl ShardMachine {
     /// ignored.
     pub fn apply_unseal(&mut self, sink: &mut dyn ShardSink, move_id: u64) {
         self.seal = self.seal.take().filter(|seal| seal.move_id > move_id);
-        self.given_up = self.given_up.max(move_id);
+        self.aborted_move = self.aborted_move.max(move_id);
         self.write(sink);
     }
 
@@ -109,7 +109,7 @@ impl ShardMachine {
     }
 
     /// Returns whether a later move has adopted the shard. If so, `adopt` comes from a leader with a stale view.
-    pub fn went_on(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
+    pub fn is_superseded(view: &dyn ShardView, adopt: &pb::AdoptShard) -> Result<bool, ViewError> {
         let found = view.shard_summary(ShardId::new(adopt.shard_id))?;
         // If the record cannot be read, the adoption itself reports it.
         let record = found.and_then(|(_, record)| pb::ShardRecord::decode(record).ok());

@@ -5,13 +5,13 @@ use std::ops::Range;
 
 use super::ShardMachine;
 use super::last::newest_of_subject;
-use super::newest::Last;
+use super::newest::MessageLocation;
 use super::subjects::Subjects;
 use crate::machine::port::{Location, ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::model::limits::POSTING_OFFSETS_MAX;
 
-pub(super) fn one(sequence: Sequence) -> Range<u64> {
+pub(super) fn single(sequence: Sequence) -> Range<u64> {
     sequence.get()..sequence.get() + 1
 }
 
@@ -40,7 +40,7 @@ impl ShardMachine {
         }
         let (mut gone, mut known) = (Vec::new(), Vec::new());
         // Counter totals are written into the batches, so the stored sizes differ from the sizes that were sent.
-        let is_remembered = max == 1 && !self.config.counters;
+        let is_cached = max == 1 && !self.config.counters;
         for (subject, all, size) in subjects.sorted() {
             // In a mirrored entry, some messages may have been deleted before they arrived.
             let is_deleted = |offset: &u32| self.is_deleted_now(base.plus(u64::from(*offset)));
@@ -49,17 +49,17 @@ impl ShardMachine {
                 false => all.into(),
             };
             let (old, new) = offsets.split_at(offsets.len().saturating_sub(max));
-            gone.extend(old.iter().map(|offset| one(base.plus(u64::from(*offset)))));
-            let last = new.last().filter(|last| is_remembered && all.last() == Some(last));
+            gone.extend(old.iter().map(|offset| single(base.plus(u64::from(*offset)))));
+            let last = new.last().filter(|last| is_cached && all.last() == Some(last));
             let last = last.filter(|_| all.len() <= POSTING_OFFSETS_MAX);
-            let before = match last.and_then(|last| self.placed(base, *last, size)) {
-                Some(last) => self.newest.replace(subject, last),
-                None => self.newest.take(subject),
+            let before = match last.and_then(|last| self.locate(base, *last, size)) {
+                Some(last) => self.last_messages.replace(subject, last),
+                None => self.last_messages.take(subject),
             };
             match before.filter(|_| !new.is_empty()) {
                 Some(last) if last.sequence < self.floor => continue,
                 Some(last) if last.sequence >= self.epochs.newest_start() => {
-                    gone.push(one(last.sequence));
+                    gone.push(single(last.sequence));
                     known.push(last);
                     sink.drop_posting(self.shard, subject, last.posting);
                     continue;
@@ -78,7 +78,7 @@ impl ShardMachine {
                 before = newest_of_subject(view, place, subject, deleted, usize::MAX)?;
             }
             for old in before.into_iter().skip(max - new.len()) {
-                gone.push(one(old.sequence));
+                gone.push(single(old.sequence));
                 known.extend(old.located);
                 // The posting has no retained messages left, so drop it to speed up later lookups.
                 if old.is_last {
@@ -90,9 +90,9 @@ impl ShardMachine {
             return Ok(());
         }
         known.sort_unstable_by_key(|last| last.sequence);
-        self.remove_known(view, sink, gone.clone(), &known)?;
+        self.delete_located(view, sink, gone.clone(), &known)?;
         gone.iter()
-            .for_each(|one| self.newest.replaced(Sequence::new(one.start)));
+            .for_each(|one| self.last_messages.replaced(Sequence::new(one.start)));
         Ok(())
     }
 
@@ -106,7 +106,7 @@ impl ShardMachine {
         if self.written.level < 3 || !is_replaceable || offsets.len() > POSTING_OFFSETS_MAX {
             return None;
         }
-        let last = self.placed(base, *offsets.last()?, size)?;
+        let last = self.locate(base, *offsets.last()?, size)?;
         Some(Location {
             batch_offset: u32::try_from(last.batch.since(base)).ok()?,
             batch_messages: last.stored,
@@ -115,11 +115,11 @@ impl ShardMachine {
     }
 
     /// Returns the location of a message of this entry, given its offset from the posting's `base`.
-    fn placed(&self, base: Sequence, offset: u32, size: u32) -> Option<Last> {
+    fn locate(&self, base: Sequence, offset: u32, size: u32) -> Option<MessageLocation> {
         let sequence = base.plus(u64::from(offset));
         let batches = &self.written.batches;
         let batch = batches[..batches.partition_point(|batch| batch.base <= sequence)].last()?;
-        Some(Last {
+        Some(MessageLocation {
             sequence,
             size,
             stored: u32::try_from(batch.stored_count()).ok()?,

@@ -9,14 +9,14 @@ use prost::Message;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::machine::LoadError;
-use crate::machine::outcome::Refusal;
+use crate::machine::outcome::PublishRejection;
 use crate::model::limits::{PRODUCER_ANSWERS_MAX, PRODUCER_IDLE_PARTS};
 use crate::model::{Sequence, Term, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 /// The stored response to a producer's batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BatchAnswer {
+pub(super) enum BatchResponse {
     /// `count` messages were stored starting at `first`. If `count` is 0, all were duplicates, and `first` was the
     /// tail.
     Stored {
@@ -26,7 +26,7 @@ pub(super) enum BatchAnswer {
         term: Term,
     },
     /// A rejection that consumed the producer sequence.
-    Refused(Refusal),
+    Rejected(PublishRejection),
 }
 
 /// Identifies the batch that consumed a producer sequence. The digest is stored with the response, because the batch
@@ -54,7 +54,7 @@ impl Digest {
     }
 
     /// Returns whether both digests can belong to the same batch.
-    fn fits(self, other: Self) -> bool {
+    fn matches(self, other: Self) -> bool {
         self == other || self == Self::UNKNOWN || other == Self::UNKNOWN
     }
 }
@@ -66,11 +66,11 @@ pub fn batch_digest(batch: &[u8]) -> u64 {
 
 /// How long a closed producer is safe from eviction. No publish stays in flight this long, because forwarded requests
 /// time out.
-const CLOSED_US: u64 = 20_000_000;
+const CLOSED_EVICTION_DELAY_US: u64 = 20_000_000;
 
 /// The limits on the producers that a shard tracks.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Room {
+pub(super) struct ProducerLimits {
     /// Feature level of the entry. Level 1 never evicts a producer to admit a new one.
     pub level: u32,
     pub max: u32,
@@ -86,9 +86,9 @@ pub(super) enum Check {
     /// The batch has the next sequence and should be applied.
     Next,
     /// The batch is a retry and gets this stored response.
-    Again(BatchAnswer),
+    Retry(BatchResponse),
     /// The batch must not be applied.
-    Refused(Refusal),
+    Rejected(PublishRejection),
 }
 
 #[derive(Debug)]
@@ -98,7 +98,7 @@ struct Producer {
     sequence: u64,
     time: TimeUs,
     /// The responses to `sequence`, `sequence - 1`, and so on, each with the digest of its batch.
-    answers: VecDeque<(BatchAnswer, Digest)>,
+    responses: VecDeque<(BatchResponse, Digest)>,
     /// The producer closed its session after receiving all responses, and has sent nothing since.
     closed: bool,
     /// Changed by the publish being applied.
@@ -112,7 +112,7 @@ pub(super) struct Producers {
     /// The closed producers.
     closed: BTreeSet<(TimeUs, u64)>,
     /// Producers that were evicted but are still on disk.
-    displaced: Vec<u64>,
+    evicted: Vec<u64>,
     /// Changed producers, in the order of their first change.
     dirty: Vec<u64>,
 }
@@ -135,7 +135,7 @@ impl Producers {
                 .answers
                 .chunks_exact(4)
                 .zip(digests.map(Digest))
-                .map(|(numbers, digest)| Some((decode_answer(&record, numbers)?, digest)))
+                .map(|(numbers, digest)| Some((decode_response(&record, numbers)?, digest)))
                 .collect::<Option<VecDeque<_>>>()
                 .ok_or_else(|| fail("a stored response is of an unknown kind"))?;
             let time = TimeUs::new(record.time_us);
@@ -149,7 +149,7 @@ impl Producers {
                     epoch: record.epoch,
                     sequence: record.sequence,
                     time,
-                    answers,
+                    responses: answers,
                     closed: record.closed,
                     dirty: false,
                 },
@@ -171,27 +171,27 @@ impl Producers {
     ///
     /// A new producer or epoch is registered even if the batch is later rejected without consuming its sequence, so
     /// that the following batches are detected as out of order.
-    pub fn check(&mut self, stamp: &pb::ProducerStamp, digest: Digest, time: TimeUs, room: Room) -> Check {
+    pub fn check(&mut self, stamp: &pb::ProducerStamp, digest: Digest, time: TimeUs, limits: ProducerLimits) -> Check {
         let pb::ProducerStamp {
             producer_id,
             epoch,
             sequence,
         } = *stamp;
         if sequence == 0 {
-            return Check::Refused(Refusal::ProducerSequenceZero);
+            return Check::Rejected(PublishRejection::ProducerSequenceZero);
         }
         let Some(producer) = self.known.get_mut(&producer_id) else {
             if sequence != 1 {
-                return Check::Refused(Refusal::UnknownProducer);
+                return Check::Rejected(PublishRejection::UnknownProducer);
             }
-            if self.known.len() >= room.max as usize && !self.make_room(time, room) {
-                return Check::Refused(Refusal::TooManyProducers { max: room.max });
+            if self.known.len() >= limits.max as usize && !self.evict_one(time, limits) {
+                return Check::Rejected(PublishRejection::TooManyProducers { max: limits.max });
             }
             let producer = Producer {
                 epoch,
                 sequence: 0,
                 time,
-                answers: VecDeque::new(),
+                responses: VecDeque::new(),
                 closed: false,
                 dirty: true,
             };
@@ -201,11 +201,11 @@ impl Producers {
             return Check::Next;
         };
         if epoch < producer.epoch {
-            return Check::Refused(Refusal::Fenced { epoch: producer.epoch });
+            return Check::Rejected(PublishRejection::Fenced { epoch: producer.epoch });
         }
         if epoch > producer.epoch {
             if sequence != 1 {
-                return Check::Refused(Refusal::OutOfOrder { expected: 1 });
+                return Check::Rejected(PublishRejection::OutOfOrder { expected: 1 });
             }
             producer.epoch = epoch;
             producer.sequence = 0;
@@ -215,36 +215,36 @@ impl Producers {
         }
         let expected = producer.sequence + 1;
         if sequence > expected {
-            return Check::Refused(Refusal::OutOfOrder { expected });
+            return Check::Rejected(PublishRejection::OutOfOrder { expected });
         }
         if sequence == expected {
             return Check::Next;
         }
         let back = producer.sequence - sequence;
         match usize::try_from(back).ok().and_then(|back| producer.answers.get(back)) {
-            Some((answer, known)) if known.fits(digest) => Check::Again(*answer),
-            Some(_) => Check::Refused(Refusal::ProducerSequenceReused),
-            None => Check::Refused(Refusal::AnswerForgotten {
+            Some((answer, known)) if known.fits(digest) => Check::Retry(*answer),
+            Some(_) => Check::Rejected(PublishRejection::ProducerSequenceReused),
+            None => Check::Rejected(PublishRejection::ResponseEvicted {
                 oldest: expected - producer.answers.len() as u64,
             }),
         }
     }
 
     /// Consumes the sequence of a batch that passed [`Producers::check`], and stores its response.
-    pub fn use_up(&mut self, id: u64, time: TimeUs, answer: BatchAnswer, digest: Digest) {
+    pub fn record_response(&mut self, id: u64, time: TimeUs, response: BatchResponse, digest: Digest) {
         let producer = self
             .known
             .get_mut(&id)
             .expect("a producer that passed the check is known");
         producer.sequence += 1;
-        producer.answers.push_front((answer, digest));
+        producer.answers.push_front((response, digest));
         producer.answers.truncate(PRODUCER_ANSWERS_MAX);
         self.touch(id, time);
     }
 
     /// Records a batch that the origin of a mirror has stored. Skipped sequences were rejected at the origin or held
     /// only duplicates, so their responses are unknown here.
-    pub fn follow(&mut self, stamp: &pb::ProducerStamp, time: TimeUs, answer: BatchAnswer, digest: Digest, max: u32) {
+    pub fn follow(&mut self, stamp: &pb::ProducerStamp, time: TimeUs, response: BatchResponse, digest: Digest, max: u32) {
         let id = stamp.producer_id;
         while !self.known.contains_key(&id) && self.known.len() >= max.max(1) as usize {
             self.forget_oldest();
@@ -255,7 +255,7 @@ impl Producers {
                 epoch: stamp.epoch,
                 sequence: 0,
                 time,
-                answers: VecDeque::new(),
+                responses: VecDeque::new(),
                 closed: false,
                 dirty: false,
             }
@@ -269,14 +269,14 @@ impl Producers {
         }
         producer.epoch = stamp.epoch;
         producer.sequence = stamp.sequence - 1;
-        self.use_up(id, time, answer, digest);
+        self.record_response(id, time, response, digest);
     }
 
     fn forget_oldest(&mut self) {
         if let Some((time, id)) = self.by_time.pop_first() {
             self.closed.remove(&(time, id));
             self.known.remove(&id);
-            self.displaced.push(id);
+            self.evicted.push(id);
         }
     }
 
@@ -300,25 +300,25 @@ impl Producers {
     ///
     /// An attempt of the producer's first batch may still be in flight and would then be stored twice, so a producer is
     /// kept for a minimum time. That time is longer for an open producer, which may still retry the batch.
-    fn make_room(&mut self, now: TimeUs, room: Room) -> bool {
+    fn evict_one(&mut self, now: TimeUs, limits: ProducerLimits) -> bool {
         let is_over =
-            |&(time, _): &(TimeUs, u64)| time.plus_us(CLOSED_US.min(room.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now;
+            |&(time, _): &(TimeUs, u64)| time.plus_us(CLOSED_EVICTION_DELAY_US.min(limits.idle_us / PRODUCER_IDLE_PARTS / 2)) <= now;
         let closed = self.closed.first().copied().filter(is_over);
-        let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(room.idle_us / PRODUCER_IDLE_PARTS) <= room.slowest;
+        let is_idle = |&(time, _): &(TimeUs, u64)| time.plus_us(limits.idle_us / PRODUCER_IDLE_PARTS) <= limits.slowest;
         let idle = || self.by_time.first().copied().filter(is_idle);
-        let Some(last_used) = closed.or_else(idle).filter(|_| room.level >= 2) else {
+        let Some(last_used) = closed.or_else(idle).filter(|_| limits.level >= 2) else {
             return false;
         };
         self.by_time.remove(&last_used);
         self.closed.remove(&last_used);
         self.known.remove(&last_used.1);
-        self.displaced.push(last_used.1);
+        self.evicted.push(last_used.1);
         true
     }
 
     /// Returns the evicted producers. The caller must delete them from disk before it writes any producer record.
-    pub fn take_displaced(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.displaced)
+    pub fn take_evicted(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.evicted)
     }
 
     fn touch(&mut self, id: u64, time: TimeUs) {
@@ -357,8 +357,8 @@ impl Producers {
                 digests: Vec::new(),
                 closed: producer.closed,
             };
-            for (answer, _) in &producer.answers {
-                let numbers = encode_answer(&record, answer);
+            for (response, _) in &producer.answers {
+                let numbers = encode_response(&record, response);
                 record.answers.extend_from_slice(&numbers);
             }
             if producer.answers.iter().any(|(_, digest)| *digest != Digest::UNKNOWN) {
@@ -387,7 +387,7 @@ impl Producers {
     }
 
     /// Moves activity timestamps later than `time` back to `time`.
-    pub fn date_back(&mut self, time: TimeUs) {
+    pub fn backdate(&mut self, time: TimeUs) {
         let later: Vec<u64> = self.by_time.range((time.plus_us(1), 0)..).map(|(_, id)| *id).collect();
         for id in later {
             let is_closed = self.known.get(&id).is_some_and(|producer| producer.closed);
@@ -418,9 +418,9 @@ impl Producers {
     }
 }
 
-fn encode_answer(record: &pb::ProducerRecord, answer: &BatchAnswer) -> [u64; 4] {
-    match *answer {
-        BatchAnswer::Stored {
+fn encode_response(record: &pb::ProducerRecord, response: &BatchResponse) -> [u64; 4] {
+    match *response {
+        BatchResponse::Stored {
             first,
             count,
             time,
@@ -432,24 +432,24 @@ fn encode_answer(record: &pb::ProducerRecord, answer: &BatchAnswer) -> [u64; 4] 
             // The subtraction can wrap after a shard move, because each Raft group counts its own terms.
             record.term.wrapping_sub(term.get()),
         ],
-        BatchAnswer::Refused(refusal) => {
-            let (code, figure) = refusal
+        BatchResponse::Rejected(refusal) => {
+            let (code, value) = refusal
                 .to_stored()
                 .expect("only rejections that consume a sequence are stored");
-            [code * 2 + 1, figure, 0, 0]
+            [code * 2 + 1, value, 0, 0]
         }
     }
 }
 
-fn decode_answer(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchAnswer> {
-    let &[kind, figure, time, term] = numbers else {
+fn decode_response(record: &pb::ProducerRecord, numbers: &[u64]) -> Option<BatchResponse> {
+    let &[kind, value, time, term] = numbers else {
         return None;
     };
     if kind % 2 == 1 {
-        return Refusal::from_stored(kind / 2, figure).map(BatchAnswer::Refused);
+        return PublishRejection::from_stored(kind / 2, value).map(BatchResponse::Rejected);
     }
-    Some(BatchAnswer::Stored {
-        first: Sequence::new(record.tail.checked_sub(figure)?),
+    Some(BatchResponse::Stored {
+        first: Sequence::new(record.tail.checked_sub(value)?),
         count: kind / 2,
         // The append time can be later than the record's time, which may have been backdated.
         time: TimeUs::new(record.time_us.wrapping_sub(time)),

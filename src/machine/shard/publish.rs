@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 
 use super::ShardMachine;
-use super::producers::{BatchAnswer, Check, Digest, Room};
+use super::producers::{BatchResponse, Check, Digest, ProducerLimits};
 use super::subjects::Subjects;
-use super::trim::{Rule, Work};
-use super::waiting::{number_of_waited, takes_place};
+use super::trim::{Rule, WorkBudget};
+use super::waiting::{delivery_number, replaces_existing};
 use crate::base::RetryClass;
-use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, Refusal, StoredItem};
+use crate::machine::outcome::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::batch::BatchView;
 use crate::model::limits::POSTING_OFFSETS_MAX;
@@ -38,7 +38,7 @@ fn number_of(item: &pb::PublishItem) -> Option<ProducerNumber> {
         epoch: stamp.epoch,
         sequence: stamp.sequence,
     });
-    of_producer.or(of_source).or_else(|| number_of_waited(item))
+    of_producer.or(of_source).or_else(|| delivery_number(item))
 }
 
 thread_local! {
@@ -56,7 +56,7 @@ pub(super) struct Entry<'a> {
 }
 
 /// The result of scanning an item's records.
-struct Found {
+struct ScannedItem {
     view: BatchView,
     duplicates: Vec<Duplicate>,
     duplicate_bytes: u64,
@@ -70,7 +70,7 @@ struct Found {
 ///
 /// Either none or all of the messages may be duplicates. If all are, their originals must be consecutive, as an earlier
 /// attempt of this batch would have stored them.
-fn is_in_parts(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
+fn partial_duplicate(item: &pb::PublishItem, duplicates: &[Duplicate], messages: u64) -> Option<u32> {
     let first = duplicates.first().filter(|_| item.atomic)?;
     if messages > 0 {
         return Some(first.position);
@@ -102,7 +102,7 @@ impl ShardMachine {
         if self.config.follows {
             // The sender has a stale view, and another cluster now writes the stream. Do not consume the producer
             // sequence.
-            let refusal = Refusal::StreamChanged {
+            let refusal = PublishRejection::StreamChanged {
                 revision: self.revision.get(),
             };
             return Ok(vec![ItemOutcome::Refused(refusal); publish.items.len()]);
@@ -191,20 +191,20 @@ impl ShardMachine {
             outcomes.push(self.apply_item(entry, sink, item, scratch)?);
         }
         self.remove_replaced(entry.view, sink)?;
-        self.drop_replaced(entry.view, sink, &mut scratch.subjects, entry.base)?;
+        self.drop_replaced_schedules(entry.view, sink, &mut scratch.subjects, entry.base)?;
         self.keep_newest(entry.view, sink, &mut scratch.subjects, entry.base)?;
         self.put_postings(sink, &mut scratch.subjects, entry.base);
-        self.put_timed(sink, entry.base);
+        self.put_timers(sink, entry.base);
         if let Some(block) = self.ids.close_block(entry.base, self.stamped) {
             sink.put_ids(self.shard, entry.base, &block);
         }
         let shard = self.shard;
-        for id in self.producers.take_displaced() {
+        for id in self.producers.take_evicted() {
             sink.drop_producer(shard, id);
         }
         self.producers
             .write_dirty(self.tail, entry.term, |id, record| sink.put_producer(shard, id, record));
-        let mut work = Work::of(entry.level, &self.config);
+        let mut work = WorkBudget::of(entry.level, &self.config);
         self.trim(entry.view, sink, Rule::Limits, &mut work)?;
         self.drop_unwanted(entry.view, sink, entry.base)?;
         self.write(sink);
@@ -242,11 +242,11 @@ impl ShardMachine {
         let changed = self.changed_since(item);
         let Some(stamp) = &item.producer else {
             let source = item.source.as_ref().filter(|_| entry.level >= 2);
-            if let Some(refusal) = changed.or_else(|| self.refuses_source(source?)) {
-                return Ok(ItemOutcome::Refused(refusal));
+            if let Some(refusal) = changed.or_else(|| self.check_source(source?)) {
+                return Ok(ItemOutcome::Rejected(refusal));
             }
             if let Some(stamp) = source.filter(|_| item.batch.is_empty()) {
-                return Ok(self.pass_source(stamp, entry.term));
+                return Ok(self.skip_source(stamp, entry.term));
             }
             let outcome = self.store(entry, sink, item, scratch)?;
             if source.is_some() {
@@ -255,37 +255,37 @@ impl ShardMachine {
             return Ok(outcome);
         };
         let digest = Digest::of(entry.level, item);
-        let room = Room {
+        let limits = ProducerLimits {
             level: entry.level,
             max: self.config.producers_max,
             idle_us: self.config.producer_idle_us,
             slowest: self.window,
         };
-        match self.producers.check(stamp, digest, self.stamped, room) {
+        match self.producers.check(stamp, digest, self.stamped, limits) {
             Check::Next => {
                 if let Some(refusal) = changed {
-                    return Ok(ItemOutcome::Refused(refusal));
+                    return Ok(ItemOutcome::Rejected(refusal));
                 }
             }
-            Check::Again(answer) => return self.answer_again(entry, item, answer),
-            Check::Refused(refusal) => return Ok(ItemOutcome::Refused(refusal)),
+            Check::Retry(response) => return self.replay_response(entry, item, response),
+            Check::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
         }
         let tail_before = self.tail;
         let outcome = self.store(entry, sink, item, scratch)?;
-        let answer = match &outcome {
-            ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Some(BatchAnswer::Stored {
+        let response = match &outcome {
+            ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => Some(BatchResponse::Stored {
                 first: tail_before,
                 count: self.tail.since(tail_before),
                 time: self.clock,
                 term: entry.term,
             }),
-            ItemOutcome::Refused(refusal) => match refusal.retry() {
-                RetryClass::CannotWork => Some(BatchAnswer::Refused(*refusal)),
+            ItemOutcome::Rejected(refusal) => match refusal.retry() {
+                RetryClass::CannotWork => Some(BatchResponse::Rejected(*refusal)),
                 RetryClass::DidNotHappen | RetryClass::MayHaveHappened => None,
             },
         };
-        if let Some(answer) = answer {
-            self.producers.use_up(stamp.producer_id, self.stamped, answer, digest);
+        if let Some(response) = response {
+            self.producers.record_response(stamp.producer_id, self.stamped, response, digest);
         }
         Ok(outcome)
     }
@@ -294,11 +294,11 @@ impl ShardMachine {
     ///
     /// In the sender's view, the stream may not have been removed yet, may have had subjects that now belong to another
     /// stream, or may have allowed a feature that this shard does not allow.
-    fn changed_since(&self, item: &pb::PublishItem) -> Option<Refusal> {
+    fn changed_since(&self, item: &pb::PublishItem) -> Option<PublishRejection> {
         let is_old = item.stream_revision < self.config.publish_revision;
-        let asked = item.instructions.as_ref();
-        let is_refused = asked.is_some_and(|asked| self.forbids(asked));
-        (self.config.closed || is_old || is_refused).then_some(Refusal::StreamChanged {
+        let instructions = item.instructions.as_ref();
+        let is_forbidden = instructions.is_some_and(|asked| self.forbids(asked));
+        (self.config.closed || is_old || is_forbidden).then_some(PublishRejection::StreamChanged {
             revision: self.revision.get(),
         })
     }
@@ -312,7 +312,7 @@ impl ShardMachine {
         scratch: &mut Scratch,
     ) -> Result<ItemOutcome, ViewError> {
         let fresh_before = self.ids.fresh();
-        let checked = match self.walk(item, scratch, fresh_before) {
+        let checked = match self.scan(item, scratch, fresh_before) {
             Ok(found) => match self.check(entry, item, scratch, &found)? {
                 Some(refusal) => Err(refusal),
                 None => self.counted(entry, item, scratch, found)?,
@@ -325,9 +325,9 @@ impl ShardMachine {
         let is_other = item.stream_revision > revision || (item.divisible && item.stream_revision < revision);
         let checked = checked.map_err(|refusal| {
             let is_limit = matches!(refusal, Refusal::MessageTooLarge { .. } | Refusal::TooManyIds { .. });
-            match entry.level >= 2 && is_other && (is_limit || (item.divisible && refusal == Refusal::LargerThanStream))
+            match entry.level >= 2 && is_other && (is_limit || (item.divisible && refusal == PublishRejection::LargerThanStream))
             {
-                true => Refusal::StreamChanged {
+                true => PublishRejection::StreamChanged {
                     revision: self.revision.get(),
                 },
                 false => refusal,
@@ -347,36 +347,36 @@ impl ShardMachine {
             Ok(found) => ItemOutcome::Stored(self.commit(entry, sink, item, found, scratch)?),
             Err(refusal) => {
                 self.ids.roll_back(fresh_before);
-                ItemOutcome::Refused(refusal)
+                ItemOutcome::Rejected(refusal)
             }
         })
     }
 
     /// Scans each record once for its size, subject group and message id.
-    fn walk(&mut self, item: &pb::PublishItem, scratch: &mut Scratch, fresh_before: usize) -> Result<Found, Refusal> {
-        let view = BatchView::trusted(item.batch.clone()).map_err(|_| Refusal::BadBatch)?;
+    fn scan(&mut self, item: &pb::PublishItem, scratch: &mut Scratch, fresh_before: usize) -> Result<ScannedItem, PublishRejection> {
+        let view = BatchView::trusted(item.batch.clone()).map_err(|_| PublishRejection::BadBatch)?;
         let mut duplicates = Vec::new();
         let mut duplicate_bytes = 0;
         scratch.groups.clear();
         scratch.groups.reserve(view.len() as usize);
         scratch.sizes.clear();
         scratch.sizes.reserve(view.len() as usize);
-        let max = match takes_place(item) {
+        let max = match replaces_existing(item) {
             true => u64::MAX,
             false => self.bounds.message_bytes_max,
         };
         let with_ids = self.config.duplicate_window_us > 0;
         let mut next = self.tail;
         for brief in view.briefs() {
-            let brief = brief.map_err(|_| Refusal::BadBatch)?;
+            let brief = brief.map_err(|_| PublishRejection::BadBatch)?;
             if u64::from(brief.size) > max {
-                return Err(Refusal::MessageTooLarge { max });
+                return Err(PublishRejection::MessageTooLarge { max });
             }
-            let group = scratch.subjects.group(brief.subject).map_err(|_| Refusal::BadBatch)?;
+            let group = scratch.subjects.group(brief.subject).map_err(|_| PublishRejection::BadBatch)?;
             scratch.groups.push(group);
             scratch.sizes.push(brief.size);
             if with_ids && let Some(id) = brief.message_id {
-                let id = std::str::from_utf8(id).map_err(|_| Refusal::BadBatch)?;
+                let id = std::str::from_utf8(id).map_err(|_| PublishRejection::BadBatch)?;
                 if let Err(original) = self.ids.insert(self.written.level, id, next) {
                     duplicates.push(Duplicate {
                         position: brief.position,
@@ -388,7 +388,7 @@ impl ShardMachine {
             }
             next = next.plus(1);
         }
-        Ok(Found {
+        Ok(ScannedItem {
             view,
             duplicates,
             duplicate_bytes,
@@ -403,15 +403,15 @@ impl ShardMachine {
         entry: &Entry<'_>,
         item: &pb::PublishItem,
         scratch: &Scratch,
-        found: Found,
-    ) -> Result<Result<Found, Refusal>, ViewError> {
+        found: ScannedItem,
+    ) -> Result<Result<ScannedItem, PublishRejection>, ViewError> {
         if !self.config.counters {
             return Ok(Ok(found));
         }
         let records = (&scratch.subjects, scratch.groups.as_slice());
         let batch = (&found.view, found.duplicates.as_slice());
         let counted = self.count(entry.view, entry.base, records, batch, item)?;
-        Ok(counted.map(|counted| Found {
+        Ok(counted.map(|counted| ScannedItem {
             view: counted.view,
             totals: counted.totals,
             ..found
@@ -424,17 +424,17 @@ impl ShardMachine {
         entry: &Entry<'_>,
         item: &pb::PublishItem,
         scratch: &Scratch,
-        found: &Found,
-    ) -> Result<Option<Refusal>, ViewError> {
+        found: &ScannedItem,
+    ) -> Result<Option<PublishRejection>, ViewError> {
         let messages = u64::from(found.view.len()) - found.duplicates.len() as u64;
-        if let Some(position) = is_in_parts(item, &found.duplicates, messages) {
-            return Ok(Some(Refusal::PartlyKnown { position }));
+        if let Some(position) = partial_duplicate(item, &found.duplicates, messages) {
+            return Ok(Some(PublishRejection::PartlyDuplicate { position }));
         }
         if messages == 0 {
             return Ok(None);
         }
         if self.config.sealed {
-            return Ok(Some(Refusal::Sealed));
+            return Ok(Some(PublishRejection::Sealed));
         }
         let subjects = &scratch.subjects;
         if let Some(expect) = &item.expect
@@ -445,29 +445,29 @@ impl ShardMachine {
         let max = self.config.duplicate_ids_max;
         let fresh = self.ids.fresh() - found.fresh_before;
         if fresh > max as usize {
-            return Ok(Some(Refusal::TooManyIds { max }));
+            return Ok(Some(PublishRejection::TooManyIds { max }));
         }
         if fresh > 0 && self.ids.len() > max as usize {
-            return Ok(Some(Refusal::IdsFull { max }));
+            return Ok(Some(PublishRejection::IdsFull { max }));
         }
-        if self.bounds.discard_new && !takes_place(item) {
+        if self.bounds.discard_new && !replaces_existing(item) {
             let bytes = found.view.message_bytes() - found.duplicate_bytes;
             let max_messages = self.bounds.max_messages.unwrap_or(u64::MAX);
             let max_bytes = self.bounds.max_bytes.unwrap_or(u64::MAX);
             if messages > max_messages || bytes > max_bytes {
-                return Ok(Some(Refusal::LargerThanStream));
+                return Ok(Some(PublishRejection::LargerThanStream));
             }
             if self.messages + messages > max_messages || self.bytes + bytes > max_bytes {
-                return Ok(Some(Refusal::StreamFull));
+                return Ok(Some(PublishRejection::StreamFull));
             }
         }
         let divisible = item.divisible && found.view.len() > 1;
         let (groups, duplicates) = (scratch.groups.as_slice(), found.duplicates.as_slice());
-        if let Some(position) = self.first_without_room(entry.view, subjects, groups, duplicates)? {
-            return Ok(Some(Refusal::SubjectFull { position, divisible }));
+        if let Some(position) = self.first_over_subject_limit(entry.view, subjects, groups, duplicates)? {
+            return Ok(Some(PublishRejection::SubjectFull { position, divisible }));
         }
         let too_large = self.find_replaced(entry.view, item, (subjects, groups), duplicates)?;
-        Ok(too_large.map(|position| Refusal::RollupTooLarge { position, divisible }))
+        Ok(too_large.map(|position| PublishRejection::RollupTooLarge { position, divisible }))
     }
 
     /// Assigns sequences to an accepted item and stores it.
@@ -476,10 +476,10 @@ impl ShardMachine {
         entry: &Entry<'_>,
         sink: &mut dyn ShardSink,
         item: &pb::PublishItem,
-        found: Found,
+        found: ScannedItem,
         scratch: &mut Scratch,
     ) -> Result<StoredItem, ViewError> {
-        let all = self.make_way(entry.view, sink, item, (found.view.len(), &found.duplicates))?;
+        let all = self.clear_for_rollup(entry.view, sink, item, (found.view.len(), &found.duplicates))?;
         let first = self.tail;
         let mut offset = first.since(entry.base) as u32;
         let mut rejected = found.duplicates.iter().map(|duplicate| duplicate.position).peekable();
@@ -506,10 +506,10 @@ impl ShardMachine {
         self.messages += batch.stored_count();
         self.bytes += found.view.message_bytes() - found.duplicate_bytes;
         self.last_time = self.clock;
-        self.note_timed(item.instructions.as_ref(), &batch);
+        self.collect_timers(item.instructions.as_ref(), &batch);
         self.put_batch(sink, batch);
         let records = (&mut scratch.subjects, scratch.groups.as_slice());
-        self.replace(entry.view, sink, (item, all), entry.base, records)?;
+        self.apply_rollups(entry.view, sink, (item, all), entry.base, records)?;
         Ok(StoredItem {
             first,
             last: Sequence::new(self.tail.get() - 1),
@@ -523,15 +523,15 @@ impl ShardMachine {
     }
 
     /// Rebuilds the original outcome for a retried batch.
-    fn answer_again(
+    fn replay_response(
         &self,
         entry: &Entry<'_>,
         item: &pb::PublishItem,
-        answer: BatchAnswer,
+        response: BatchResponse,
     ) -> Result<ItemOutcome, ViewError> {
-        let (first, count, append_time, term) = match answer {
-            BatchAnswer::Refused(refusal) => return Ok(ItemOutcome::Refused(refusal)),
-            BatchAnswer::Stored {
+        let (first, count, append_time, term) = match response {
+            BatchResponse::Rejected(refusal) => return Ok(ItemOutcome::Rejected(refusal)),
+            BatchResponse::Stored {
                 first,
                 count,
                 time,

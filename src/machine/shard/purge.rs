@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::ShardMachine;
-use super::trim::{Rule, Work};
-use crate::machine::outcome::{PurgeOutcome, PurgeRefusal};
+use super::trim::{Rule, WorkBudget};
+use crate::machine::outcome::{PurgeOutcome, PurgeRejection};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::subject::Filter;
 use crate::model::{Sequence, StoredBatch};
@@ -38,8 +38,8 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         level: u32,
         purge: &pb::Purge,
-    ) -> Result<Result<PurgeOutcome, PurgeRefusal>, ViewError> {
-        if let Some(denied) = self.denies(purge) {
+    ) -> Result<Result<PurgeOutcome, PurgeRejection>, ViewError> {
+        if let Some(denied) = self.check_purge_allowed(purge) {
             return Ok(Err(denied));
         }
         if let Some(sequence) = purge.only_sequence.filter(|_| level >= 2) {
@@ -52,7 +52,7 @@ impl ShardMachine {
                 Err(error) => return Ok(Err(error.into())),
             },
         };
-        let mut work = Work::of(level, &self.config);
+        let mut work = WorkBudget::of(level, &self.config);
         let below = purge.before_sequence.map_or(self.tail, Sequence::new).min(self.tail);
         let below = match purge.keep {
             None => below,
@@ -74,9 +74,9 @@ impl ShardMachine {
         let next = match filter {
             None => {
                 // Nothing is purged if `keep` covers all messages.
-                let goes = purge.keep.is_none() || below > self.floor;
+                let purges_any = purge.keep.is_none() || below > self.floor;
                 let trimmed = self.trim(view, sink, Rule::Below(below), &mut work)?;
-                if level >= 2 && goes {
+                if level >= 2 && purges_any {
                     let gone = below.min(self.floor);
                     self.purge_ids(sink, |ids, rewrite| ids.purge_below(gone, rewrite));
                     self.forget_ids(sink);
@@ -112,7 +112,7 @@ impl ShardMachine {
         filter: Option<&Filter>,
         below: Sequence,
         keep: u64,
-        work: &mut Work,
+        work: &mut WorkBudget,
     ) -> Result<Keep, ViewError> {
         if filter.is_none() && !self.has_holes() {
             let retained = below.since(self.floor);
@@ -121,7 +121,7 @@ impl ShardMachine {
         let mut at = below;
         let mut remaining = keep;
         while remaining > 0 && at > self.floor {
-            if work.spent() {
+            if work.is_spent() {
                 return Ok(Keep::Unfinished { remaining, below: at });
             }
             let batch = self.batch_at(view, Sequence::new(at.get() - 1))?;
@@ -150,7 +150,7 @@ impl ShardMachine {
     ) -> Result<(), ViewError> {
         for (offset, _) in &messages {
             let sequence = batch.base.plus(u64::from(*offset));
-            self.newest.forget(sequence);
+            self.last_messages.forget(sequence);
             gone.push(sequence);
         }
         self.delete_in(view, sink, AffectedBatch::Read(batch), messages, level)
@@ -182,7 +182,7 @@ impl ShardMachine {
         }
         // The stable sort merges the two ascending parts in linear time.
         holes.sort();
-        if level >= 2 && self.is_erased_now(base, all, &holes, new) {
+        if level >= 2 && self.should_erase(base, all, &holes, new) {
             let level = level.max(self.written.level);
             match place {
                 AffectedBatch::Read(batch) => self.erase(sink, batch, &holes, level)?,
@@ -254,7 +254,7 @@ impl ShardMachine {
         sink: &mut dyn ShardSink,
         filter: &Filter,
         range: Range<Sequence>,
-        work: &mut Work,
+        work: &mut WorkBudget,
         gone: &mut Vec<Sequence>,
     ) -> Result<Option<Sequence>, ViewError> {
         if self.messages == 0 {
@@ -262,7 +262,7 @@ impl ShardMachine {
         }
         let start = self.head_base(view, work)?;
         let Range { start: mut at, end: to } = range;
-        while at < to && !work.spent() {
+        while at < to && !work.is_spent() {
             let batch = self.batch_at(view, at)?;
             work.add(&batch);
             let matching = self.matching(view, &batch, Some(filter), at, to)?;

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use super::trim::Work;
+use super::trim::WorkBudget;
 use crate::model::Sequence;
 
 /// Admits messages in ascending order, until one has a subject that exceeds the entry's quota.
@@ -17,7 +17,7 @@ pub(super) struct SubjectQuota {
 impl SubjectQuota {
     /// Creates a quota from an entry's remaining budget. It admits at least one subject, so that every entry makes
     /// progress.
-    pub fn new(work: &Work) -> Self {
+    pub fn new(work: &WorkBudget) -> Self {
         Self {
             limit: work.subjects_left().max(1),
             admitted: HashSet::new(),
@@ -38,7 +38,7 @@ impl SubjectQuota {
     }
 
     /// Charges the admitted subjects to the entry. Returns the first message that is left for the next entry.
-    pub fn finish(self, work: &mut Work) -> Option<Sequence> {
+    pub fn finish(self, work: &mut WorkBudget) -> Option<Sequence> {
         work.add_subjects(self.admitted.len());
         self.cut
     }

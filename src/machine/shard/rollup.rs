@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 
 use super::ShardMachine;
-use super::last::{OfSubject, all_of_subject};
-use super::newest::Last;
-use super::per_subject::one;
+use super::last::{SubjectHistory, all_of_subject};
+use super::newest::MessageLocation;
+use super::per_subject::single;
 use super::subjects::Subjects;
 use super::timed::positions;
-use super::trim::{Rule, Work, batches_max};
+use super::trim::{Rule, WorkBudget, batches_max};
 use crate::machine::outcome::Duplicate;
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
@@ -19,23 +19,23 @@ use crate::wire::internal::v1 as pb;
 
 /// The messages that the rollups of the current entry replace.
 #[derive(Debug, Default)]
-pub(super) struct Replaced {
+pub(super) struct RollupState {
     /// The messages that each subject had before the entry. A subject's history is emptied when it moves to `gone`.
-    before: BTreeMap<String, OfSubject>,
+    before: BTreeMap<String, SubjectHistory>,
     gone: Vec<Range<u64>>,
     /// The messages of `gone` that can be deleted without reading their batches.
-    located: Vec<Last>,
+    located: Vec<MessageLocation>,
 }
 
 /// Returns whether a batch contains a rollup.
-fn replaces(asked: &pb::Instructions) -> bool {
-    !asked.replace_subject.is_empty() || !asked.replace_all.is_empty()
+fn replaces(instructions: &pb::Instructions) -> bool {
+    !instructions.replace_subject.is_empty() || !instructions.replace_all.is_empty()
 }
 
 impl ShardMachine {
     /// Returns whether a batch contains a rollup that the stream does not allow.
-    pub(super) fn forbids_rollup(&self, asked: &pb::Instructions) -> bool {
-        replaces(asked) && !self.config.allow_rollup
+    pub(super) fn forbids_rollup(&self, instructions: &pb::Instructions) -> bool {
+        replaces(instructions) && !self.config.allow_rollup
     }
 
     /// Finds the messages of earlier entries that an item replaces. Returns the position of the first rollup at which
@@ -47,12 +47,12 @@ impl ShardMachine {
         (subjects, groups): (&Subjects, &[u32]),
         duplicates: &[Duplicate],
     ) -> Result<Option<u32>, ViewError> {
-        let Some(asked) = &item.instructions else {
+        let Some(instructions) = &item.instructions else {
             return Ok(None);
         };
         let mut left = batches_max(&self.config);
         let mut counted = HashSet::new();
-        for position in positions(&asked.replace_subject, groups.len() as u32) {
+        for position in positions(&instructions.replace_subject, groups.len() as u32) {
             let group = groups[position as usize];
             let is_duplicate = duplicates.binary_search_by_key(&position, |one| one.position).is_ok();
             if is_duplicate || !counted.insert(group) {
@@ -87,7 +87,7 @@ impl ShardMachine {
 
     /// Deletes all messages if the item that is about to be stored contains a whole-shard rollup. Returns the position
     /// of the last such rollup.
-    pub(super) fn make_way(
+    pub(super) fn clear_for_rollup(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -101,7 +101,7 @@ impl ShardMachine {
         if last.is_some() {
             // Moving the floor takes constant time, regardless of the number of messages.
             self.jump_to(view, sink, self.tail)?;
-            self.written.rollup = Replaced::default();
+            self.written.rollup = RollupState::default();
         }
         Ok(last)
     }
@@ -110,7 +110,7 @@ impl ShardMachine {
     ///
     /// Messages replaced by subject are collected and deleted at the end of the entry, whose postings start at `base`.
     /// `all` is the position of the last whole-shard rollup.
-    pub(super) fn replace(
+    pub(super) fn apply_rollups(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
@@ -124,7 +124,7 @@ impl ShardMachine {
         };
         if let Some(at) = all.and_then(|all| batch.sequence_of(all)) {
             subjects.drop_before(at.since(base) as u32);
-            self.trim(view, sink, Rule::Below(at), &mut Work::whole(&self.config))?;
+            self.trim(view, sink, Rule::Below(at), &mut WorkBudget::unlimited(&self.config))?;
         }
         // Start at the end, because a subject's last rollup covers its earlier ones.
         for position in positions(&asked.replace_subject, batch.record_count).rev() {
@@ -136,10 +136,10 @@ impl ShardMachine {
             let earlier = subjects.take_before(group, at.since(base) as u32);
             replaced
                 .gone
-                .extend(earlier.map(|offset| one(base.plus(u64::from(offset)))));
+                .extend(earlier.map(|offset| single(base.plus(u64::from(offset)))));
             let subject = subjects.of_group(group).0;
             let before = replaced.before.get_mut(subject).map(std::mem::take).unwrap_or_default();
-            replaced.gone.extend(before.messages.into_iter().map(one));
+            replaced.gone.extend(before.messages.into_iter().map(single));
             replaced.located.extend(before.located);
             // Drop the postings, so that later lookups and rollups need not skip them.
             for posting in before.postings {
@@ -151,12 +151,12 @@ impl ShardMachine {
 
     /// Deletes the messages that the entry's rollups have replaced.
     pub(super) fn remove_replaced(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
-        let Replaced { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
+        let RollupState { gone, mut located, .. } = std::mem::take(&mut self.written.rollup);
         if gone.is_empty() {
             return Ok(());
         }
         located.sort_unstable_by_key(|last| last.sequence);
-        located.iter().for_each(|last| self.newest.forget(last.sequence));
-        self.remove_known(view, sink, gone, &located)
+        located.iter().for_each(|last| self.last_messages.forget(last.sequence));
+        self.delete_located(view, sink, gone, &located)
     }
 }

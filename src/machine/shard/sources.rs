@@ -4,13 +4,13 @@
 //! retries or several copiers.
 
 use super::ShardMachine;
-use crate::machine::outcome::{DuplicateItem, ItemOutcome, Refusal};
+use crate::machine::outcome::{DuplicateItem, ItemOutcome, PublishRejection};
 use crate::model::Term;
 use crate::wire::internal::v1::{PublishItem, SourceStamp};
 
 impl ShardMachine {
     /// Returns the position reached in each source shard.
-    pub fn gathered(&self) -> Vec<SourceStamp> {
+    pub fn source_positions(&self) -> Vec<SourceStamp> {
         let at = |(source, upto): (&u64, &u64)| SourceStamp {
             source: *source,
             from: 0,
@@ -20,7 +20,7 @@ impl ShardMachine {
     }
 
     /// Returns whether the shard has ever copied from a source.
-    pub fn has_gathered(&self) -> bool {
+    pub fn has_source_positions(&self) -> bool {
         !self.sources.is_empty()
     }
 
@@ -31,13 +31,13 @@ impl ShardMachine {
     }
 
     /// Rejects a batch that does not start at the shard's position in its source.
-    pub(super) fn refuses_source(&self, stamp: &SourceStamp) -> Option<Refusal> {
+    pub(super) fn check_source(&self, stamp: &SourceStamp) -> Option<PublishRejection> {
         let next = self.sources.get(&stamp.source).copied().unwrap_or(0);
-        (stamp.from != next || stamp.upto <= next).then_some(Refusal::SourceAt { next })
+        (stamp.from != next || stamp.upto <= next).then_some(PublishRejection::SourceAt { next })
     }
 
     /// Advances past a range of a source that has no messages for this shard.
-    pub(super) fn pass_source(&mut self, stamp: &SourceStamp, term: Term) -> ItemOutcome {
+    pub(super) fn skip_source(&mut self, stamp: &SourceStamp, term: Term) -> ItemOutcome {
         self.sources.insert(stamp.source, stamp.upto);
         ItemOutcome::AllDuplicates(DuplicateItem {
             tail: self.tail,
@@ -56,7 +56,7 @@ impl ShardMachine {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => {
                 self.sources.insert(stamp.source, stamp.upto);
             }
-            ItemOutcome::Refused(_) => {}
+            ItemOutcome::Rejected(_) => {}
         }
     }
 }

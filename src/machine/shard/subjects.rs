@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_by_subject_again_and_again() {
+    fn table_is_reusable_across_publishes() {
         let mut subjects = Subjects::default();
         for round in 0..4 {
             let count = [10usize, 10_000, 3, 200][round];

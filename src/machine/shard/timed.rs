@@ -11,18 +11,18 @@ use prost::Message as _;
 use super::ShardMachine;
 use super::markers::ExpiredMarkers;
 use super::quota::SubjectQuota;
-use super::trim::{Rule, Trimmed, Work};
+use super::trim::{Rule, Trimmed, WorkBudget};
 use super::waiting::{OWN_REVISION, split};
-use crate::machine::port::{Awaited, ShardSink, ShardView, ViewError};
+use crate::machine::port::{TimerKind, ShardSink, ShardView, ViewError};
 use crate::model::batch::{BatchBuilder, BuildError, Codec, RecordFields, RecordView};
 use crate::model::{Sequence, StoredBatch, TimeUs, instruction};
 use crate::wire::internal::v1 as pb;
 
 /// The messages with a TTL that the current entry has stored, as ascending sequence ranges by append time and TTL.
-pub(super) type Timed = BTreeMap<(TimeUs, u64), Vec<Range<u64>>>;
+pub(super) type PendingTtls = BTreeMap<(TimeUs, u64), Vec<Range<u64>>>;
 
 /// Appends `sequence` to ascending ranges.
-pub(super) fn push(ranges: &mut Vec<Range<u64>>, sequence: u64) {
+pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
     match ranges.last_mut() {
         Some(last) if last.end == sequence => last.end += 1,
         Some(_) | None => ranges.push(sequence..sequence + 1),
@@ -39,7 +39,7 @@ pub(super) fn positions(runs: &[u32], count: u32) -> impl DoubleEndedIterator<It
 pub(super) fn add_runs(ranges: &mut Vec<Range<u64>>, batch: &StoredBatch, runs: &[u32]) {
     // A duplicate has no sequence.
     let stored = positions(runs, batch.record_count).filter_map(|position| batch.sequence_of(position));
-    stored.for_each(|sequence| push(ranges, sequence.get()));
+    stored.for_each(|sequence| push_sequence(ranges, sequence.get()));
 }
 
 /// Encodes ranges for a timer record, as pairs of offset from the first sequence and length.
@@ -50,30 +50,30 @@ pub(super) fn runs_of(ranges: Vec<Range<u64>>) -> Vec<u32> {
 }
 
 /// Returns the correction, in microseconds, for an append time that came from a clock that was behind.
-pub(super) fn early_by(early: &[pb::EarlyStamp], stamped_us: u64) -> u64 {
-    let of = early
+pub(super) fn stamp_correction(early: &[pb::EarlyStamp], stamped_us: u64) -> u64 {
+    let found = early
         .iter()
         .find(|early| (early.from_us..=early.until_us).contains(&stamped_us));
-    of.map_or(0, |early| early.by_us)
+    found.map_or(0, |early| early.by_us)
 }
 
 /// The subjects whose messages an entry has expired.
 #[derive(Default)]
-pub(super) struct Emptied {
+pub(super) struct ExpiredSubjects {
     /// Each subject with its newest expired message that is not a delete marker.
     values: BTreeMap<String, Sequence>,
     pub markers: ExpiredMarkers,
 }
 
 /// Returns whether the message itself signals that its subject was deleted.
-fn tells_of_removal(record: &RecordView<'_>) -> bool {
+fn signals_deletion(record: &RecordView<'_>) -> bool {
     let mut headers = record.headers.into_iter();
     headers.any(|(name, _)| name == instruction::MARKER_REASON || name == instruction::KV_OPERATION)
 }
 
-fn note(emptied: &mut Emptied, sequence: Sequence, record: &RecordView<'_>) {
+fn record_expired(emptied: &mut ExpiredSubjects, sequence: Sequence, record: &RecordView<'_>) {
     emptied.markers.note(sequence, record);
-    if !tells_of_removal(record) {
+    if !signals_deletion(record) {
         let newest = emptied.values.entry(record.subject.to_owned()).or_default();
         *newest = sequence.max(*newest);
     }
@@ -84,25 +84,25 @@ pub(super) type Postings = BTreeMap<(String, Sequence), Vec<u64>>;
 
 impl ShardMachine {
     /// Returns whether `instructions` use a feature that the stream does not allow.
-    pub(super) fn forbids(&self, asked: &pb::Instructions) -> bool {
+    pub(super) fn forbids(&self, instructions: &pb::Instructions) -> bool {
         let config = &self.config;
-        (!asked.ttls.is_empty() && !config.allow_ttl)
-            || (!asked.schedules.is_empty() && !config.allow_schedules)
-            || self.forbids_rollup(asked)
+        (!instructions.ttls.is_empty() && !config.allow_ttl)
+            || (!instructions.schedules.is_empty() && !config.allow_schedules)
+            || self.forbids_rollup(instructions)
     }
 
     /// Collects the messages with a TTL or a schedule from a batch that has just been stored.
-    pub(super) fn note_timed(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
+    pub(super) fn collect_timers(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
         for ttl in instructions.iter().flat_map(|instructions| &instructions.ttls) {
             let key = (batch.append_time, ttl.ttl_us);
-            add_runs(self.written.timed.entry(key).or_default(), batch, &ttl.runs);
+            add_runs(self.written.ttls.entry(key).or_default(), batch, &ttl.runs);
         }
-        self.note_waiting(instructions, batch);
+        self.collect_schedules(instructions, batch);
     }
 
     /// Writes the collected messages to the timer indexes. `posting` is the base of the entry's postings.
-    pub(super) fn put_timed(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
-        for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.written.timed) {
+    pub(super) fn put_timers(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
+        for ((stamped, ttl_us), ranges) in std::mem::take(&mut self.written.ttls) {
             let Some(first) = ranges.first().map(|range| range.start) else {
                 continue;
             };
@@ -115,30 +115,30 @@ impl ShardMachine {
             let at = stamped.plus_us(ttl_us);
             sink.put_due(
                 self.shard,
-                Awaited::End,
+                TimerKind::Expiry,
                 at,
                 Sequence::new(first),
                 Some(&record.encode_to_vec()),
             );
-            self.next_due = Some(self.next_due.map_or(at, |next| next.min(at)));
+            self.next_ttl_deadline = Some(self.next_ttl_deadline.map_or(at, |next| next.min(at)));
         }
-        self.put_waiting(sink, posting);
+        self.put_schedules(sink, posting);
     }
 
     /// Returns the next TTL deadline, if TTL expiry is active.
     pub(super) fn due_by_ttl(&self) -> Option<TimeUs> {
-        self.next_due.filter(|_| self.config.allow_ttl && !self.config.sealed)
+        self.next_ttl_deadline.filter(|_| self.config.allow_ttl && !self.config.sealed)
     }
 
     /// Deletes messages whose TTL has expired, and adds their subjects to `emptied`. Returns true if more are due than
     /// one entry may delete.
-    pub(super) fn expire_timed(
+    pub(super) fn expire_ttls(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         expire: &pb::Expire,
-        work: &mut Work,
-        emptied: &mut Emptied,
+        work: &mut WorkBudget,
+        emptied: &mut ExpiredSubjects,
     ) -> Result<bool, ViewError> {
         let now = TimeUs::new(expire.due_us);
         let Some(mut at) = self.due_by_ttl().filter(|next| *next <= now) else {
@@ -147,20 +147,20 @@ impl ShardMachine {
         let (mut first, mut next) = (Sequence::new(0), None);
         let (mut gone, mut postings) = (Vec::new(), Postings::new());
         let mut delayed: Option<TimeUs> = None;
-        while let Some((due, from, raw)) = view.due_from(self.shard, Awaited::End, at, first)? {
-            if due > now || work.spent() {
+        while let Some((due, from, raw)) = view.due_from(self.shard, TimerKind::Expiry, at, first)? {
+            if due > now || work.is_spent() {
                 next = Some(due);
                 break;
             }
             (at, first) = (due, from.plus(1));
-            work.look();
+            work.add_lookup();
             let record = pb::DueRecord::decode(&raw[..])
                 .map_err(|error| ViewError(format!("shard {}: invalid TTL record at {due}: {error}", self.shard)))?;
-            sink.put_due(self.shard, Awaited::End, due, from, None);
-            let stamped = TimeUs::new(record.stamped_us).plus_us(early_by(&expire.early, record.stamped_us));
+            sink.put_due(self.shard, TimerKind::Expiry, due, from, None);
+            let stamped = TimeUs::new(record.stamped_us).plus_us(stamp_correction(&expire.early, record.stamped_us));
             let due = stamped.plus_us(record.ttl_us);
             if due > now {
-                sink.put_due(self.shard, Awaited::End, due, from, Some(&raw));
+                sink.put_due(self.shard, TimerKind::Expiry, due, from, Some(&raw));
                 delayed = Some(delayed.map_or(due, |other| other.min(due)));
                 continue;
             }
@@ -171,7 +171,7 @@ impl ShardMachine {
                 if quota.admits(sequence, record.subject) {
                     let of_subject = postings.entry((record.subject.to_owned(), posting)).or_default();
                     of_subject.push(sequence.get());
-                    note(emptied, sequence, record);
+                    record_expired(emptied, sequence, record);
                 }
             })?;
             let Some(cut) = quota.finish(work) else {
@@ -185,12 +185,12 @@ impl ShardMachine {
                 runs: runs_of(rest),
                 ..record
             };
-            sink.put_due(self.shard, Awaited::End, at, cut, Some(&rest.encode_to_vec()));
+            sink.put_due(self.shard, TimerKind::Expiry, at, cut, Some(&rest.encode_to_vec()));
             next = Some(at);
             break;
         }
-        self.next_due = next.into_iter().chain(delayed).min();
-        self.remove_done(view, sink, gone)?;
+        self.next_ttl_deadline = next.into_iter().chain(delayed).min();
+        self.delete_ranges(view, sink, gone)?;
         self.drop_postings(view, sink, postings)?;
         Ok(next.is_some_and(|next| next <= now))
     }
@@ -210,7 +210,7 @@ impl ShardMachine {
         &self,
         view: &dyn ShardView,
         ranges: &[Range<u64>],
-        work: &mut Work,
+        work: &mut WorkBudget,
         mut each: impl FnMut(Sequence, &RecordView<'_>),
     ) -> Result<(), ViewError> {
         let (mut left, mut at) = (ranges, 0);
@@ -264,8 +264,8 @@ impl ShardMachine {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         now: TimeUs,
-        work: &mut Work,
-        emptied: &mut Emptied,
+        work: &mut WorkBudget,
+        emptied: &mut ExpiredSubjects,
     ) -> Result<Trimmed, ViewError> {
         let rule = Rule::Age { now };
         if self.config.delete_marker_ttl_us == 0 {
@@ -273,8 +273,8 @@ impl ShardMachine {
         }
         let before = self.messages;
         // Deletion gets a separate budget from reading the subjects, so that every entry makes progress.
-        let mut removal = Work::of(work.level(), &self.config);
-        while self.messages > 0 && rule.wants(self) && !work.spent() && !removal.spent() {
+        let mut removal = WorkBudget::of(work.level(), &self.config);
+        while self.messages > 0 && rule.wants(self) && !work.is_spent() && !removal.is_spent() {
             let mut below = self.floor;
             if !self.is_unsettled() {
                 below = self.batch_at(view, self.floor)?.end();
@@ -282,7 +282,7 @@ impl ShardMachine {
                 let mut quota = SubjectQuota::new(work);
                 self.each_record(view, std::slice::from_ref(&batch), work, |sequence, record| {
                     if quota.admits(sequence, record.subject) {
-                        note(emptied, sequence, record);
+                        record_expired(emptied, sequence, record);
                     }
                 })?;
                 below = quota.finish(work).unwrap_or(below);
@@ -301,23 +301,23 @@ impl ShardMachine {
         let Some(last) = self.last_by_subject(view, subject)?.map(Sequence::get) else {
             return Ok(true);
         };
-        let mut tells = false;
+        let mut is_deletion = false;
         if last < removed.get() {
             let last = last..last + 1;
             self.each_record(
                 view,
                 std::slice::from_ref(&last),
-                &mut Work::whole(&self.config),
+                &mut WorkBudget::unlimited(&self.config),
                 |_, record| {
-                    tells = tells_of_removal(record);
+                    is_deletion = signals_deletion(record);
                 },
             )?;
         }
-        Ok(tells)
+        Ok(is_deletion)
     }
 
     /// Builds a delete marker for each subject in `emptied` that needs one.
-    pub(super) fn markers(&self, view: &dyn ShardView, emptied: Emptied) -> Result<Vec<pb::PublishItem>, ViewError> {
+    pub(super) fn markers(&self, view: &dyn ShardView, emptied: ExpiredSubjects) -> Result<Vec<pb::PublishItem>, ViewError> {
         let ttl_us = self.config.delete_marker_ttl_us;
         if ttl_us == 0 || self.config.closed {
             return Ok(Vec::new());

@@ -64,7 +64,7 @@ pub(super) fn batches_max(config: &pb::ShardConfig) -> usize {
 /// The budget keeps a purge of a large shard from stalling its Raft group. Every replica must stop at the same batch,
 /// so the counts must not depend on cached state.
 #[derive(Debug)]
-pub(super) struct Work {
+pub(super) struct WorkBudget {
     /// Feature level of the entry.
     level: u32,
     batches: usize,
@@ -78,7 +78,7 @@ pub(super) struct Work {
     passed_max: usize,
 }
 
-impl Work {
+impl WorkBudget {
     /// Creates the budget for an entry at feature level `level`.
     pub fn of(level: u32, config: &pb::ShardConfig) -> Self {
         let batches_max = batches_max(config);
@@ -95,7 +95,7 @@ impl Work {
 
     /// Creates a budget for deletions that must complete within the entry. Only advancing the floor past deleted
     /// messages is limited.
-    pub fn whole(config: &pb::ShardConfig) -> Self {
+    pub fn unlimited(config: &pb::ShardConfig) -> Self {
         Self {
             batches_max: usize::MAX,
             ..Self::of(2, config)
@@ -118,7 +118,7 @@ impl Work {
     }
 
     /// Charges the read of a small record.
-    pub fn look(&mut self) {
+    pub fn add_lookup(&mut self) {
         self.batches += 1;
     }
 
@@ -137,7 +137,7 @@ impl Work {
     }
 
     /// Returns whether the remaining work must wait for the next entry.
-    pub fn spent(&self) -> bool {
+    pub fn is_spent(&self) -> bool {
         self.batches_max < usize::MAX && (self.has_passed_enough() || self.subjects_left() == 0)
     }
 
@@ -190,7 +190,7 @@ impl ShardMachine {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         rule: Rule,
-        work: &mut Work,
+        work: &mut WorkBudget,
     ) -> Result<Trimmed, ViewError> {
         let before = self.messages;
         let mut start = None;
@@ -198,7 +198,7 @@ impl ShardMachine {
             if self.messages == 0 || !rule.wants(self) {
                 break false;
             }
-            if work.spent() {
+            if work.is_spent() {
                 break true;
             }
             if self.is_unsettled() {
@@ -274,7 +274,7 @@ impl ShardMachine {
 
     /// Advances the floor to the first retained message, as far as the budget allows, and updates `first_time` and the
     /// cached head.
-    pub(super) fn settle(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<(), ViewError> {
+    pub(super) fn settle(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<(), ViewError> {
         while self.messages > 0 {
             let mut head = match self.head.take() {
                 Some(head) => head,
@@ -317,7 +317,7 @@ impl ShardMachine {
     }
 
     /// Returns the base of the batch that holds the floor.
-    pub(super) fn head_base(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<Sequence, ViewError> {
+    pub(super) fn head_base(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Sequence, ViewError> {
         let head = self.first_head(view, work)?;
         let base = head.base;
         self.head = Some(head);
@@ -328,7 +328,7 @@ impl ShardMachine {
     ///
     /// A freshly loaded machine must read the head while other replicas have it cached, so the read is not charged to
     /// the budget. Level 1 entries keep their original rule, which does charge it.
-    fn first_head(&mut self, view: &dyn ShardView, work: &mut Work) -> Result<Head, ViewError> {
+    fn first_head(&mut self, view: &dyn ShardView, work: &mut WorkBudget) -> Result<Head, ViewError> {
         if let Some(head) = self.head.take() {
             return Ok(head);
         }

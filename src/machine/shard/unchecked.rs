@@ -4,49 +4,49 @@
 use std::ops::Range;
 
 use super::ShardMachine;
-use super::trim::{Rule, Work};
+use super::trim::{Rule, WorkBudget};
 use crate::machine::port::{ShardSink, ShardView, ViewError};
 use crate::model::Sequence;
 use crate::wire::v1::RetentionPolicy;
 
 impl ShardMachine {
     /// Starts a cleanup scan if the stream has interest retention.
-    pub(super) fn check_interest(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+    pub(super) fn clean_up_if_interest(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         match self.config.retention() {
-            RetentionPolicy::Interest => self.check_all(view, sink),
+            RetentionPolicy::Interest => self.start_cleanup(view, sink),
             RetentionPolicy::Unspecified | RetentionPolicy::Limits | RetentionPolicy::WorkQueue => Ok(()),
         }
     }
 
     /// Starts a scan of the whole shard for messages that consumers have finished. Later expiry entries continue it.
-    pub(super) fn check_all(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
+    pub(super) fn start_cleanup(&mut self, view: &dyn ShardView, sink: &mut dyn ShardSink) -> Result<(), ViewError> {
         if self.config.follows {
             return Ok(());
         }
         self.unchecked = self.floor.get()..self.tail.get();
-        let mut work = Work::of(2, &self.config);
-        self.check_next(view, sink, &mut work)?;
+        let mut work = WorkBudget::of(2, &self.config);
+        self.continue_cleanup(view, sink, &mut work)?;
         self.write(sink);
         Ok(())
     }
 
     /// Returns whether an expiry entry has work to do regardless of the time: enforcing limits, advancing the floor
     /// past deleted batches, or continuing a cleanup scan.
-    pub(super) fn has_more(&self) -> bool {
-        Rule::Limits.wants(self) || self.is_unsettled() || self.is_unchecked()
+    pub(super) fn has_pending_work(&self) -> bool {
+        Rule::Limits.wants(self) || self.is_unsettled() || self.is_cleaning_up()
     }
 
     /// Returns whether a cleanup scan is in progress.
-    pub(super) fn is_unchecked(&self) -> bool {
+    pub(super) fn is_cleaning_up(&self) -> bool {
         !self.unchecked.is_empty()
     }
 
     /// Continues the cleanup scan as far as the budget allows.
-    pub(super) fn check_next(
+    pub(super) fn continue_cleanup(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
-        work: &mut Work,
+        work: &mut WorkBudget,
     ) -> Result<(), ViewError> {
         let left = self.unchecked.start.max(self.floor.get())..self.unchecked.end;
         let Some(from) = self.first_done(left.clone()).filter(|_| self.messages > 0) else {
@@ -54,7 +54,7 @@ impl ShardMachine {
             return Ok(());
         };
         let mut at = Sequence::new(from);
-        while at.get() < left.end && !work.spent() {
+        while at.get() < left.end && !work.is_spent() {
             let batch = self.batch_at(view, at)?;
             work.add(&batch);
             at = batch.end();
@@ -63,11 +63,11 @@ impl ShardMachine {
         self.unchecked = part.end..left.end;
         let gone = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
-            RetentionPolicy::Interest => self.done_everywhere(view, vec![part])?,
-            RetentionPolicy::WorkQueue => self.done_by_any(view, part)?,
+            RetentionPolicy::Interest => self.finished_by_all(view, vec![part])?,
+            RetentionPolicy::WorkQueue => self.finished_by_any(view, part)?,
         };
-        let gone = self.but_waiting(view, gone)?;
-        self.remove_done(view, sink, gone)
+        let gone = self.without_scheduled(view, gone)?;
+        self.delete_ranges(view, sink, gone)
     }
 
     /// Returns the first sequence in `range` that may be deletable. Consumers need all messages before it.
@@ -77,7 +77,7 @@ impl ShardMachine {
         }
         let done = match self.config.retention() {
             RetentionPolicy::Unspecified | RetentionPolicy::Limits => Vec::new(),
-            RetentionPolicy::Interest => self.done_by_unfiltered(vec![range]),
+            RetentionPolicy::Interest => self.finished_by_unfiltered(vec![range]),
             RetentionPolicy::WorkQueue => {
                 let states = self.consumers.values();
                 states.flat_map(|state| state.done_of(range.clone())).collect()

@@ -12,26 +12,26 @@ use super::ShardMachine;
 use super::last::newest_of_subject;
 use super::quota::SubjectQuota;
 use super::subjects::Subjects;
-use super::timed::{Postings, add_runs, early_by, push, runs_of};
-use super::trim::Work;
-use crate::machine::port::{Awaited, ShardSink, ShardView, ViewError};
+use super::timed::{Postings, add_runs, stamp_correction, push_sequence, runs_of};
+use super::trim::WorkBudget;
+use crate::machine::port::{TimerKind, ShardSink, ShardView, ViewError};
 use crate::model::batch::{BatchBuilder, BatchView, BuildError, Codec, RecordFields, RecordView};
 use crate::model::schedule::{TARGET, is_of_schedule, value_of, waits};
 use crate::model::{OF_SCHEDULE, ProducerNumber, Sequence, StoredBatch, TimeUs};
 use crate::wire::internal::v1 as pb;
 
 /// An entry stops delivering once it has delivered this many bytes.
-const DELIVERED_BYTES: usize = 8 << 20;
+const DELIVERY_BYTES_MAX: usize = 8 << 20;
 
 /// A writer cluster with a correct clock delivers each message within this time of its deadline.
-const DELIVERED_WITHIN_US: u64 = 2_000_000;
+const DELIVERY_DELAY_MAX_US: u64 = 2_000_000;
 
 /// The stream revision of items that the shard generates itself.
 pub(super) const OWN_REVISION: u64 = u64::MAX;
 
 /// The timing and options of a schedule. See [`pb::Schedule`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Wait {
+pub struct Timing {
     pub at_us: Option<u64>,
     pub after_us: u64,
     pub repeats: bool,
@@ -39,7 +39,7 @@ pub struct Wait {
     pub ttl_us: u64,
 }
 
-impl Wait {
+impl Timing {
     pub fn of(schedule: &pb::Schedule) -> Self {
         Self {
             at_us: schedule.at_us,
@@ -86,7 +86,7 @@ impl Wait {
 }
 
 /// The scheduled messages that the current entry has stored, as ascending sequence ranges by append time and timing.
-pub(super) type Waiting = BTreeMap<(TimeUs, Wait), Vec<Range<u64>>>;
+pub(super) type PendingSchedules = BTreeMap<(TimeUs, Timing), Vec<Range<u64>>>;
 
 /// The messages that an entry delivers.
 #[derive(Default)]
@@ -99,18 +99,18 @@ pub(super) struct Delivery {
     bytes: usize,
     batch: BatchBuilder,
     /// The timing of the messages in `batch`, and the sequence of the first original.
-    of: Option<(Wait, u64)>,
+    current: Option<(Timing, u64)>,
 }
 
 impl Delivery {
     /// Adds the delivered copy of a message. The originals of a batch are always consecutive, so that a mirror can
     /// derive them from the batch.
-    fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, wait: Wait) -> Result<(), BuildError> {
-        let fits = |(of, first): (Wait, u64)| {
+    fn push(&mut self, sequence: Sequence, record: &RecordView<'_>, wait: Timing) -> Result<(), BuildError> {
+        let fits = |(current, first): (Timing, u64)| {
             let is_next = first + u64::from(self.batch.len()) == sequence.get();
-            is_next && of.ttl_us == wait.ttl_us && !of.repeats && !wait.repeats
+            is_next && current.ttl_us == wait.ttl_us && !current.repeats && !wait.repeats
         };
-        if !self.of.is_some_and(fits) {
+        if !self.current.is_some_and(fits) {
             self.end_batch();
         }
         let target = value_of(record.headers, TARGET).and_then(|target| std::str::from_utf8(target).ok());
@@ -131,7 +131,7 @@ impl Delivery {
             pushed = self.batch.push(&fields);
         }
         self.bytes += pushed? as usize;
-        self.of.get_or_insert((wait, sequence.get()));
+        self.current.get_or_insert((wait, sequence.get()));
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl Delivery {
         let count = self.batch.len();
         // Do not compress: the compressor's output may differ between versions, and all replicas must store the same
         // bytes.
-        let (Some((wait, first)), Some(batch)) = (self.of.take(), self.batch.build(Codec::None)) else {
+        let (Some((wait, first)), Some(batch)) = (self.current.take(), self.batch.build(Codec::None)) else {
             return;
         };
         let ttl = pb::TimeToLive {
@@ -164,13 +164,13 @@ impl Delivery {
 }
 
 /// A decoded batch. It is reused for all of its due messages, which often have separate timer records.
-struct Opened {
+struct OpenBatch {
     batch: StoredBatch,
     view: BatchView,
     holes: Vec<u32>,
 }
 
-impl Opened {
+impl OpenBatch {
     fn has(&self, sequence: u64) -> bool {
         (self.batch.base.get()..self.batch.end().get()).contains(&sequence)
     }
@@ -178,16 +178,16 @@ impl Opened {
 
 /// The result of processing due messages in one batch.
 #[derive(Default)]
-struct Looked {
+struct Processed {
     /// The originals to delete because they were delivered or replaced, with their subjects.
     gone: Vec<(u64, String)>,
     /// The repeating messages, which must be scheduled again.
-    again: Vec<Range<u64>>,
+    repeating: Vec<Range<u64>>,
     /// The first sequence that was not processed.
     upto: u64,
 }
 
-fn one(sequence: u64) -> Range<u64> {
+fn single(sequence: u64) -> Range<u64> {
     sequence..sequence + 1
 }
 
@@ -202,25 +202,25 @@ pub(super) fn split(ranges: &[Range<u64>], end: u64) -> (Vec<Range<u64>>, Vec<Ra
 
 impl ShardMachine {
     /// Collects the scheduled messages of a batch that has just been stored.
-    pub(super) fn note_waiting(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
+    pub(super) fn collect_schedules(&mut self, instructions: Option<&pb::Instructions>, batch: &StoredBatch) {
         for schedule in instructions.iter().flat_map(|instructions| &instructions.schedules) {
-            let key = (batch.append_time, Wait::of(schedule));
-            add_runs(self.written.waiting.entry(key).or_default(), batch, &schedule.runs);
+            let key = (batch.append_time, Timing::of(schedule));
+            add_runs(self.written.scheduled.entry(key).or_default(), batch, &schedule.runs);
         }
     }
 
     /// Writes the collected messages to the delivery index. `posting` is the base of the entry's postings.
-    pub(super) fn put_waiting(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
-        for ((stamped, wait), ranges) in std::mem::take(&mut self.written.waiting) {
-            self.put_wait(sink, wait.first(stamped), (stamped, posting, wait), ranges);
+    pub(super) fn put_schedules(&mut self, sink: &mut dyn ShardSink, posting: Sequence) {
+        for ((stamped, wait), ranges) in std::mem::take(&mut self.written.scheduled) {
+            self.put_schedule(sink, wait.first(stamped), (stamped, posting, wait), ranges);
         }
     }
 
-    fn put_wait(
+    fn put_schedule(
         &mut self,
         sink: &mut dyn ShardSink,
         at: TimeUs,
-        (stamped, posting, wait): (TimeUs, Sequence, Wait),
+        (stamped, posting, wait): (TimeUs, Sequence, Timing),
         ranges: Vec<Range<u64>>,
     ) {
         let Some(first) = ranges.first().map(|range| Sequence::new(range.start)) else {
@@ -231,7 +231,7 @@ impl ShardMachine {
             posting: posting.get(),
             schedule: Some(wait.with(runs_of(ranges))),
         };
-        sink.put_due(self.shard, Awaited::Delivery, at, first, Some(&record.encode_to_vec()));
+        sink.put_due(self.shard, TimerKind::Delivery, at, first, Some(&record.encode_to_vec()));
         self.next_delivery = Some(self.next_delivery.map_or(at, |next| next.min(at)));
     }
 
@@ -247,7 +247,7 @@ impl ShardMachine {
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         expire: &pb::Expire,
-        work: &mut Work,
+        work: &mut WorkBudget,
     ) -> Result<Delivery, ViewError> {
         let now = TimeUs::new(expire.due_us);
         let mut delivery = Delivery {
@@ -259,21 +259,21 @@ impl ShardMachine {
         };
         let (mut first, mut next) = (Sequence::new(0), None);
         let (mut gone, mut postings) = (Vec::new(), Postings::new());
-        let mut opened: Option<Opened> = None;
+        let mut opened: Option<OpenBatch> = None;
         // Rescheduling below sets this again.
         self.next_delivery = None;
-        while let Some((due, from, raw)) = view.due_from(self.shard, Awaited::Delivery, at, first)? {
-            if due > now || work.spent() || delivery.bytes >= DELIVERED_BYTES {
+        while let Some((due, from, raw)) = view.due_from(self.shard, TimerKind::Delivery, at, first)? {
+            if due > now || work.is_spent() || delivery.bytes >= DELIVERY_BYTES_MAX {
                 next = Some(due);
                 break;
             }
             (at, first) = (due, from.plus(1));
-            work.look();
+            work.add_lookup();
             let ((stored, posting), schedule) = self.schedule_of(due, &raw)?;
-            let wait = Wait::of(&schedule);
-            sink.put_due(self.shard, Awaited::Delivery, due, from, None);
+            let wait = Timing::of(&schedule);
+            sink.put_due(self.shard, TimerKind::Delivery, due, from, None);
             let mut left = self.retained_of(from, &schedule.runs);
-            let stamped = stored.plus_us(early_by(&expire.early, stored.get()));
+            let stamped = stored.plus_us(stamp_correction(&expire.early, stored.get()));
             let mut begin = wait.first(stamped).max(due);
             let origin = wait.origin(stamped, work.level());
             if origin < stamped {
@@ -284,33 +284,33 @@ impl ShardMachine {
                 begin = wait.next(origin, self.repeated_until);
             }
             if begin > now {
-                self.put_wait(sink, begin, (stored, posting, wait), left);
+                self.put_schedule(sink, begin, (stored, posting, wait), left);
                 continue;
             }
-            let mut again = Vec::new();
+            let mut repeating = Vec::new();
             while let Some(head) = left.first().map(|range| range.start) {
                 let batch = match opened.take().filter(|opened| opened.has(head)) {
                     Some(opened) => opened,
                     None => self.open_at(view, Sequence::new(head), work)?,
                 };
                 let (here, rest) = split(&left, batch.batch.end().get());
-                let looked = self.deliver(view, &batch, (&here, wait), &mut delivery, work)?;
+                let processed = self.deliver(view, &batch, (&here, wait), &mut delivery, work)?;
                 opened = Some(batch);
-                for (sequence, subject) in looked.gone {
-                    gone.push(one(sequence));
+                for (sequence, subject) in processed.gone {
+                    gone.push(single(sequence));
                     postings.entry((subject, posting)).or_default().push(sequence);
                 }
-                again.extend(looked.again);
-                left = split(&here, looked.upto).1;
+                repeating.extend(processed.again);
+                left = split(&here, processed.upto).1;
                 left.extend(rest);
                 // Check the budget only after the first batch, so that every entry makes progress.
-                if work.spent() || delivery.bytes >= DELIVERED_BYTES {
+                if work.is_spent() || delivery.bytes >= DELIVERY_BYTES_MAX {
                     break;
                 }
             }
-            self.put_wait(sink, wait.next(origin, now), (stored, posting, wait), again);
+            self.put_schedule(sink, wait.next(origin, now), (stored, posting, wait), repeating);
             if !left.is_empty() {
-                self.put_wait(sink, due, (stored, posting, wait), left);
+                self.put_schedule(sink, due, (stored, posting, wait), left);
                 next = Some(due);
                 break;
             }
@@ -318,15 +318,15 @@ impl ShardMachine {
         delivery.end_batch();
         delivery.more = next.is_some_and(|next| next <= now);
         self.next_delivery = self.next_delivery.into_iter().chain(next).min();
-        self.remove_done(view, sink, gone)?;
+        self.delete_ranges(view, sink, gone)?;
         self.drop_postings(view, sink, postings)?;
         Ok(delivery)
     }
 
-    fn open_at(&self, view: &dyn ShardView, sequence: Sequence, work: &mut Work) -> Result<Opened, ViewError> {
+    fn open_at(&self, view: &dyn ShardView, sequence: Sequence, work: &mut WorkBudget) -> Result<OpenBatch, ViewError> {
         let batch = self.batch_at(view, sequence)?;
         work.add(&batch);
-        Ok(Opened {
+        Ok(OpenBatch {
             view: self.open(&batch)?,
             holes: self.holes(view, batch.base)?,
             batch,
@@ -337,15 +337,15 @@ impl ShardMachine {
     fn deliver(
         &self,
         view: &dyn ShardView,
-        opened: &Opened,
-        (ranges, wait): (&[Range<u64>], Wait),
+        opened: &OpenBatch,
+        (ranges, wait): (&[Range<u64>], Timing),
         delivery: &mut Delivery,
-        work: &mut Work,
-    ) -> Result<Looked, ViewError> {
+        work: &mut WorkBudget,
+    ) -> Result<Processed, ViewError> {
         let mut quota = SubjectQuota::new(work);
-        let mut looked = Looked {
+        let mut processed = Processed {
             upto: u64::MAX,
-            ..Looked::default()
+            ..Processed::default()
         };
         let batch = &opened.batch;
         let mut left = ranges;
@@ -363,37 +363,37 @@ impl ShardMachine {
             if at < next.start || opened.holes.binary_search(&offset).is_ok() {
                 continue;
             }
-            if delivery.bytes >= DELIVERED_BYTES || !quota.admits(sequence, record.subject) {
-                looked.upto = at;
+            if delivery.bytes >= DELIVERY_BYTES_MAX || !quota.admits(sequence, record.subject) {
+                processed.upto = at;
                 break;
             }
-            let counts = !wait.replaces || self.last_by_subject(view, record.subject)? == Some(sequence);
-            if counts {
+            let is_current = !wait.replaces || self.last_by_subject(view, record.subject)? == Some(sequence);
+            if is_current {
                 let pushed = delivery.push(sequence, &record, wait);
                 pushed.map_err(|error| {
                     let shard = self.shard;
                     ViewError(format!("shard {shard}: message {at} cannot be delivered: {error}"))
                 })?;
             }
-            match counts && wait.repeats {
-                true => push(&mut looked.again, at),
-                false => looked.gone.push((at, record.subject.to_owned())),
+            match is_current && wait.repeats {
+                true => push_sequence(&mut processed.repeating, at),
+                false => processed.gone.push((at, record.subject.to_owned())),
             }
         }
         quota.finish(work);
-        Ok(looked)
+        Ok(processed)
     }
 
     /// Deletes named schedules that a new schedule with the same subject replaces. The entry's postings, which start at
     /// `base`, are not written yet.
-    pub(super) fn drop_replaced(
+    pub(super) fn drop_replaced_schedules(
         &mut self,
         view: &dyn ShardView,
         sink: &mut dyn ShardSink,
         subjects: &mut Subjects,
         base: Sequence,
     ) -> Result<(), ViewError> {
-        let new = self.written.waiting.iter().filter(|((_, wait), _)| wait.replaces);
+        let new = self.written.scheduled.iter().filter(|((_, wait), _)| wait.replaces);
         let mut new: Vec<Range<u64>> = new.flat_map(|(_, ranges)| ranges.clone()).collect();
         if new.is_empty() {
             return Ok(());
@@ -412,7 +412,7 @@ impl ShardMachine {
             if replaced.pop().is_none() {
                 continue;
             }
-            gone.extend(replaced.into_iter().map(one));
+            gone.extend(replaced.into_iter().map(single));
             let deleted = self.has_holes().then_some(&self.written.holes);
             let newest = newest_of_subject(view, (self.shard, self.floor), subject, deleted, 2)?;
             if let Some(last) = newest.first() {
@@ -422,24 +422,24 @@ impl ShardMachine {
             }
         }
         // Read each batch once, even if it holds many of these messages.
-        let ranges: Vec<_> = before.keys().map(|sequence| one(*sequence)).collect();
-        self.each_record(view, &ranges, &mut Work::whole(&self.config), |sequence, record| {
+        let ranges: Vec<_> = before.keys().map(|sequence| single(*sequence)).collect();
+        self.each_record(view, &ranges, &mut WorkBudget::unlimited(&self.config), |sequence, record| {
             let target = value_of(record.headers, TARGET);
             let is_named = target.is_some_and(|target| target != record.subject.as_bytes());
             if !is_named || !waits(record.headers) {
                 return;
             }
-            gone.push(one(sequence.get()));
+            gone.push(single(sequence.get()));
             if let Some(Some((subject, posting))) = before.get(&sequence.get()) {
                 sink.drop_posting(self.shard, subject, *posting);
             }
         })?;
-        self.remove_done(view, sink, gone)
+        self.delete_ranges(view, sink, gone)
     }
 
     /// Removes scheduled messages from `ranges`. Consumers skip them, so they look finished although they have not been
     /// delivered.
-    pub(super) fn but_waiting(
+    pub(super) fn without_scheduled(
         &self,
         view: &dyn ShardView,
         mut ranges: Vec<Range<u64>>,
@@ -454,9 +454,9 @@ impl ShardMachine {
             .into_iter()
             .map(|range| range.start.max(floor)..range.end.min(tail));
         let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
-        self.each_record(view, &ranges, &mut Work::whole(&self.config), |sequence, record| {
+        self.each_record(view, &ranges, &mut WorkBudget::unlimited(&self.config), |sequence, record| {
             if !waits(record.headers) {
-                push(&mut done, sequence.get());
+                push_sequence(&mut done, sequence.get());
             }
         })?;
         Ok(done)
@@ -483,7 +483,7 @@ impl ShardMachine {
     /// Takes over delivery when this cluster becomes the writer. The previous writer is assumed to have delivered
     /// everything that was due more than [`DELIVERY_DELAY_MAX_US`] ago.
     pub(super) fn begin_deliveries(&mut self) {
-        let before = self.clock.get().saturating_sub(DELIVERED_WITHIN_US);
+        let before = self.clock.get().saturating_sub(DELIVERY_DELAY_MAX_US);
         self.repeated_until = self.repeated_until.max(TimeUs::new(before));
     }
 
@@ -504,7 +504,7 @@ impl ShardMachine {
 }
 
 /// Encodes the originals of a delivered batch as a producer number, which is stored with the batch.
-pub(super) fn number_of_waited(item: &pb::PublishItem) -> Option<ProducerNumber> {
+pub(super) fn delivery_number(item: &pb::PublishItem) -> Option<ProducerNumber> {
     item.waited.map(|waited| ProducerNumber {
         producer: waited.first,
         epoch: OF_SCHEDULE,
@@ -514,7 +514,7 @@ pub(super) fn number_of_waited(item: &pb::PublishItem) -> Option<ProducerNumber>
 
 /// Returns whether an item replaces existing messages: a one-time scheduled delivery, or a delete marker. Such an item
 /// is exempt from the size limits.
-pub(super) fn takes_place(item: &pb::PublishItem) -> bool {
+pub(super) fn replaces_existing(item: &pb::PublishItem) -> bool {
     match item.waited {
         Some(waited) => waited.count > 0,
         None => item.stream_revision == OWN_REVISION,

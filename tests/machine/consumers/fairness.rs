@@ -203,7 +203,7 @@ fn deferred_keys_are_delivered_once_and_in_order() {
             number += 1;
             assert!(number < 1_000, "no progress");
             let next = pb::Consume {
-                keys: (before.has_room && before.next <= MESSAGES).then(|| read(before.next, MESSAGES + 1)),
+                keys: (before.has_capacity && before.next <= MESSAGES).then(|| read(before.next, MESSAGES + 1)),
                 deferred_keys: before.refill_from.map(|from| read(from, before.next)),
                 ..entry(1_000, vec![acks], vec![claim(7, number, 2_000)])
             };

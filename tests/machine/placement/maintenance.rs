@@ -87,7 +87,7 @@ fn no_quorum_depends_on_two_nodes_in_maintenance() {
     assert!(drained(world.drain(holders[0], true)));
     assert!(drained(world.drain(holders[0], true)), "draining is idempotent");
     let refused = world.drain(holders[1], true);
-    let MetaOutcome::Refused(refusal @ MetaRefusal::WouldBreakQuorum { live: 1, needed: 2, .. }) = refused else {
+    let MetaOutcome::Rejected(refusal @ MetaRejection::WouldBreakQuorum { live: 1, needed: 2, .. }) = refused else {
         panic!("{refused:?}");
     };
     assert!(refusal.to_string().contains("is also in maintenance"), "{refusal}");

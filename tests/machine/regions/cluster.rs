@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem::machine::meta::{epoch_mark, takes_messages};
+use mainstem::machine::meta::{epoch_mark, accepts_publishes};
 use mainstem::machine::{MetaMachine, MetaOutcome};
 use mainstem::model::StreamId;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
@@ -136,7 +136,7 @@ impl Cluster {
             producers_max: 10,
             producer_idle_us: 1 << 20,
             trim_batches_max: Some(3),
-            follows: !takes_messages(stream.copy.as_ref()),
+            follows: !accepts_publishes(stream.copy.as_ref()),
             epoch_mark: epoch_mark(stream.copy.as_ref()),
             ..pb::ShardConfig::default()
         }

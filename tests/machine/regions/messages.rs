@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mainstem::control::takeover::{self, PromotionDecision};
 use mainstem::machine::shard::PurgesSent;
-use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRefusal};
+use mainstem::machine::{Epochs, FEATURE_LEVEL, MetaOutcome, MirrorOutcome, MirrorRejection};
 use mainstem::model::{Sequence, StreamId};
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
@@ -252,8 +252,8 @@ impl World {
             match outcome {
                 MirrorOutcome::Stored { more: true, .. } => {}
                 MirrorOutcome::Stored { .. } => return self.saw("mirrored"),
-                MirrorOutcome::Refused(MirrorRefusal::OtherHistory { .. }) => return self.saw("other history"),
-                MirrorOutcome::Refused(_) => return,
+                MirrorOutcome::Rejected(MirrorRejection::OtherHistory { .. }) => return self.saw("other history"),
+                MirrorOutcome::Rejected(_) => return,
             }
         }
     }

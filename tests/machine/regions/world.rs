@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use mainstem::control::takeover;
-use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, Refusal};
+use mainstem::machine::{FEATURE_LEVEL, ItemOutcome, MetaOutcome, PublishRejection};
 use mainstem::model::Term;
 use mainstem::wire::internal::v1::{self as pb, CopyRole, meta_command::Op};
 
@@ -183,7 +183,7 @@ impl World {
             }
             Some(ItemOutcome::Stored(_)) => assert_eq!(number, next, "I6: a batch is stored twice"),
             // The batch was removed before it was mirrored.
-            Some(ItemOutcome::Refused(Refusal::AnswerForgotten { .. })) | None => {}
+            Some(ItemOutcome::Rejected(PublishRejection::ResponseEvicted { .. })) | None => {}
             Some(other) => panic!("batch {number} of producer {producer}: {other:?}"),
         }
     }
@@ -203,7 +203,7 @@ impl World {
         let (follows, sent) = (shard.copy.machine.follows(), item.clone());
         let outcome = shard.copy.publish(self.now, vec![item]).remove(0);
         match &outcome {
-            ItemOutcome::Refused(_) => {}
+            ItemOutcome::Rejected(_) => {}
             _ if follows => panic!("I5: a mirror shard returned {outcome:?}"),
             ItemOutcome::Stored(stored) if !stored.whole_duplicate => {
                 self.ledger.acknowledge(at, shard, stored, &sent, id);

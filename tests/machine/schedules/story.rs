@@ -1,6 +1,6 @@
 //! Checks scheduled messages against a model over random histories.
 
-use mainstem::machine::{GroupOutcome, Wait};
+use mainstem::machine::{GroupOutcome, Timing};
 use mainstem::model::{Sequence, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, group_command::Op};
 use rand::rngs::StdRng;
@@ -55,16 +55,16 @@ impl Story {
             5..7 => sent(
                 "later",
                 &payload,
-                Some(Wait {
+                Some(Timing {
                     at_us: Some(self.now + time),
                     ..AT
                 }),
             ),
-            7..9 => named(&name, &payload, Wait { after_us: time, ..AT }),
+            7..9 => named(&name, &payload, Timing { after_us: time, ..AT }),
             _ => named(
                 &name,
                 &payload,
-                Wait {
+                Timing {
                     after_us: 10 + time,
                     repeats: true,
                     ..AT

@@ -1,7 +1,7 @@
 //! A test catalog that applies each command twice: to a running machine, and to one that is reloaded before each
 //! command.
 
-use mainstem::machine::{MetaMachine, MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, NodeId, StreamId};
 use mainstem::wire::internal::v1::{self as pb, ReplicaRole, meta_command::Op};
 use mainstem::wire::spec::normalise;
@@ -92,9 +92,9 @@ impl Catalog {
         outcome
     }
 
-    pub fn refused(&mut self, op: Op) -> MetaRefusal {
+    pub fn refused(&mut self, op: Op) -> MetaRejection {
         match self.apply(op) {
-            MetaOutcome::Refused(refusal) => refusal,
+            MetaOutcome::Rejected(refusal) => refusal,
             other => panic!("{other:?}"),
         }
     }

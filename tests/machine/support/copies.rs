@@ -89,7 +89,7 @@ impl Copy {
     /// Adds the message ids to a transfer if the mirror needs them.
     pub fn add_ids(&self, part: &mut pb::Mirror, purges_sent: &mut PurgesSent) {
         let (purged, tail) = (self.machine.ids_purged(), self.machine.tail());
-        if purges_sent.lacks(purged, part.batches.first()) {
+        if purges_sent.needs_ids(purged, part.batches.first()) {
             let state = self.store.0.borrow();
             let blocks: Vec<_> = state
                 .ids

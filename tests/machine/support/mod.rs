@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstem::machine::ShardMachine;
 use mainstem::machine::port::{
-    Awaited, DueAt, Location, MetaKind, Posting, ShardSink, ShardState, ShardView, ViewError,
+    TimerKind, TimerEntry, Location, MetaKind, Posting, ShardSink, ShardState, ShardView, ViewError,
 };
 use mainstem::model::batch::{BatchBuilder, BatchView, Codec, RecordFields, RecordView};
 use mainstem::model::{GroupId, Sequence, ShardId, StoredBatch, TimeUs};
@@ -33,7 +33,7 @@ pub struct State {
     pub ids: BTreeMap<Sequence, Vec<u8>>,
     pub producers: BTreeMap<u64, Vec<u8>>,
     pub consumers: BTreeMap<(u64, u64), Vec<u8>>,
-    pub due: BTreeMap<(Awaited, TimeUs, Sequence), Vec<u8>>,
+    pub due: BTreeMap<(TimerKind, TimeUs, Sequence), Vec<u8>>,
     pub shard: Option<Vec<u8>>,
     /// The group that owns the shard.
     pub group: Option<GroupId>,
@@ -186,7 +186,7 @@ impl ShardView for Store {
         }))
     }
 
-    fn due_from(&self, _: ShardId, what: Awaited, at: TimeUs, first: Sequence) -> Result<Option<DueAt>, ViewError> {
+    fn due_from(&self, _: ShardId, what: TimerKind, at: TimeUs, first: Sequence) -> Result<Option<TimerEntry>, ViewError> {
         let state = self.0.borrow();
         let found = state.due.range((what, at, first)..).next();
         let found = found.filter(|((of, ..), _)| *of == what);
@@ -292,7 +292,7 @@ impl ShardSink for Store {
         self.0.borrow_mut().consumers.retain(|(id, _), _| *id != consumer);
     }
 
-    fn put_due(&mut self, _: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
+    fn put_due(&mut self, _: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
         self.log(format_args!("due {what:?} {at} {first} {record:02x?}"));
         let mut state = self.0.borrow_mut();
         let old = match record {
@@ -458,7 +458,7 @@ impl ShardSink for Deferred {
     fn drop_consumer(&mut self, shard: ShardId, consumer: u64) {
         self.push(move |store| store.drop_consumer(shard, consumer));
     }
-    fn put_due(&mut self, shard: ShardId, what: Awaited, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
+    fn put_due(&mut self, shard: ShardId, what: TimerKind, at: TimeUs, first: Sequence, record: Option<&[u8]>) {
         let record = record.map(<[u8]>::to_vec);
         self.push(move |store| store.put_due(shard, what, at, first, record.as_deref()));
     }

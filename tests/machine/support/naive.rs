@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::base::RetryClass;
-use mainstem::machine::{Duplicate, DuplicateItem, ItemOutcome, Refusal, StoredItem};
+use mainstem::machine::{Duplicate, DuplicateItem, ItemOutcome, PublishRejection, StoredItem};
 use mainstem::model::limits::PRODUCER_ANSWERS_MAX;
 use mainstem::model::{Filter, Sequence, Term, TimeUs};
 use mainstem::wire::internal::v1::{ProducerStamp, ShardConfig};
@@ -126,7 +126,7 @@ impl Naive {
         let outcome = self.store(term, item);
         let uses_up = match &outcome {
             ItemOutcome::Stored(_) | ItemOutcome::AllDuplicates(_) => true,
-            ItemOutcome::Refused(refusal) => refusal.retry() == RetryClass::CannotWork,
+            ItemOutcome::Rejected(refusal) => refusal.retry() == RetryClass::CannotWork,
         };
         if uses_up {
             let clock = self.clock;
@@ -143,9 +143,9 @@ impl Naive {
     }
 
     fn check_producer(&mut self, stamp: ProducerStamp) -> Option<ItemOutcome> {
-        let refuse = |refusal| Some(ItemOutcome::Refused(refusal));
+        let refuse = |refusal| Some(ItemOutcome::Rejected(refusal));
         if stamp.sequence == 0 {
-            return refuse(Refusal::ProducerSequenceZero);
+            return refuse(PublishRejection::ProducerSequenceZero);
         }
         let max = self.config.producers_max;
         let fresh = Producer {
@@ -157,23 +157,23 @@ impl Naive {
         };
         let is_new = stamp.sequence == 1 && !self.producers.contains_key(&stamp.producer_id);
         if is_new && self.producers.len() >= max as usize && !self.make_room() {
-            return refuse(Refusal::TooManyProducers { max });
+            return refuse(PublishRejection::TooManyProducers { max });
         }
         match self.producers.get(&stamp.producer_id) {
-            None if stamp.sequence != 1 => return refuse(Refusal::UnknownProducer),
+            None if stamp.sequence != 1 => return refuse(PublishRejection::UnknownProducer),
             None => {
                 self.producers.insert(stamp.producer_id, fresh);
             }
-            Some(known) if stamp.epoch < known.epoch => return refuse(Refusal::Fenced { epoch: known.epoch }),
+            Some(known) if stamp.epoch < known.epoch => return refuse(PublishRejection::Fenced { epoch: known.epoch }),
             Some(known) if stamp.epoch > known.epoch => {
                 if stamp.sequence != 1 {
-                    return refuse(Refusal::OutOfOrder { expected: 1 });
+                    return refuse(PublishRejection::OutOfOrder { expected: 1 });
                 }
                 assert!(known.time <= self.clock);
                 self.producers.insert(stamp.producer_id, fresh);
             }
             Some(known) if stamp.sequence > known.last + 1 => {
-                return refuse(Refusal::OutOfOrder {
+                return refuse(PublishRejection::OutOfOrder {
                     expected: known.last + 1,
                 });
             }
@@ -181,7 +181,7 @@ impl Naive {
             Some(known) => {
                 let oldest = known.answers.keys().next().copied().unwrap_or(known.last + 1);
                 return match known.answers.get(&stamp.sequence) {
-                    None => refuse(Refusal::AnswerForgotten { oldest }),
+                    None => refuse(PublishRejection::ResponseEvicted { oldest }),
                     Some(answer) => Some(self.again(answer.clone())),
                 };
             }
@@ -232,7 +232,7 @@ impl Naive {
                 whole_duplicate: true,
                 ..item
             }),
-            ItemOutcome::Refused(refusal) => ItemOutcome::Refused(refusal),
+            ItemOutcome::Rejected(refusal) => ItemOutcome::Rejected(refusal),
         }
     }
 
@@ -242,7 +242,7 @@ impl Naive {
             .min(limits.max_message_bytes.map_or(u64::MAX, u64::from))
             .min(limits.max_bytes.unwrap_or(u64::MAX));
         if item.records.iter().any(|record| record.size() > max) {
-            return ItemOutcome::Refused(Refusal::MessageTooLarge { max });
+            return ItemOutcome::Rejected(PublishRejection::MessageTooLarge { max });
         }
         let mut duplicates = vec![];
         let mut stored = vec![];
@@ -285,7 +285,7 @@ impl Naive {
         }
         let too_large = || self.too_large(&stored, &rollups);
         if let Some(refusal) = self.refusal(item, &stored, fresh.len()).or_else(too_large) {
-            return ItemOutcome::Refused(refusal);
+            return ItemOutcome::Rejected(refusal);
         }
         let first = self.tail;
         self.tail += stored.len() as u64;
@@ -321,7 +321,7 @@ impl Naive {
     }
 
     /// Rejects a publish that replaces more messages of earlier entries than one entry may read.
-    fn too_large(&self, stored: &[Message], rollups: &[Option<(u32, bool)>]) -> Option<Refusal> {
+    fn too_large(&self, stored: &[Message], rollups: &[Option<(u32, bool)>]) -> Option<PublishRejection> {
         let mut gone = BTreeSet::new();
         for (message, rollup) in stored.iter().zip(rollups) {
             let Some((position, false)) = *rollup else { continue };
@@ -329,7 +329,7 @@ impl Naive {
             gone.extend(earlier.filter(|sequence| *sequence < self.entry));
             if gone.len() > self.config.trim_batches_max.unwrap_or(4_096) as usize {
                 let divisible = false;
-                return Some(Refusal::RollupTooLarge { position, divisible });
+                return Some(PublishRejection::RollupTooLarge { position, divisible });
             }
         }
         None
@@ -340,40 +340,40 @@ impl Naive {
         self.floor()
     }
 
-    fn refusal(&self, item: &Item, stored: &[Message], fresh: usize) -> Option<Refusal> {
+    fn refusal(&self, item: &Item, stored: &[Message], fresh: usize) -> Option<PublishRejection> {
         let limits = self.config.limits.unwrap_or_default();
         if let Some(expect) = &item.expect {
             let actual = Sequence::new(self.tail - 1);
             if expect.last_sequence.is_some_and(|expected| expected != actual.get()) {
-                return Some(Refusal::LastSequence { actual });
+                return Some(PublishRejection::LastSequence { actual });
             }
             if let Some(subject) = &expect.subject {
                 if !self.config.subject_in_one_shard {
-                    return Some(Refusal::SubjectExpectationUnsupported);
+                    return Some(PublishRejection::SubjectExpectationUnsupported);
                 }
                 let actual = self.last_by_subject(&subject.subject);
                 if actual != subject.last_sequence {
                     let actual = Sequence::new(actual);
-                    return Some(Refusal::SubjectLastSequence { actual });
+                    return Some(PublishRejection::SubjectLastSequence { actual });
                 }
             }
         }
         let max = self.config.duplicate_ids_max;
         if fresh > max as usize {
-            return Some(Refusal::TooManyIds { max });
+            return Some(PublishRejection::TooManyIds { max });
         }
         if fresh > 0 && self.ids.len() + fresh > max as usize {
-            return Some(Refusal::IdsFull { max });
+            return Some(PublishRejection::IdsFull { max });
         }
         if limits.discard == DiscardPolicy::New as i32 {
             let bytes: u64 = stored.iter().map(|message| message.size).sum();
             let max_messages = limits.max_messages.unwrap_or(u64::MAX);
             let max_bytes = limits.max_bytes.unwrap_or(u64::MAX);
             if stored.len() as u64 > max_messages || bytes > max_bytes {
-                return Some(Refusal::LargerThanStream);
+                return Some(PublishRejection::LargerThanStream);
             }
             if (self.retained.len() + stored.len()) as u64 > max_messages || self.bytes() + bytes > max_bytes {
-                return Some(Refusal::StreamFull);
+                return Some(PublishRejection::StreamFull);
             }
         }
         None

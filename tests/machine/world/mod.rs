@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem::control::placement::{Action, GroupReport, LIVENESS_TIMEOUT_US, NodeReport, Reports, Step, plan};
 use mainstem::machine::placement::MoveShape;
-use mainstem::machine::{MetaMachine, MetaOutcome, MetaRefusal};
+use mainstem::machine::{MetaMachine, MetaOutcome, MetaRejection};
 use mainstem::model::{GroupId, LogIndex, NodeId, ReplicaId, StreamId, TimeUs};
 use mainstem::wire::internal::v1::{self as pb, NodeState, ReplicaRole, meta_command::Op};
 use mainstem::wire::spec::normalise;
@@ -98,7 +98,7 @@ impl World {
 
     fn must(&mut self, op: Op) {
         let text = format!("{op:?}");
-        if let MetaOutcome::Refused(refusal) = self.apply(op) {
+        if let MetaOutcome::Rejected(refusal) = self.apply(op) {
             panic!("{text}: {refusal}");
         }
     }
@@ -154,7 +154,7 @@ impl World {
 
     pub fn update(&mut self, name: &str, change: impl FnOnce(&mut StreamSpec)) -> MetaOutcome {
         let Some(stream) = self.machine.stream_by_name("default", name).cloned() else {
-            return MetaOutcome::Refused(MetaRefusal::NotFound { name: name.into() });
+            return MetaOutcome::Rejected(MetaRejection::NotFound { name: name.into() });
         };
         let mut spec = stream.spec.clone().unwrap();
         change(&mut spec);
@@ -388,7 +388,7 @@ impl World {
                 let Some(op) = step.command() else {
                     return Err(format!("{step} is not blocked, but has no command"));
                 };
-                if let MetaOutcome::Refused(refusal) = self.apply(op) {
+                if let MetaOutcome::Rejected(refusal) = self.apply(op) {
                     // Only the catalog knows that a node has not yet quarantined its former replica.
                     if !matches!(refusal, MetaRefusal::InFlight { .. }) {
                         return Err(format!("{action}: rejected: {refusal}"));
