@@ -31,7 +31,7 @@ pub use status::{CopyReport, DataStatus, LinkReport, Report, SpaceStatus, Status
 /// Maximum number of concurrent connections per listener.
 pub const CONNECTIONS_MAX: usize = 64;
 /// A connection without traffic for this long is closed.
-pub const SILENCE_MAX: Duration = Duration::from_secs(30);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,13 +189,13 @@ impl Monitor {
             .filter(|link| !["paused", "not_called"].contains(&link.state));
         metrics::gauge!(names::GATEWAY_WANTED_LINKS).set(wanted.count() as f64);
         metrics::gauge!(names::GATEWAY_OPEN_LINKS).set(links.iter().filter(|link| link.state == "up").count() as f64);
-        self.note_copies();
+        self.update_copy_gauges();
         self.inner.recorder.render()
     }
 
     /// Updates the lag gauges of mirrors and sources. A stream that this node no longer replicates is set to 0, because
     /// another node now reports it.
-    fn note_copies(&self) {
+    fn update_copy_gauges(&self) {
         let copies = self.source().map(|source| source.copies()).unwrap_or_default();
         let mut noted = self.inner.copies.lock();
         for copy in noted.iter().chain(&copies) {
@@ -241,15 +241,15 @@ impl Monitor {
 }
 
 async fn healthz(State(monitor): State<Monitor>) -> Response {
-    verdict(monitor.unhealthy())
+    probe_response(monitor.unhealthy())
 }
 
 async fn readyz(State(monitor): State<Monitor>) -> Response {
-    verdict(monitor.unready())
+    probe_response(monitor.unready())
 }
 
-fn verdict(trouble: Option<String>) -> Response {
-    match trouble {
+fn probe_response(problem: Option<String>) -> Response {
+    match problem {
         None => (StatusCode::OK, "ok\n").into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n").into_response(),
     }
@@ -285,7 +285,7 @@ async fn not_found() -> Response {
 pub async fn bind(address: SocketAddr) -> std::io::Result<BoundedListener> {
     Ok(BoundedListener::bind(address, CONNECTIONS_MAX)
         .await?
-        .silence_max(SILENCE_MAX))
+        .silence_max(IDLE_TIMEOUT))
 }
 
 /// Serves `routes` until `stop` completes, then finishes the requests in flight.

@@ -8,7 +8,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use crate::base::metric_names::PREFIX;
 
 /// Interval at which [`Recorder::run_upkeep`] should be called.
-pub const TEND_EVERY: Duration = Duration::from_secs(5);
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Histogram buckets for durations, in seconds: from 50 µs (an fsync on a fast disk) to a minute.
 const SECONDS: &[f64] = &[
@@ -65,15 +65,15 @@ impl Recorder {
     }
 
     /// Aggregates histogram samples, so that memory stays bounded without scrapes.
-    pub fn tend(&self) {
+    pub fn run_upkeep(&self) {
         self.handle.run_upkeep();
     }
 }
 
 /// Prepends a copy of each metric with the prefix added. The code registers the legacy names, which have no prefix.
-fn under_both_names(former: &str) -> String {
-    let mut text = String::with_capacity(2 * former.len() + PREFIX.len() * former.lines().count());
-    for line in former.lines() {
+fn under_both_names(legacy: &str) -> String {
+    let mut text = String::with_capacity(2 * legacy.len() + PREFIX.len() * legacy.lines().count());
+    for line in legacy.lines() {
         let about = ["# HELP ", "# TYPE "].into_iter().find(|about| line.starts_with(about));
         let about = about.unwrap_or_default();
         text += about;
@@ -83,7 +83,7 @@ fn under_both_names(former: &str) -> String {
         text += &line[about.len()..];
         text.push('\n');
     }
-    text + former
+    text + legacy
 }
 
 #[cfg(test)]
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_has_its_name_and_its_former_one() {
+    fn metrics_have_prefixed_and_legacy_names() {
         let former = "# HELP a_total Things.\n# TYPE a_total counter\na_total{b=\"c\"} 7\n\n";
         let new = "# HELP mainstem_a_total Things.\n# TYPE mainstem_a_total counter\nmainstem_a_total{b=\"c\"} 7\n\n";
         assert_eq!(under_both_names(former), format!("{new}{former}"));

@@ -430,12 +430,12 @@ async fn watch_clock(clock: Clock, alarms: Alarms, stop: CancellationToken) {
 }
 
 async fn tend(recorder: Recorder, stop: CancellationToken) {
-    let mut ticks = interval(recorder::TEND_EVERY);
+    let mut ticks = interval(recorder::UPKEEP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            _ = ticks.tick() => recorder.tend(),
+            _ = ticks.tick() => recorder.run_upkeep(),
         }
     }
 }
